@@ -13,8 +13,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// The linker takes these definitions before those of the C library. musl's `memmove` would bring
-/// its `memcpy` along, so both are replaced.
+/// The linker prefers these definitions to the C library's definitions. Linking musl's `memmove`
+/// would also link its `memcpy`, so both functions are replaced.
 #[cfg(all(target_env = "musl", target_arch = "x86_64"))]
 #[expect(unsafe_code, reason = "only assembly can give a function several names")]
 mod memory_functions {
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         Action::Recover(start) => finish(&startup::recover(*start)),
         Action::Run(start) => {
             if !start.report.is_empty() {
-                // Standard error may be closed; the server starts all the same.
+                // Standard error may be closed, which must not prevent the server from starting.
                 let _ = write!(std::io::stderr(), "{}", start.report);
             }
             match startup::run(start.options, Launch::new(arguments, argv0)) {
@@ -73,9 +73,9 @@ fn main() -> ExitCode {
 }
 
 fn finish(exit: &Exit) -> ExitCode {
-    // Nobody is left to be told of a closed stream.
+    // Ignore errors: if the stream is closed, there is nowhere to report that.
     if !exit.stderr.is_empty() {
-        // Even an empty write would wait for a log line that blocks.
+        // Skip empty output, because even an empty write would wait for a blocked log line.
         let _ = std::io::stderr().write_all(exit.stderr.as_bytes());
     }
     let _ = std::io::stdout().write_all(exit.stdout.as_bytes());

@@ -38,14 +38,15 @@ use std::sync::atomic::{
 const MAX_SLICES: usize = 64;
 /// Small messages are queued in pieces of this size.
 const QUEUED_BYTES: usize = 4 * 1024;
-/// Up to this size, bytes are copied out of a staging buffer that is much larger than they are.
+/// Up to this many bytes are copied out of a staging buffer if the buffer is much larger than its
+/// content.
 const COPIED_BYTES: usize = 16 * 1024;
 /// Writing this many bytes renews the write deadline, so a steady reader stays connected however
 /// large its backlog is. The limit of pending bytes bounds that backlog.
 const DEADLINE_BATCH_BYTES: usize = 64 * 1024;
-/// A producer is held back while a destination has more than this pending.
+/// A producer is held back while a destination has more than this many bytes pending.
 pub const HOLD_ABOVE_BYTES: usize = 512 * 1024;
-/// A held producer resumes once the destination has drained to this.
+/// A held producer resumes once the destination has drained to this many bytes.
 pub const HOLD_UNTIL_BYTES: usize = 128 * 1024;
 
 /// A piece of pending output.
@@ -96,7 +97,7 @@ impl Chunk {
         self.bytes().len()
     }
 
-    /// Whether it has no bytes.
+    /// Returns whether the chunk has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -105,13 +106,13 @@ impl Chunk {
 /// Chunks staged for one destination and not handed over yet.
 pub type Staged = SmallVec<[Chunk; 4]>;
 
-/// Who writes to the socket.
+/// Which threads may write to the socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum WriteMode {
-    /// Any thread, directly: the bytes go out as they are.
+    /// Any thread may write directly, because the bytes are sent unchanged.
     Direct = 0,
-    /// The owning reactor only: the bytes pass through a transport with state of its own.
+    /// Only the owning reactor may write, because the bytes pass through a stateful transport.
     Owner = 1,
 }
 
@@ -135,7 +136,7 @@ pub enum HandOver {
 /// The result of checking the write deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadlineCheck {
-    /// Nothing is blocked any more: no timer needed.
+    /// No output is blocked any more, so no timer is needed.
     Clear,
     /// Check again at this tick.
     Again(u64),
@@ -145,7 +146,7 @@ pub enum DeadlineCheck {
         bytes: usize,
         /// The number of chunks that hold the pending bytes.
         chunks: usize,
-        /// `false` if no byte was written since the previous deadline that passed.
+        /// `false` if no byte was written since the previous missed deadline.
         progress: bool,
     },
 }
@@ -154,7 +155,7 @@ pub enum DeadlineCheck {
 /// deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// Ticks (milliseconds) from the deadline that had passed to the end of the batch.
+    /// The ticks (milliseconds) from the missed deadline until the batch was completely written.
     pub took_ms: u64,
     /// Chunks that were pending at that deadline.
     pub chunks: usize,
@@ -162,7 +163,7 @@ pub struct Recovery {
     pub bytes: usize,
 }
 
-/// A batch that was kept although its deadline passed.
+/// A batch that has missed its write deadline, but whose connection was kept open.
 #[derive(Clone, Copy)]
 struct OverdueBatch {
     since: u64,
@@ -201,7 +202,7 @@ struct Queue {
     socket: Option<Arc<TcpStream>>,
     /// A write failed: the connection is broken.
     broken: Option<io::Error>,
-    /// Set from a missed deadline until the owner has taken the recovery.
+    /// Set from a missed deadline until the owner has taken the [`Recovery`].
     kept: Option<Box<OverdueBatch>>,
     /// The total bytes written, wrapping. Used to measure the progress of a blocked batch.
     written: usize,
@@ -248,15 +249,15 @@ pub struct Egress {
     max_pending: AtomicUsize,
     write_deadline_ms: AtomicU64,
     pending: AtomicUsize,
-    /// More than three quarters of the limit pending.
+    /// Set while the pending bytes exceed three quarters of the limit.
     gated: AtomicBool,
-    /// The queue did not drain while a producer was held back, so producers do not wait for it
-    /// until it has drained.
+    /// The queue did not drain while a producer was held back, so producers do not wait for this
+    /// queue again until it has drained.
     lagging: AtomicBool,
     /// Whether the queue has a fence; changed under its lock.
     has_fence: AtomicBool,
     closed: AtomicBool,
-    /// Times a producer was held back because this queue was nearly full.
+    /// How often a producer was held back because this queue was nearly full.
     stalls: AtomicU32,
     /// Messages handed over, for statistics of the connection.
     out_messages: AtomicI64,
@@ -273,14 +274,15 @@ pub(crate) struct WriterRole {
     pub write: bool,
     /// The caller is on the owner's thread.
     pub owned: bool,
-    /// The output is the connection's own, which passes any fence.
+    /// The output comes from the connection itself, and therefore passes any fence.
     pub is_connection: bool,
 }
 
 impl Egress {
-    /// Creates the output side of `socket`, owned by the reactor behind `owner`. `slot` is unique
-    /// among the open connections of the process and small: threads index their staging tables with
-    /// it. Without a socket, output stays queued until the owner takes it.
+    /// Creates the output side of `socket`, owned by the reactor behind `owner`. `slot` must be a
+    /// small number that is unique among the open connections of the process, because threads use
+    /// it to index their staging tables. Without a socket, output stays queued until the owner
+    /// takes it.
     pub fn new(
         socket: impl Into<Option<Arc<TcpStream>>>,
         token: Token,
@@ -335,7 +337,7 @@ impl Egress {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Bytes written since the start, wrapping. It takes the queue's lock.
+    /// Returns the number of bytes written so far, which may wrap around. Takes the queue's lock.
     pub fn written_bytes(&self) -> usize {
         self.queue.lock().written
     }
@@ -370,10 +372,10 @@ impl Egress {
         self.last_delivery.load(Ordering::Relaxed)
     }
 
-    /// Adds to the delivery statistics. `at` is the time, in nanoseconds since the epoch.
+    /// Adds a delivery to the statistics. `at` is the time, in nanoseconds since the epoch.
     pub fn count_delivered(&self, messages: i64, bytes: i64, at: u64) {
         if messages != 0 {
-            // Threads may get here in another order than their passes began.
+            // Threads may reach this point in a different order than their passes began.
             if at > self.last_delivery.load(Ordering::Relaxed) {
                 self.last_delivery.store(at, Ordering::Relaxed);
             }
@@ -426,7 +428,8 @@ impl Egress {
         )
     }
 
-    /// Like `hand_over`, but the owner's thread may also be handing over for another connection.
+    /// Like `hand_over`, but also supports the case that the owner's thread hands over the output
+    /// of another connection.
     pub(crate) fn take_over(
         &self,
         staged: &mut Staged,
@@ -646,7 +649,8 @@ impl Egress {
                 return HandOver::Written;
             }
 
-            // Take the queue out, write without the lock, put back what is left.
+            // Take the chunks out of the queue, write them without the lock, and put the unwritten
+            // chunks back.
             let mut chunks = std::mem::take(&mut q.chunks);
             let head = std::mem::take(&mut q.head);
             let socket = q.socket.clone();
@@ -698,7 +702,7 @@ impl Egress {
         }
     }
 
-    /// Writes what is queued. The owner calls this after a writable event or a flush note.
+    /// Writes the queued chunks. The owner calls this after a writable event or a flush note.
     pub fn flush(&self, now: u64, recycle: &mut dyn FnMut(Vec<u8>)) -> HandOver {
         let mut q = self.queue.lock();
         q.flush_recorded = false;
@@ -784,8 +788,8 @@ impl Egress {
         bytes
     }
 
-    /// Adjusts the pending count when encoding has changed the length of what [`Egress::take`]
-    /// returned.
+    /// Adjusts the pending count when encoding has changed the length of the output that
+    /// [`Egress::take`] returned.
     pub(crate) fn recount(&self, taken: usize, encoded: usize) {
         if encoded >= taken {
             self.pending.fetch_add(encoded - taken, Ordering::Relaxed);
@@ -877,8 +881,8 @@ impl Egress {
         Some(Recovery { took_ms, chunks: kept.chunks, bytes: kept.bytes })
     }
 
-    /// The deadline was exceeded but the connection is kept (write timeout policy `retry`): a new
-    /// batch begins. Returns its deadline.
+    /// Begins a new batch after the deadline was exceeded but the connection is kept (write timeout
+    /// policy `retry`). Returns the new batch's deadline.
     pub fn restart_deadline(&self, now: u64) -> u64 {
         let mut q = self.queue.lock();
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
@@ -897,8 +901,8 @@ impl Egress {
         deadline
     }
 
-    /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if it
-    /// is closed, already drained or lagging.
+    /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if the
+    /// queue is closed, already drained or lagging.
     pub fn wait_for_drain(&self, waiter: &Arc<Mailbox>, token: Token) -> bool {
         if self.is_lagging() && !self.is_gated() {
             return false;
@@ -913,9 +917,10 @@ impl Egress {
         true
     }
 
-    /// Marks a connection that drained too slowly while a producer was held for it. No producer is
-    /// held for it again until its queue has drained or is nearly full. The second case keeps a
-    /// client that merely missed its CPU time from being closed as a slow consumer.
+    /// Marks a connection that drained too slowly while a producer was held back for it. No
+    /// producer is held back for this connection again until its queue has drained or is nearly
+    /// full. Holding producers back at a nearly full queue prevents a client that was merely short
+    /// of CPU time from being closed as a slow consumer.
     pub fn mark_lagging(&self) {
         self.lagging.store(true, Ordering::Relaxed);
     }
@@ -937,7 +942,7 @@ impl Egress {
         self.queue.lock().broken.take()
     }
 
-    /// Refuses further output, drops what is queued and tells the waiters.
+    /// Refuses further output, drops the queued chunks, and notifies the waiting connections.
     pub fn close(&self) {
         let mut q = self.queue.lock();
         self.refuse(&mut q);
@@ -974,8 +979,8 @@ impl Egress {
     }
 }
 
-/// Queues what cannot be written now. A stalled reader can have thousands of small messages
-/// waiting, so they are coalesced instead of each keeping a staging buffer.
+/// Queues the chunks that cannot be written now. A stalled reader can have thousands of small
+/// messages waiting, so they are coalesced instead of each keeping a staging buffer.
 fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
     for chunk in staged.drain(..) {
         let Chunk::Owned(buffer) = chunk else {
@@ -1052,7 +1057,8 @@ pub(crate) fn write_chunks(
             Ok(n) => {
                 written += n;
                 if n < offered {
-                    // A stream socket takes less than it is offered only when it is full.
+                    // A stream socket accepts fewer bytes than offered only when its buffer is
+                    // full.
                     return (written, WriteResult::Full);
                 }
                 first += slices.len();
@@ -1071,7 +1077,7 @@ struct Written {
     head: usize,
 }
 
-/// Writes from the front of `chunks`, removing what is done.
+/// Writes from the front of `chunks`, and removes the chunks that are completely written.
 fn write_deque(
     socket: &TcpStream,
     chunks: &mut VecDeque<Chunk>,

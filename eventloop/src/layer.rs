@@ -2,10 +2,10 @@
 //! by framing or compression. Layers are stacked; TLS, if used, is below all of them.
 //!
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
-//! it: input goes up through the layers in place, in the read buffer, and one flush of the egress
-//! queue goes down through them as chunks, so that payload need not be copied. Only the owner
-//! writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), unless it
-//! has a [`Framer`].
+//! the layers. Input passes up through the layers in place, in the read buffer. Each flush of the
+//! egress queue passes down through the layers as chunks, so that payloads need not be copied. Only
+//! the owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)),
+//! unless it has a [`Framer`].
 //!
 //! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs
 //! to the reactor. A connection without layers pays one check of an empty option per read and per
@@ -27,8 +27,9 @@ pub(crate) const FLUSH_BYTES: usize = 256 * 1024;
 /// The number of plain bytes that are encoded for one connection before other connections get their
 /// turn: compressing this much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
-/// Encoding that is slower than this counts as more bytes of a turn. The sender of the bytes
-/// decides how well they compress or convert.
+/// If encoding takes longer than this per byte, the elapsed time is converted into additional bytes
+/// of the turn. This is needed because the sender of the bytes controls how expensive they are to
+/// compress or convert.
 const NANOS_PER_BYTE: u128 = 4;
 /// Encoding fewer plain bytes than this is not timed, because reading the clock would cost too
 /// much.
@@ -39,8 +40,8 @@ pub(crate) const TIMED_BYTES: usize = 4 * 1024;
 pub struct Decoded {
     /// Bytes for the next layer, from the front of the buffer.
     pub filled: usize,
-    /// The layer holds decoded bytes that did not fit, and must be called again with nothing
-    /// received.
+    /// The layer holds decoded bytes that did not fit, and must be called again with `received` set
+    /// to 0.
     pub more: bool,
     /// The layer has output for the peer: call [`Layer::encode`] soon.
     pub responses: bool,
@@ -234,8 +235,8 @@ impl Layers {
         std::mem::take(&mut self.encode_time)
     }
 
-    /// Takes chunks from the egress queue and encodes them. Returns how much of [`TURN_BYTES`] that
-    /// has used; no chunks mean that nothing is to be sent.
+    /// Takes chunks from the egress queue and encodes them. Returns the part of [`TURN_BYTES`] that
+    /// the encoding has used. If `chunks` stays empty, there is nothing to send.
     pub(crate) fn take(
         &mut self,
         egress: &Egress,

@@ -1,10 +1,11 @@
 //! Reactor threads, timers, pooled buffers and egress queues. This crate knows nothing of the NATS
 //! protocol.
 //!
-//! A [`Reactor`] is one thread around one mio poll. It owns connections, each with a state machine
-//! of the application (the type `Conn` of a [`Service`]); it reads into pooled blocks, hands the
-//! bytes to the state machine, and hands over what the state machine staged for any connection of
-//! the process when the read batch ends.
+//! A [`Reactor`] is one thread that runs one mio poll. The reactor owns connections, and each
+//! connection has an application state machine (the type `Conn` of a [`Service`]). The reactor
+//! reads into pooled blocks and passes the bytes to the state machine. The state machine may stage
+//! output for any connection of the process, and the reactor hands that output over when the read
+//! batch ends.
 //!
 //! # Example
 //!

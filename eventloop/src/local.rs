@@ -1,7 +1,8 @@
 //! Unix sockets as connections of a reactor.
 //!
 //! Their descriptors are held as [`TcpStream`]s. Reading, writing, polling and closing are the same
-//! system calls, so the path of a message needs no branch; only addresses and TCP's options fail.
+//! system calls, so the message path needs no special case. Only the calls for addresses and TCP
+//! options fail.
 
 use mio::net::{TcpStream, UnixListener, UnixStream};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,14 +19,14 @@ pub const LOCAL_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIF
 /// peer.
 ///
 /// # Errors
-/// When the system has no descriptors left.
+/// The system has no file descriptors left.
 pub fn local_pair() -> io::Result<(TcpStream, std::os::unix::net::UnixStream)> {
     let (own, other) = std::os::unix::net::UnixStream::pair()?;
     own.set_nonblocking(true)?;
     Ok((OwnedFd::from(own).into(), other))
 }
 
-/// A listening Unix socket. Its file exists as long as this value.
+/// A listening Unix socket. The socket's file is removed when this value is dropped.
 pub struct LocalListener {
     pub(crate) socket: UnixListener,
     path: PathBuf,

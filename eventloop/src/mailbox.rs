@@ -1,5 +1,5 @@
-//! How other threads reach a reactor: a list of notes and messages, and one wake-up for all of
-//! them.
+//! The mailbox through which other threads reach a reactor: a list of notes and messages, with a
+//! single wake-up for all of them.
 //!
 //! Bounds: a connection has at most one outstanding note of each kind (the egress queue ensures
 //! that), so the notes are bounded by the connections. Application messages are bounded by their
@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 const SPARES_KEPT: usize = 8;
 const SPARE_BYTES: usize = 256 * 1024;
 
-/// What an egress queue tells the reactor that owns its connection.
+/// A notification from an egress queue to the reactor that owns the queue's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
     /// Bytes were queued that only the owner may write.
@@ -30,7 +30,7 @@ pub enum Note {
     Room(Token),
     /// A write would block: the write deadline has to be watched.
     Blocked(Token),
-    /// A batch that was kept past its write deadline is written.
+    /// A batch that had missed its write deadline has now been written.
     Recovered(Token),
     /// Another thread has closed the connection's egress; the owner must close the connection.
     Close(Token),

@@ -1,15 +1,16 @@
 //! Pooled buffers: refcounted read blocks and staging buffers, one pool per thread.
 //!
-//! A *read block* is shared by all connections of a reactor: it is filled, walked and normally free
-//! again before the next read. Where a delivery keeps a slice of it, the block stays alive until
-//! that slice is written, and the pool hands out another one meanwhile.
+//! A *read block* is shared by all connections of a reactor. The block is filled and parsed, and is
+//! normally free again before the next read. If a delivery keeps a slice of the block, the block
+//! stays alive until that slice is written, and the pool provides another block in the meantime.
 
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes that one read can take in: large enough that a busy publisher costs one read(2) and one
-/// write(2) per thousand small messages, small enough to stay in a core's second-level cache.
+/// The maximum number of bytes per read. The size is large enough that a busy publisher costs one
+/// read(2) and one write(2) per thousand small messages, and small enough to fit in a core's
+/// second-level cache.
 pub const BLOCK_BYTES: usize = 64 * 1024;
 /// The maximum number of blocks that a pool keeps while their slices wait to be written. Further
 /// blocks are dropped, and freed with their last slice.
@@ -38,7 +39,7 @@ impl Block {
         Block(Arc::from(vec![0u8; BLOCK_BYTES]))
     }
 
-    /// The whole block for writing, unless a slice of it is still alive.
+    /// Returns the whole block for writing, unless a slice of the block is still alive.
     pub fn bytes_mut(&mut self) -> Option<&mut [u8]> {
         Arc::get_mut(&mut self.0)
     }
@@ -69,7 +70,7 @@ impl Pool {
         Pool::default()
     }
 
-    /// A block that nobody else refers to.
+    /// Returns a block that has no other references.
     pub fn block(&mut self) -> Block {
         for _ in 0..self.blocks.len() {
             let Some(mut block) = self.blocks.pop_front() else { break };

@@ -2,11 +2,11 @@
 //! application are handed over in batches, like the bytes for a connection.
 //!
 //! A [`Stager`](crate::Stager) collects one batch for each [`BatchSink`] during a read batch, and
-//! hands it over with everything else: one lock and at most one wake-up per batch. When a sink is
-//! full, the connections whose input filled it are not read until it has room again. Unlike for an
-//! egress queue, this wait has no time limit: the owner is a thread of this process, not a peer
-//! that may stay slow forever. Connections that many producers share are exempt, unless the sink
-//! asks to pause them too.
+//! hands the batch over together with all other staged output, at the cost of one lock and at most
+//! one wake-up. When a sink is full, the connections whose input filled it are not read until the
+//! sink has room again. Unlike for an egress queue, this wait has no time limit: the owner is a
+//! thread of this process, not a peer that may stay slow forever. Connections that many producers
+//! share are exempt, unless the sink asks to pause them too.
 
 use crate::Token;
 use crate::mailbox::{Mailbox, Note};
@@ -30,7 +30,8 @@ pub trait BatchSink: Send + Sync + 'static {
     fn wait_for_room(&self, waiter: Waiter) -> bool;
 
     /// Whether a [shared](crate::Service::is_shared) connection waits for room too. If not, the
-    /// application must bound what it stages for the queue from such connections.
+    /// application must itself limit the messages that it stages for the queue from such
+    /// connections.
     fn pauses_shared_connections(&self) -> bool {
         true
     }

@@ -21,9 +21,10 @@ const WIDE_DESTINATIONS: usize = 32;
 /// The maximum number of connections of the staging thread that are written to at once. The rest
 /// are flushed over the following passes, so that other work does not wait for thousands of writes.
 const MAX_CONCURRENT_WRITES: usize = 256;
-/// Once this much is staged it is handed over even in the middle of a read batch. It bounds the
-/// memory of a wide fan-out; a smaller budget causes more, and smaller, writes (128 B to 100
-/// subscribers: 0.26 instead of 0.21 µs of CPU per delivery at 1 MiB).
+/// Once this many bytes are staged, they are handed over even in the middle of a read batch. The
+/// budget limits the memory of a wide fan-out. A smaller budget causes more and smaller writes: for
+/// 128 B messages to 100 subscribers, a budget of 1 MiB costs 0.26 µs of CPU time per delivery
+/// instead of 0.21 µs.
 pub const STAGING_BUDGET_BYTES: usize = 4 * 1024 * 1024;
 /// The [work](Stager::charge) between two checks of a turn's clock. One unit is the cost of
 /// matching one byte of a subject, which depends on the account's subscriptions.
@@ -67,7 +68,7 @@ impl Stage {
 /// A thread's stages.
 #[derive(Default)]
 pub struct Stager {
-    /// Position in `stages` plus one, by slot; zero means none.
+    /// For each slot, the position in `stages` plus one; zero means that the slot has no stage.
     index: Vec<u32>,
     stages: Vec<Stage>,
     staged_bytes: usize,
@@ -94,7 +95,7 @@ pub struct Stager {
 }
 
 impl Stager {
-    /// A stager for a reactor's thread (`mailbox` is the reactor's), or for another one.
+    /// Creates a stager. `mailbox` is the reactor's mailbox if the thread is a reactor.
     pub fn new(mailbox: Option<Arc<Mailbox>>) -> Stager {
         Stager { mailbox, ..Stager::default() }
     }
@@ -109,14 +110,14 @@ impl Stager {
         self.staged_bytes += bytes;
     }
 
-    /// Counts work that may take long without staging anything, see [`WORK_PER_CHECK`]. It decides
-    /// only how soon the clock is read, so a high estimate does not shorten a turn.
+    /// Counts work that may take long without staging anything, see [`WORK_PER_CHECK`]. The count
+    /// determines only how soon the clock is read, so a high estimate does not shorten a turn.
     #[inline]
     pub fn charge(&mut self, work: usize) {
         self.work = self.work.saturating_add(work);
     }
 
-    /// The stage of a destination, and the pool.
+    /// Returns the stage of a destination, together with the buffer pool.
     pub fn stage(&mut self, egress: &Arc<Egress>) -> (&mut Stage, &mut Pool) {
         let slot = egress.slot() as usize;
         if slot >= self.index.len() {
@@ -124,8 +125,8 @@ impl Stager {
         }
         let mut at = self.index[slot] as usize;
         if at == 0 || !Arc::ptr_eq(&self.stages[at - 1].egress, egress) {
-            // Another connection may have had the slot within this batch: its stage stays in the
-            // list, and is handed over with the others.
+            // Another connection may have used the slot earlier in this batch. That connection's
+            // stage stays in the list, and is handed over with the other stages.
             let buffer = self.pool.staging();
             self.stages.push(Stage {
                 egress: egress.clone(),
@@ -166,7 +167,7 @@ impl Stager {
         !self.full_sinks.is_empty()
     }
 
-    /// The queues of this process that were full after a hand-over, since this was last asked.
+    /// Takes the in-process queues that were full after a hand-over since the last call.
     pub fn take_full_sinks(&mut self) -> SmallVec<[Arc<dyn BatchSink>; 2]> {
         std::mem::take(&mut self.full_sinks)
     }
@@ -176,7 +177,7 @@ impl Stager {
         self.stages.is_empty() && self.batches.is_empty()
     }
 
-    /// Whether anything is staged for another destination than this one.
+    /// Returns whether output is staged for any destination other than the given one.
     pub fn has_others(&self, own: &Arc<Egress>) -> bool {
         !self.batches.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
     }
@@ -276,7 +277,8 @@ impl Stager {
         });
 
         if !role.owned && matches!(outcome, HandOver::Pending(_)) {
-            // The owner's thread keeps these buffers, so take one of its spares in exchange.
+            // The owner's thread keeps these buffers, so take one of the owner's spare buffers in
+            // exchange.
             if let Some(spare) = stage.egress.owner().take_spare() {
                 self.pool.put_staging(spare);
             }

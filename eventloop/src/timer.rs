@@ -6,8 +6,8 @@
 //! bounded by the connections.
 //!
 //! Ticks are milliseconds since the reactor started. Level `n` has 64 slots of `64^n` ticks; a
-//! deadline further away than the top level covers is parked in its last slot and re-sorted when
-//! that slot comes up.
+//! deadline beyond the range of the top level waits in that level's last slot, and is inserted
+//! again when the wheel reaches that slot.
 
 const LEVELS: usize = 7;
 const SLOT_BITS: u32 = 6;
@@ -77,7 +77,8 @@ impl<T> TimerWheel<T> {
         l.slots[slot].push((tick, entry));
     }
 
-    /// The tick at which [`TimerWheel::expire`] next has work, or nothing if none is armed.
+    /// Returns the tick at which [`TimerWheel::expire`] next has work, or `None` if no timer is
+    /// armed.
     pub fn next_tick(&self) -> Option<u64> {
         if self.len == 0 {
             return None;
@@ -85,8 +86,8 @@ impl<T> TimerWheel<T> {
         for (n, level) in self.levels.iter().enumerate() {
             let shift = n as u32 * SLOT_BITS;
             let at = (self.elapsed >> shift) as u32 & (SLOTS as u32 - 1);
-            // The slots ahead of the current one; the current slot of a level above the lowest was
-            // emptied when it was entered.
+            // Look only at the slots ahead of the current slot. On every level above the lowest,
+            // the current slot was emptied when the wheel reached it.
             let ahead = level.occupied & !((2u64 << at).wrapping_sub(1));
             if ahead != 0 {
                 let slot = u64::from(ahead.trailing_zeros());
@@ -106,7 +107,8 @@ impl<T> TimerWheel<T> {
             }
             self.elapsed = next;
 
-            // From the top down: a slot that is entered spills into the levels below.
+            // Work from the top level down: when the wheel reaches a slot, the slot's entries move
+            // to the lower levels.
             for n in (0..LEVELS).rev() {
                 let shift = n as u32 * SLOT_BITS;
                 if n > 0 && next & ((1 << shift) - 1) != 0 {

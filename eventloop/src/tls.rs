@@ -1,4 +1,5 @@
-//! TLS on a connection: what the owning reactor does between its socket and its state machine.
+//! TLS on a connection: the work that the owning reactor does between the socket and the state
+//! machine.
 //!
 //! Only the owner touches a session, so a connection with TLS is in
 //! [`WriteMode::Owner`](crate::WriteMode::Owner). The working memory for encrypted bytes
@@ -9,7 +10,7 @@
 //! Invariants:
 //! - the session holds no plaintext between two calls, and every whole record has been processed;
 //! - the session is always given the bytes that it has not released, from their start, because it
-//!   keeps offsets into them; a failed session is given none;
+//!   keeps offsets into them; a failed session is given no further bytes;
 //! - plaintext leaves the egress queue only while no encrypted bytes wait for the socket, so that
 //!   the pending encrypted bytes are bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
 //! - `unsettled` counts the plaintext that corresponds to the encrypted bytes that are not written
@@ -39,7 +40,7 @@ const RECORD_BYTES: usize = 16 * 1024;
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// A TLS session that has not begun yet.
-// The variants differ in size, but each lives in a box of its own soon after.
+// The variants differ in size, but the session is boxed soon after it is created.
 #[allow(clippy::large_enum_variant)]
 pub enum TlsSession {
     /// The peer connected to this side.
@@ -103,7 +104,7 @@ impl Side for UnbufferedClientConnection {
     }
 }
 
-/// Bytes on their way to the socket. The memory is initialised once and kept at its length.
+/// Bytes that wait to be written to the socket. The memory is initialised once and never truncated.
 #[derive(Default)]
 struct Outgoing {
     memory: Vec<u8>,
@@ -159,7 +160,7 @@ impl Decrypted<'_> {
 struct Processed {
     /// The number of bytes consumed.
     used: usize,
-    /// The peer has ended its side.
+    /// The peer has closed its side of the session.
     ended: bool,
     result: Result<(), Error>,
 }
@@ -212,8 +213,8 @@ fn process<S: Side>(
         };
         done.used += discard;
 
-        // After a failure, call the session only to get its alert: while it has output, it does not
-        // reread the bytes that it failed on.
+        // After a failure, call the session only to get its alert. As long as the session has
+        // output, it does not reread the bytes that caused the failure.
         let more = if done.result.is_err() { side.has_output() } else { more };
         if !more {
             return done;
@@ -240,7 +241,7 @@ fn with_traffic<S: Side, R>(
             }
             Ok(ConnectionState::EncodeTlsData(data)) => encode(data, outgoing),
             Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
-            // Reported only once, and the read path has already seen it.
+            // The session reports this state only once, and the read path has already seen it.
             Ok(ConnectionState::PeerClosed) => {}
             _ => return None,
         }
@@ -349,11 +350,12 @@ pub(crate) struct Tls {
     staged: Staged,
     /// Bytes of the first chunk of `staged` that are encrypted already.
     head: usize,
-    /// Plaintext bytes encrypted but not all written.
+    /// The number of plaintext bytes that are encrypted, but whose ciphertext is not completely
+    /// written yet.
     unsettled: usize,
     /// The socket was full the last time.
     blocked: bool,
-    /// The peer has ended its side.
+    /// The peer has closed its side of the session.
     ended: bool,
     /// Send `close_notify` once everything is written.
     closing: bool,
@@ -393,7 +395,7 @@ impl Handshake {
 pub(crate) struct TlsRead {
     /// The number of plaintext bytes, 0 for the end of the stream, or the error.
     pub plaintext: io::Result<usize>,
-    /// Another read may bring more without another event.
+    /// Another read may return more bytes even without a new readiness event.
     pub more: bool,
     /// The next handshake step must run on another thread.
     pub elsewhere: bool,
@@ -497,7 +499,7 @@ impl Tls {
         incoming.resize(INCOMING_BYTES, 0);
         let before = self.incoming.len();
         if before >= INCOMING_BYTES {
-            // No message of the protocol is that long.
+            // No valid TLS message is that long.
             let e = Error::InvalidMessage(InvalidMessage::HandshakePayloadTooLarge);
             return TlsRead::of(Err(broken(e)), false);
         }
@@ -507,8 +509,8 @@ impl Tls {
         let mut more = replay;
         let mut read = 0;
         if !replay {
-            // Records are longer than their plaintext, so reading this much never overflows a block
-            // by much.
+            // Records are longer than their plaintext, so the plaintext of this read exceeds a
+            // block only slightly, if at all.
             let room = into.len().max(RECORD_BYTES).min(INCOMING_BYTES - before);
             match socket.read(&mut incoming[before..before + room]) {
                 Ok(0) => return TlsRead::of(Ok(0), false),

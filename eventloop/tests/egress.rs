@@ -244,7 +244,7 @@ fn an_unblocked_queue_needs_no_deadline() {
 fn a_broken_connection_refuses_output_and_reports_the_error() {
     let (egress, peer) = egress(LIMITS);
     drop(peer);
-    // The first write may still be taken by the socket; the reset shows at a later one.
+    // The socket may still accept the first write; a later write then reports the reset.
     let mut last = HandOver::Written;
     for _ in 0..10_000 {
         last = give(&egress, vec![0; 10_000], 0);

@@ -1,7 +1,7 @@
 //! A reactor serving frames over real sockets, in the clear and over TLS.
 //!
-//! The service gives every frame (four bytes of length, then the payload) back to the connection
-//! it came from, or to the one that subscribed.
+//! The service sends every frame (a four-byte length, then the payload) back to the connection that
+//! sent it, or to the connection that has subscribed.
 
 use eventloop::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use eventloop::rustls::server::UnbufferedServerConnection;
@@ -31,7 +31,7 @@ enum Message {
     Stop,
 }
 
-/// What the test sees of the service.
+/// The observations that the service records for the test.
 #[derive(Default)]
 struct Seen {
     ends: Mutex<Vec<String>>,
@@ -68,12 +68,12 @@ impl<const FULL: bool> BatchSink for Queue<FULL> {
     }
 }
 
-/// Where the steps of handshakes are made.
+/// Where the steps of handshakes run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Steps {
     Here,
     Elsewhere,
-    /// Nowhere: they are kept.
+    /// The steps do not run; the handshakes are kept.
     Kept,
 }
 
@@ -312,7 +312,8 @@ fn secured(
     rustls::StreamOwned::new(ClientConnection::new(config, name).unwrap(), connect(address))
 }
 
-/// Frames of sizes around every boundary: small ones, the block's, and far beyond it.
+/// Frame sizes around every boundary: small sizes, the size of a block, and sizes far beyond a
+/// block.
 const SIZES: [usize; 9] = [1, 5, 4_096, 65_531, 65_532, 65_533, 100_001, 1 << 20, 5_000_000];
 
 #[test]
@@ -433,7 +434,7 @@ fn a_reader_that_stops_does_not_stop_the_publisher() {
     expect(&mut sink, b"done");
     let mut source = connect(server.address);
     expect(&mut source, b"hello");
-    // Far more than the sockets hold, while nobody reads.
+    // Send far more than the socket buffers hold, while the peer is not reading.
     let f = frame(&pattern(10_000));
     for _ in 0..5_000 {
         source.write_all(&f).unwrap();
@@ -537,8 +538,8 @@ fn a_connection_whose_handshake_is_on_another_thread_writes_nothing_and_can_be_c
     assert_eq!(*server.seen.ends.lock(), ["Requested"]);
 }
 
-/// One full queue used to hold every connection that had staged for any queue in the same pass: the
-/// publishers of another shard, or a route with RAFT traffic.
+/// Regression test: one full queue held back every connection that had staged for any queue in the
+/// same pass, such as the publishers of another shard, or a route with RAFT traffic.
 #[test]
 fn a_full_queue_holds_only_the_connections_that_filled_it() {
     let running = run(None, true);

@@ -1,8 +1,8 @@
 //! The pull parser for client connections.
 //!
-//! The socket's owner passes in the bytes it has read, and takes out commands until none is
-//! complete. Commands are slices of those bytes; nothing is copied or allocated, except to describe
-//! an error.
+//! The socket's owner passes in the bytes that it has read, and takes out commands until no
+//! complete command is left. Commands are slices of those bytes; nothing is copied or allocated,
+//! except to describe an error.
 //!
 //! Between reads the owner keeps the bytes of the unfinished command, which are bounded. The blanks
 //! after a verb, and anything between PING, PONG or +OK and the LF, have no limit of their own, so
@@ -12,9 +12,9 @@
 //! An error is reported at the byte that causes it, and the outcome never depends on where reads
 //! are split.
 //!
-//! Two fast paths, for whole publications and whole PINGs, accept only what is
-//! entirely regular; everything else takes the general path, which alone
-//! decides about errors.
+//! There are two fast paths, for whole publications and for whole PINGs, and they accept only
+//! completely regular input. All other input takes the general path, which is the only path that
+//! reports errors.
 
 pub use crate::error::ParseError;
 
@@ -144,9 +144,9 @@ pub struct PubLine<'a> {
 
 /// A resumable parser; one per connection, without a buffer of its own.
 ///
-/// Call [`Parser::next`] until it gives `None`, then read more. Pass the bytes
-/// from `*pos` on again, followed by the new ones. After an error other than
-/// [`ParseError::AuthRequired`] the connection is to be closed.
+/// Call [`Parser::next`] until it returns `None`, and then read more. Pass the bytes from `*pos` on
+/// again, followed by the new bytes. After an error other than [`ParseError::AuthRequired`], the
+/// connection must be closed.
 #[derive(Debug, Clone)]
 pub struct Parser {
     phase: Phase,
@@ -201,9 +201,9 @@ impl Parser {
         Self { phase: Phase::Start, carried: 0, read_start: 0, rebased: true, announced: false }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on
-    /// when the last call gave `None`) followed by new ones, and moves `*pos` past the consumed
-    /// bytes.
+    /// Takes the next command from `buf`, which holds the bytes carried over (the bytes from `*pos`
+    /// on when the last call returned `None`) followed by new bytes, and moves `*pos` past the
+    /// consumed bytes.
     ///
     /// `None` asks for more bytes: carry `buf[*pos..]`, and see
     /// [`Parser::wanted`].
@@ -231,8 +231,8 @@ impl Parser {
         self.next_general(buf, pos, limits)
     }
 
-    /// How many bytes, counted from `*pos`, the buffer must hold before the
-    /// next call can do anything; a lower bound, at least 1.
+    /// Returns how many bytes, counted from `*pos`, the buffer must hold before the next call can
+    /// make progress. The result is a lower bound, and is at least 1.
     #[must_use]
     pub fn wanted(&self) -> usize {
         match self.phase {
@@ -427,7 +427,7 @@ impl Parser {
     }
 
     /// Completes a publication whose line was validated earlier. Its arguments are split again,
-    /// because only offsets outlast a read.
+    /// because the parser keeps only offsets between reads.
     fn payload<'a>(
         &mut self,
         verb: ClientVerb,
@@ -575,8 +575,8 @@ fn unsubscribe(arg: &[u8]) -> Result<Op<'_>, ParseError> {
 }
 
 /// Parses a publication that is complete and entirely regular: upper or lower case verb, single
-/// blanks, `CR LF`, within all limits. Also returns the offset after it. Anything else is `None`
-/// and left to the general path.
+/// blanks, `CR LF`, within all limits. Also returns the offset after it. Returns `None` for any
+/// other input, which the general path then handles.
 #[inline(always)]
 fn whole_publication<'a>(buf: &'a [u8], pos: usize, limits: &Limits) -> Option<(Pub<'a>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");

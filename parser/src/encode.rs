@@ -1,8 +1,9 @@
-//! Building what the server sends: deliveries and the small protocol lines.
+//! Encodes the server's output: deliveries and the small protocol lines.
 //!
-//! Everything is appended to a buffer the caller owns and reuses, without formatting machinery;
-//! sizes a publisher wrote are echoed digit by digit. The arguments must already be valid in a
-//! control line: subjects, replies and subscription ids come from parsed lines and hold no blanks.
+//! All output is appended to a buffer that the caller owns and reuses, without using `std::fmt`.
+//! The sizes that a publisher wrote are copied digit by digit. The arguments must already be valid
+//! in a control line: subjects, replies and subscription ids come from parsed lines and hold no
+//! blanks.
 
 use bytes::BufMut;
 
@@ -112,8 +113,8 @@ pub fn info_line(out: &mut impl BufMut, json: &[u8]) {
 
 /// Appends the complete no-responders status message for a requester.
 ///
-/// `sid` is the requester's subscription that matches `reply`; `subject` is the
-/// request's, after account mapping.
+/// `sid` is the requester's subscription that matches `reply`; `subject` is the request's subject
+/// after account mapping.
 pub fn no_responders(out: &mut impl BufMut, reply: &[u8], sid: &[u8], subject: &[u8]) {
     const BEFORE: &[u8] = b"NATS/1.0 503\r\nNats-Subject: ";
     const AFTER: &[u8] = b"\r\n\r\n";

@@ -82,7 +82,7 @@ pub enum ParseError {
 }
 
 impl ParseError {
-    /// The text of the `-ERR` the peer gets, if it gets one before the close.
+    /// Returns the text of the `-ERR` that the peer is sent before the close, if any.
     #[must_use]
     pub const fn wire_error(&self) -> Option<&'static str> {
         match self {

@@ -6,12 +6,13 @@
 //! CR LF
 //! ```
 //!
-//! A block that a client sends is opaque: nothing checks that it looks like this. So every function
-//! here accepts arbitrary bytes, parses what it can and leaves the rest unchanged. Keys are
-//! case-sensitive unless a function says otherwise.
+//! A block that a client sends is opaque: the server does not check that the block has this form.
+//! Every function in this module therefore accepts arbitrary bytes, parses what it can and leaves
+//! the rest unchanged. Keys are case-sensitive unless a function says otherwise.
 //!
-//! Invariant: every reader and every edit splits a block with [`lines`], so only `CR LF` ends a line,
-//! and no edit turns other bytes into a field. A check made before an edit holds after it.
+//! Invariant: every reader and every edit splits a block with [`lines`], so only `CR LF` ends a
+//! line, and no edit turns other bytes into a field. The result of a check therefore stays valid
+//! after an edit.
 //!
 //! An edit that leaves no field leaves an empty block; the message then has no headers.
 
@@ -178,9 +179,10 @@ pub fn set_unique(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// Removes every field with this key, in any case, and appends one with the new value.
 ///
-/// Servers state a requester's identity this way, so every reader must find the new field and no
-/// other, however malformed the block was. Some client libraries end a line at a bare LF, so a bare
-/// LF or CR becomes a space. Empty lines and an unfinished last line are dropped.
+/// Servers use this function to record a requester's identity, so every reader must find the new
+/// field and no other field with that key, even if the block was malformed. Some client libraries
+/// end a line at a bare LF, so a bare LF or CR becomes a space. Empty lines and an unfinished last
+/// line are dropped.
 #[must_use]
 pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
     let is_kept = |line: &Line<'_>| {
@@ -255,8 +257,8 @@ pub fn remove(header: &mut Vec<u8>, key: &[u8]) -> usize {
     remove_prefixed(header, &[key, b":"].concat())
 }
 
-/// Removes every line that begins with this prefix, in one pass. Returns how many bytes it moved
-/// between those lines.
+/// Removes every line that begins with this prefix, in one pass. Returns the number of bytes
+/// between the removed lines that had to be moved.
 pub fn remove_prefixed(header: &mut Vec<u8>, prefix: &[u8]) -> usize {
     if prefix.is_empty() {
         return 0;

@@ -38,20 +38,20 @@ pub const fn is_separator(byte: u8) -> bool {
 #[inline]
 #[must_use]
 pub fn has_no_separator(bytes: &[u8]) -> bool {
-    // Control bytes are rare, so the fast search decides nearly always.
+    // Control bytes are rare, so the fast search is nearly always sufficient.
     word_end(bytes, 0).is_none() || !bytes.iter().any(|byte| is_separator(*byte))
 }
 
 /// The control line limit, in bytes, of a connection that is not a client.
 #[must_use]
 pub const fn link_control_line_limit(max_control_line: u32) -> u64 {
-    // Widened, because the product of a large configured value overflows.
+    // Use a wider type, because the product can overflow for a large configured value.
     max_control_line as u64 * LINK_CONTROL_LINE_FACTOR as u64
 }
 
 /// Reads a size field: one to nine ASCII digits, leading zeros allowed.
 ///
-/// Anything else is `None`, which the protocol calls "bad or missing".
+/// Returns `None` for any other text, which the protocol's error calls "bad or missing".
 #[inline]
 #[must_use]
 pub const fn parse_size(digits: &[u8]) -> Option<u32> {
@@ -155,7 +155,7 @@ pub struct ControlLineTooLong;
 ///
 /// The first byte always belongs to the argument, even if it is a line end. If a CR follows that
 /// byte anywhere before the LF, the last byte before the LF is dropped: normally that is the CR
-/// itself. Unlike in the Go server the outcome does not depend on where reads were split.
+/// itself. Unlike in the Go server, the outcome does not depend on where reads were split.
 ///
 /// # Errors
 /// [`ControlLineTooLong`] when the argument is longer than `limit` bytes, even if its end has not
@@ -185,11 +185,11 @@ pub fn scan_line(
     Ok(Line::Complete { arg, end: start + at + 1 })
 }
 
-/// Whether the last of the `length` bytes is dropped, because a CR follows the first one.
+/// Whether the last of the `length` bytes is dropped, because a CR follows the first byte.
 #[inline]
 fn drops_a_byte(present: &[u8], length: usize) -> bool {
     let tail = present.get(1..length).unwrap_or_default();
-    // The usual case is a CR right at the end; the search is for the others.
+    // Usually the CR is the last byte. The search handles the other cases.
     tail.last() == Some(&b'\r') || memchr::memchr(b'\r', tail).is_some()
 }
 
@@ -213,7 +213,7 @@ pub enum Frame<'a> {
     },
     /// More bytes are needed; those present are valid.
     Incomplete {
-        /// Offset the buffer has to reach before anything can be decided.
+        /// The length that the buffer must reach before the next call can make progress.
         wanted: usize,
     },
     /// The payload is not followed by CR LF.
@@ -288,8 +288,8 @@ pub(crate) fn word_end(buf: &[u8], from: usize) -> Option<usize> {
     let mut rest = buf.get(from..)?;
     while let Some((chunk, tail)) = rest.split_first_chunk::<8>() {
         let word = u64::from_le_bytes(*chunk);
-        // Marks bytes below 0x21. Borrows can only mark bytes above a true hit,
-        // so the lowest mark is exact.
+        // Set a marker bit for each byte below 0x21. A borrow can cause a false marker only above a
+        // true hit, so the lowest marker is exact.
         let marks = word.wrapping_sub(ONES * 0x21) & !word & HIGH;
         if marks != 0 {
             return Some(at + (marks.trailing_zeros() / 8) as usize);

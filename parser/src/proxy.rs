@@ -12,7 +12,7 @@
 //! A connection that begins with neither header is a direct connection, and its bytes belong to the
 //! next layer. The same applies to the bytes after a header.
 //!
-//! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at
+//! As with the other parsers, the caller keeps the unconsumed bytes, of which there are at
 //! most 107. Version 2 extensions, up to 64 KiB, are skipped as they arrive. The caller handles
 //! timeouts, and asks the decoder for an error text that names the part being read.
 
@@ -23,7 +23,7 @@ use crate::compat::quote::quote_bytes;
 const V1_PREFIX: &[u8] = b"PROXY ";
 const V1_MAX_LINE: usize = 107;
 const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Bytes that tell the versions and a direct connection apart.
+/// The number of bytes that are needed to distinguish the two versions and a direct connection.
 pub const DETECT_LEN: usize = 6;
 const V2_HEADER_LEN: usize = 16;
 const V2_IPV4_LEN: usize = 12;
@@ -34,7 +34,7 @@ const V2_IPV6_LEN: usize = 36;
 pub struct Addresses {
     /// The client.
     pub source: SocketAddr,
-    /// What the client connected to.
+    /// The address to which the client connected.
     pub destination: SocketAddr,
 }
 
@@ -45,8 +45,8 @@ pub enum Outcome {
     NeedMore,
     /// No PROXY header; nothing was consumed.
     Direct,
-    /// A complete header was consumed. Without addresses it was a health check by the proxy itself,
-    /// and the socket's own address applies.
+    /// A complete header was consumed. A header without addresses is a health check by the proxy
+    /// itself, and the socket's own address applies.
     Done(Option<Addresses>),
 }
 
@@ -56,7 +56,7 @@ pub enum ProxyError {
     /// Version 2 signature wrong after its first six bytes.
     #[error("invalid PROXY protocol header: invalid signature")]
     Signature,
-    /// Version 2 header of another version; the version bits.
+    /// A binary header with a version other than 2. Holds the version bits.
     #[error("invalid PROXY protocol header: invalid version 0x{0:02x}")]
     Version(u8),
     /// Version 2 command unknown.
@@ -65,7 +65,7 @@ pub enum ProxyError {
     /// Version 2 transport that is not a stream.
     #[error("unsupported PROXY protocol feature: only STREAM protocol supported")]
     Transport,
-    /// Version 2 address family unsupported; the family bits.
+    /// A version 2 header with an unsupported address family. Holds the family bits.
     #[error("unsupported PROXY protocol feature: unsupported address family 0x{0:02x}")]
     Family(u8),
     /// Version 2 IPv4 addresses do not fit the announced length.
@@ -95,7 +95,7 @@ pub enum ProxyError {
     /// Version 1 TCP6 with an IPv4 address.
     #[error("invalid PROXY protocol header: TCP6 with IPv4 address")]
     Tcp6WithIpv4,
-    /// Version 1 with another protocol; its name.
+    /// A version 1 header with an unknown protocol. Holds the protocol's name.
     #[error("invalid PROXY protocol header: invalid protocol {0}")]
     Protocol(String),
 }
@@ -148,8 +148,8 @@ impl Decoder {
         Self::default()
     }
 
-    /// Decodes `buf`, which holds the bytes carried over (those from `*pos` on when the last call
-    /// gave `NeedMore`) followed by new ones, and moves `*pos` past the consumed bytes.
+    /// Decodes `buf`, which holds the bytes carried over (the bytes from `*pos` on when the last
+    /// call returned `NeedMore`) followed by new bytes, and moves `*pos` past the consumed bytes.
     ///
     /// # Errors
     /// See [`ProxyError`]; the connection is to be closed.
@@ -180,8 +180,8 @@ impl Decoder {
         }
     }
 
-    /// The error text when reading failed for the reason `cause`, such as a
-    /// timeout: it tells what was being read.
+    /// Returns the error text for a read that failed because of `cause`, such as a timeout. The
+    /// text names the part of the header that was being read.
     #[must_use]
     pub fn read_error(&self, cause: &str) -> String {
         let reading = match self.stage {
@@ -211,7 +211,7 @@ impl Decoder {
     #[must_use]
     pub fn eof_error(&self) -> String {
         let cut = match self.stage {
-            // The carried bytes include those of the stages before.
+            // The carried bytes include the bytes of the earlier stages.
             Stage::Detect | Stage::V2Addresses { .. } => self.carried > 0,
             Stage::V2Signature => self.carried > DETECT_LEN,
             Stage::V2Header => self.carried > V2_SIGNATURE.len(),
@@ -397,7 +397,7 @@ fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Trans
     };
 
     *pos += used;
-    // The header was refused if the announced length was below the used one.
+    // A header whose announced length is below the used length has already been refused.
     let left = len.saturating_sub(used as u16);
     Transition::To(Stage::Skip {
         what: Skipped::Extensions(family),

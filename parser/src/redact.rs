@@ -1,4 +1,4 @@
-//! Taking the secrets out of a CONNECT before it is shown in a protocol trace.
+//! Removes the secrets from a CONNECT before it is shown in a protocol trace.
 
 use std::borrow::Cow;
 

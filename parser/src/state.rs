@@ -1,9 +1,9 @@
 //! The states of the text protocol's grammar, one per byte of every verb.
 //!
 //! The numbers appear in the log line of a parse error, so they are part of the observable
-//! behaviour. Verbs are walked letter by letter here only when a parser's fast dispatch did not
-//! recognise them, which keeps two things exact: an error is found at the very byte that causes it,
-//! and verbs in mixed case or split across reads are accepted.
+//! behaviour. This module walks a verb letter by letter only if a parser's fast dispatch did not
+//! recognise the verb. The walk finds an error at exactly the byte that causes it, and accepts
+//! verbs that are in mixed case or split across reads.
 
 /// A state of the grammar, by its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

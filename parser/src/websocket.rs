@@ -9,7 +9,7 @@
 //! The caller owns the bytes and passes them in as they arrive, split at any position; the decoder
 //! keeps only a partial header or control frame. Frame boundaries mean nothing to the protocols
 //! above, so payload is returned as it arrives, and the pass that unmasks it also moves it to the
-//! caller's target offset. Checks, their order and their texts are the Go server's.
+//! caller's target offset. The checks, their order and their error texts match the Go server's.
 
 mod mask;
 
@@ -102,7 +102,7 @@ pub enum Violation {
     CloseCode(u16),
 }
 
-/// What the decoder has found.
+/// An event that the decoder has found in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Payload of a message, now at the caller's target offset.
@@ -116,7 +116,7 @@ pub enum Event {
     },
     /// To be answered with a [`PONG`] of the same payload.
     Ping(Vec<u8>),
-    /// The peer ends the connection. The payload is that of the close frame to answer with.
+    /// The peer ends the connection. Holds the payload for the close frame that answers the peer.
     Close(Vec<u8>),
 }
 
@@ -171,7 +171,7 @@ impl Decoder {
     /// `to` must not exceed `pos`. `None` when all bytes are read.
     ///
     /// # Errors
-    /// When the peer broke the protocol. Nothing that follows can be understood then.
+    /// The peer has violated the protocol. The rest of the input cannot be decoded.
     pub fn next(
         &mut self,
         bytes: &mut [u8],
@@ -365,8 +365,8 @@ pub struct Header {
 }
 
 impl Header {
-    /// `first` is the opcode, with [`FINAL`] and [`COMPRESSED`] where they apply; `len` is that of
-    /// the payload. With a key the payload has to be masked with it.
+    /// `first` is the opcode, with [`FINAL`] and [`COMPRESSED`] where they apply; `len` is the
+    /// length of the payload. If a key is given, the caller must mask the payload with that key.
     pub fn new(first: u8, len: usize, key: Option<[u8; 4]>) -> Header {
         let mut bytes = [0; MAX_HEADER_BYTES];
         bytes[0] = first;

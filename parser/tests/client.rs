@@ -272,7 +272,7 @@ fn pub_arguments_are_split_on_any_run_of_blanks() {
         let input = format!("PUB {arg}\r\n{payload}\r\n");
         let (run, _) = feed([input.as_bytes()], &LIMITS);
         assert_eq!(run.ops, [format!("PUB {subject}{reply} size={digits} [{payload}]")], "{arg:?}");
-        // The same with a header size before the total.
+        // The same cases for HPUB, which has a header size before the total size.
         let split = arg.rfind(digits).expect("ends with its size");
         let (head, tail) = arg.split_at(split);
         let input = format!("HPUB {head}1\t {tail}\r\n{payload}\r\n");
@@ -424,7 +424,7 @@ fn control_line_limit_counts_the_argument_only() {
         ("-ERR ", "a text of this l"),
         ("HMSG ", "a text of this l"),
     ] {
-        // Padded to 17 bytes, one too many, whatever the line end.
+        // Padded to 17 bytes, which is one too many regardless of the line end.
         let long = format!("{rest:<17}");
         for end in ["\r\n", "\n", ""] {
             let input = format!("{verb}{long}{end}");
@@ -619,7 +619,7 @@ fn an_announced_publication_has_the_announced_flag_set() {
     let line = parser.next(b"PUB a 2\r\no", &mut pos, &limits);
     assert!(matches!(line, Ok(Some(Op::PubLine(line))) if line.subject == b"a" && line.repeated));
     assert_eq!(parser.next(b"PUB a 2\r\no", &mut pos, &limits), Ok(None));
-    // The verb was consumed, the argument is carried.
+    // The verb has been consumed, and the argument is carried over.
     pos = 0;
     assert_eq!(parser.wanted(), b"a 2\r\nok\r".len());
     let input = b"a 2\r\nok\r\nPUB b 2\r\nok\r\n";

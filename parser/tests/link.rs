@@ -1,9 +1,9 @@
 //! Tests the commands between servers, both handwritten and recorded from Go servers.
 //!
-//! The files in `recorded/` are what two servers of version 2.14.5 sent each other over a route of
-//! a pool, a route for one account, a gateway and a leafnode connection, while clients subscribed
-//! and published; the system account's traffic is left out. Every case runs whole, split in two at
-//! every position, and byte by byte, and must yield the same result.
+//! The files in `recorded/` contain the bytes that two servers of version 2.14.5 sent each other
+//! over a route of a pool, a route for one account, a gateway and a leafnode connection, while
+//! clients subscribed and published; the system account's traffic is left out. Every case runs
+//! whole, split in two at every position, and byte by byte, and must yield the same result.
 
 use parser::encode;
 use parser::link::encode::{InterestLine, MAX_LINE_BYTES, MessageLine, connect_line, info_line};

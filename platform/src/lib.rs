@@ -1,9 +1,9 @@
 //! The system calls that differ among operating systems (docs/compatibility.md#platforms).
 //!
 //! `linux` and `portable` have the same functions, and this crate exports one of the two sets.
-//! `portable` keeps to what Linux and macOS have in common, so Linux runs the same tests on both.
-//! In a build with debug assertions, the variable `NATS_PORTABLE` selects `portable` on Linux too.
-//! No other crate of the server reads `/proc` or `/sys`.
+//! `portable` uses only the calls that Linux and macOS have in common, so both sets can be tested
+//! on Linux. In a build with debug assertions, the variable `NATS_PORTABLE` selects `portable` on
+//! Linux too. No other crate of the server reads `/proc` or `/sys`.
 //!
 //! # Example
 //!
@@ -58,7 +58,8 @@ pub struct Thread {
     pub name: String,
     /// The scheduling state, such as `running` or `sleeping`.
     pub state: &'static str,
-    /// The kernel function in which the thread waits; empty if it does not, or that is unknown.
+    /// The kernel function in which the thread waits; empty if the thread is not waiting or the
+    /// function is unknown.
     pub wait: String,
 }
 

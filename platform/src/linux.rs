@@ -22,7 +22,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Allocates `len` bytes from `offset` on, without changing the file's length. Does nothing on a
-/// file system that cannot.
+/// file system that does not support preallocation.
 ///
 /// # Errors
 /// The disk is full.
@@ -38,13 +38,13 @@ pub fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
 
 /// Advises the kernel that all of the file will be read soon.
 pub fn read_ahead(file: &File) {
-    // Refused advice costs only time.
+    // If the kernel refuses the advice, the read is only slower.
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
 }
 
-/// Advises the kernel to drop the file's clean pages, so that the next read asks the disk.
+/// Advises the kernel to drop the file's clean pages, so that the next read goes to the disk.
 pub fn evict(file: &File) {
-    // Refused advice leaves the read to the cache.
+    // If the kernel refuses the advice, the next read is served from the page cache.
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
 }
 
@@ -75,13 +75,15 @@ pub fn uptime() -> Option<Duration> {
 pub fn open_descriptors() -> Option<u64> {
     const DESCRIPTORS: &str = "/proc/self/fd";
     match fs::metadata(DESCRIPTORS).ok()?.len() {
-        // Before Linux 6.2 they have to be counted. Reading the directory takes one itself.
+        // Before Linux 6.2, the descriptors must be counted. Reading the directory itself uses one
+        // descriptor.
         0 => Some(fs::read_dir(DESCRIPTORS).ok()?.count().saturating_sub(1) as u64),
         open => Some(open),
     }
 }
 
-/// `None`: the hard limit of open files never exceeds what Linux allows a process.
+/// Returns `None`, because on Linux the hard limit of open files never exceeds the kernel's limit
+/// for a process.
 pub fn max_open_files() -> Option<u64> {
     None
 }

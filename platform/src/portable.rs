@@ -14,8 +14,8 @@ use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// Checks that the disk has room for `len` bytes from `offset` on. It allocates nothing, so another
-/// writer can still take that room.
+/// Checks that the disk has room for `len` bytes from `offset` on. The function allocates nothing,
+/// so another writer can still use that space.
 ///
 /// # Errors
 /// The disk is full.
@@ -54,12 +54,12 @@ pub fn uptime() -> Option<Duration> {
 
 /// How many descriptors the process holds; `None` without `/dev/fd`.
 pub fn open_descriptors() -> Option<u64> {
-    // Reading the directory takes one itself.
+    // Reading the directory itself uses one descriptor.
     Some(fs::read_dir("/dev/fd").ok()?.count().saturating_sub(1) as u64)
 }
 
-/// The most descriptors that the kernel allows a process. On macOS, the hard limit is usually
-/// "unlimited", which is more than the process gets.
+/// Returns the maximum number of descriptors that the kernel allows a process. On macOS, the hard
+/// limit is usually "unlimited", which is more than the process gets.
 #[cfg(target_vendor = "apple")]
 pub fn max_open_files() -> Option<u64> {
     let mut max: libc::c_int = 0;
@@ -74,7 +74,7 @@ pub fn max_open_files() -> Option<u64> {
     u64::try_from(max).ok()
 }
 
-/// `None`: only the hard limit of open files is known.
+/// Returns `None`, because only the hard limit of open files is known.
 #[cfg(not(target_vendor = "apple"))]
 pub fn max_open_files() -> Option<u64> {
     None
@@ -85,7 +85,7 @@ pub fn process_stat() -> Option<ProcessStat> {
     ProcessStat::from_clocks(uptime()?)
 }
 
-/// `None`: only Linux has control groups.
+/// Returns `None`, because only Linux has control groups.
 pub fn memory_limit_bytes() -> Option<u64> {
     None
 }
@@ -95,17 +95,18 @@ pub fn set_time_slice(_: u64) -> bool {
     false
 }
 
-/// `None`: the holder of a lock is unknown.
+/// Returns `None`, because the holder of a lock cannot be determined.
 pub fn lock_holder(_: &Path) -> Option<u32> {
     None
 }
 
-/// `None`: the open files of other processes are unknown.
+/// Returns `None`, because the open files of other processes cannot be determined.
 pub fn other_writer(_: &Path, _: &str) -> Option<u32> {
     None
 }
 
-/// `None`: nothing shows that the page cache has survived since an earlier process.
+/// Returns `None`, because there is no way to tell whether the page cache has survived since an
+/// earlier process.
 pub fn page_cache_id(_: &Path) -> Option<String> {
     None
 }
@@ -136,15 +137,16 @@ pub fn socket_address(name: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// `None`: only Linux has ids of threads that a signal handler may ask for.
+/// Returns `None`, because only Linux has thread ids that a signal handler may query.
 pub fn thread_id() -> Option<i32> {
     None
 }
 
-/// `None`: each system lays out the context of a signal in its own way.
+/// Returns `None`, because each system has its own layout for the context of a signal.
 ///
 /// # Safety
-/// Any pointer will do; the signature is that of Linux.
+/// Any pointer is allowed. The function is `unsafe` only to match the signature of the Linux
+/// version.
 pub unsafe fn interrupted_at(_: *mut c_void) -> Option<usize> {
     None
 }

@@ -3,7 +3,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixDatagram;
 
-/// What callers rely on, whichever set of functions they get.
+/// The tests of the behaviour that callers rely on, for both sets of functions.
 macro_rules! contract {
     ($name:ident, $set:path) => {
         mod $name {

@@ -13,8 +13,8 @@ pub(crate) fn sync_each(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Visits `dir`, and the directories and regular files below it. Follows no link below `dir`, and
-/// passes over what other threads remove there meanwhile.
+/// Visits `dir`, and the directories and regular files below it. Does not follow symbolic links
+/// below `dir`, and skips entries that other threads remove during the walk.
 pub(crate) fn walk(dir: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     fs::metadata(dir)?;
     let mut directories = vec![dir.to_owned()];

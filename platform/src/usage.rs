@@ -26,7 +26,7 @@ impl ProcessStat {
         Duration::from_millis(self.cpu_ticks.saturating_mul(1000 / TICKS_PER_SECOND))
     }
 
-    /// Reads the figures of this process; None where the system tells nothing.
+    /// Reads the figures of this process. Returns `None` if the system does not report them.
     pub fn read() -> Option<Self> {
         crate::process_stat()
     }

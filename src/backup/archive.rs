@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek};
 
-/// The highest `max_payload` that servers recommend, and room for the headers that they add.
+/// The highest `max_payload` that servers recommend, plus room for the headers that servers add.
 const MAX_MESSAGE_BYTES: u64 = 65 << 20;
-/// The most JSON that the consumers of a stream may have together.
+/// The maximum total size of the JSON of a stream's consumers.
 const MAX_CONSUMER_BYTES: usize = 128 << 20;
 const READ_BYTES: usize = 64 << 10;
 
@@ -21,7 +21,7 @@ pub(crate) struct Head {
     pub state_json: Map<String, Value>,
     /// The JSON of each consumer, as the server wrote it.
     pub consumers: BTreeMap<String, String>,
-    /// The consumers whose states contradict themselves, so that no server would restore them.
+    /// The consumers whose states are inconsistent, and which no server would restore.
     pub invalid_consumers: Vec<String>,
 }
 

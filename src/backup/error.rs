@@ -9,7 +9,8 @@ pub(crate) enum Error {
     /// An object of the repository is missing, corrupt or forged.
     #[error("object {object}: {reason}")]
     Damaged { object: String, reason: String },
-    /// The directory or bucket has failed. That says nothing about its objects.
+    /// Access to the directory or bucket has failed. This does not mean that its objects are
+    /// damaged.
     #[error("{0}")]
     Storage(String),
     /// The server did not serve a request, which may succeed if it is repeated.
@@ -18,7 +19,7 @@ pub(crate) enum Error {
     /// The JetStream API has refused a request.
     #[error("{description} ({code})")]
     Api { code: u64, description: String },
-    /// Any other failure that a repetition would not cure.
+    /// Any other failure that a retry would not fix.
     #[error("{0}")]
     Refused(String),
 }

@@ -68,7 +68,7 @@ pub(crate) fn write_backup(
 }
 
 /// Returns the backup of a point in a temporary file. A server waits only 5 seconds for each chunk
-/// of a restore, so the restore cannot depend on the bucket.
+/// of a restore, so the restore must not have to wait for the bucket.
 pub(crate) fn spool(
     repository: &Repository,
     name: &PointName,

@@ -56,10 +56,10 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-/// The first argument that chooses this command.
+/// The first command-line argument, which selects this command.
 pub const COMMAND: &str = "backup";
 
-/// Opens connections to a server in this process. Dropping it stops the server.
+/// Opens connections to a server in this process. Dropping the connector stops the server.
 pub type Connector = Box<dyn Fn() -> std::io::Result<UnixStream>>;
 
 /// Starts a server without ports that has its store in the given directory, for trial restores.

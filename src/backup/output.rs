@@ -1,4 +1,4 @@
-//! What the command prints: a line for each result, warnings, and progress on a terminal.
+//! The command's output: a line for each result, warnings, and a progress bar on a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -81,7 +81,8 @@ impl Output {
     }
 }
 
-/// Replaces control characters, so that neither a tenant nor a repository controls the terminal.
+/// Replaces control characters, so that neither a tenant nor a repository can send escape sequences
+/// to the terminal.
 fn printable(text: impl Display) -> String {
     text.to_string().replace(char::is_control, "\u{fffd}")
 }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! * The parts of a point cover ascending, disjoint ranges of sequences.
 //! * Each live sequence has its message in the part that covers the sequence. The parts may also
-//!   have removed messages, which no restore uses.
+//!   contain messages that the stream has since removed; a restore ignores them.
 
 use crate::archive::Archive;
 use jetstream::backup::{EntryWriter, SequenceRanges};
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::RangeInclusive;
 
-/// The most JSON that a point may have.
+/// The maximum size of a point's JSON.
 const MAX_JSON_BYTES: usize = 192 << 20;
 
 /// The reason why a [`Point`] cannot be encoded or decoded.
@@ -77,7 +77,7 @@ pub(crate) fn check_parts(
     }
 }
 
-/// See the module.
+/// A restore point of one stream; see the module documentation.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Point {
     /// The stream's configuration, as its server reported it.
@@ -89,11 +89,12 @@ pub struct Point {
     /// The sequences that had a message.
     pub(crate) live: SequenceRanges,
     pub(crate) parts: Vec<Part>,
-    /// What the next request sends to get a partial snapshot. The Go server reports none.
+    /// The position that the next request sends to get a partial snapshot. The Go server reports no
+    /// position.
     pub(crate) position: Option<String>,
     /// Whether each segment has an object with the fingerprints of its messages.
     pub(crate) has_fingerprints: bool,
-    /// What an incomplete point lacks.
+    /// For an incomplete point, a description of the missing data.
     pub(crate) defect: Option<String>,
 }
 
@@ -114,7 +115,7 @@ impl Point {
         Ok(bytes)
     }
 
-    /// Decodes and checks a point, which may be hostile.
+    /// Decodes and validates a point. The input is untrusted.
     ///
     /// # Errors
     /// The point is malformed, inconsistent or too large.
@@ -175,8 +176,8 @@ impl Point {
         writer
     }
 
-    /// The state with the numbers of this point. An incomplete point has fewer messages than its
-    /// snapshot announced.
+    /// Returns the stream state with the message and consumer counts of this point. An incomplete
+    /// point has fewer messages than its snapshot announced.
     fn restored_json(&self) -> Value {
         let mut state = Value::Object(self.state.clone());
         if self.live.count() == 0 && state["messages"] != 0 {

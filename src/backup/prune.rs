@@ -37,7 +37,8 @@ pub(crate) fn prune(
     for chain in chains.iter().filter(|chain| chain.began < anchor.chain.began) {
         match repository.last_point(std::slice::from_ref(chain), None, &Kind::ALL)? {
             Some(last) if last.time < anchor.time => expired.push(chain),
-            // This needs no read-back, which a bucket that lists empty folders would cause each time.
+            // This case needs no read-back. Otherwise a bucket that lists empty folders would cause
+            // a read-back in every run.
             None if now.saturating_since(chain.began) > ABANDONED_AFTER => {
                 remove_chain(repository, chain, Timestamp::ZERO)?;
             }
@@ -72,8 +73,8 @@ fn remove_chain(repository: &Repository, chain: &Chain, before: Timestamp) -> Re
     for point in points.iter().rev() {
         storage.delete(&point.object)?;
     }
-    // A run that adds a point then checks that the previous point still exists. So either that run
-    // withdraws its point, or this listing shows the point.
+    // After a run has added a point, it checks that the previous point still exists. Therefore,
+    // either that run withdraws its new point, or this listing shows the new point.
     if !repository.points(chain)?.is_empty() {
         return Ok(false);
     }

@@ -1,5 +1,6 @@
-//! Saving and pruning against a model of the Go server and a repository in memory, with a fault or a
-//! second run at every access. `tests/jetstream_cluster/backup_tool.rs` uses real servers.
+//! Tests saving and pruning against a model of the Go server and an in-memory repository, with a
+//! fault or a concurrent run injected at every access. `tests/jetstream_cluster/backup_tool.rs`
+//! uses real servers.
 
 use crate::archive::temporary_file;
 use crate::error::{Error, Result};
@@ -30,12 +31,13 @@ type Hook = Box<dyn FnMut() -> Result<()>>;
 struct State {
     messages: Messages,
     last: u64,
-    /// Each of the next snapshots omits one of these: the message is removed during the snapshot.
+    /// Messages that are removed during a snapshot. Each of the next snapshots omits one of these
+    /// messages.
     removed_meanwhile: Vec<u64>,
     /// Consumers that the snapshots omit.
     consumers: BTreeSet<String>,
     seconds: i64,
-    /// What the stream held at each snapshot.
+    /// The stream's contents at each snapshot.
     history: BTreeMap<Timestamp, Messages>,
     objects: BTreeMap<String, Vec<u8>>,
 }

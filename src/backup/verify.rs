@@ -60,8 +60,9 @@ pub(crate) fn private_directory() -> Result<tempfile::TempDir> {
     created.map_err(temporary_file_error)
 }
 
-/// The configuration for one server with little memory, without the settings by which time adds or
-/// removes messages, or by which the stream would store the trial's own requests and advisories.
+/// Returns the stream configuration for a trial restore on a single server with little memory. The
+/// configuration omits the settings that add or remove messages over time, and the settings that
+/// would make the stream store the trial's own requests and advisories.
 fn trial_config(point: &Point) -> Map<String, Value> {
     let mut config = point.config.clone();
     let timed = ["max_age", "allow_msg_ttl", "subject_delete_marker_ttl", "allow_msg_schedules"];
@@ -118,7 +119,8 @@ fn compare(
     Ok(())
 }
 
-/// What a consumer will deliver. Servers differ in what they remember of removed messages.
+/// The messages that a consumer will still deliver. Only these are compared, because servers differ
+/// in the state that they keep for removed messages.
 struct Position {
     /// The first message that was never delivered.
     next: Option<u64>,

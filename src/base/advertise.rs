@@ -15,7 +15,7 @@ pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
 /// The reason why a `host:port` text is invalid, in the Go server's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
-    /// Nothing was given.
+    /// The text is empty.
     #[error("no hostport specified")]
     Empty,
     /// The text does not split into host and port.
@@ -83,12 +83,12 @@ pub struct ConnectUrls {
     pub is_unresolved: bool,
 }
 
-/// Determines what to advertise: the configured text if there is one, every reachable address if
-/// the listener accepts on all, else its own address. `port` is the one listened on, `interfaces`
-/// are this machine's addresses.
+/// Determines the addresses to advertise: the configured address if there is one, all reachable
+/// addresses if the listener is bound to a wildcard address, and otherwise the listener's own
+/// address. `port` is the listener's port, and `interfaces` are this machine's addresses.
 ///
 /// # Errors
-/// When the configured text is not `host[:port]`.
+/// The configured text is not `host[:port]`.
 pub fn connect_urls(
     advertise: &str,
     host: &str,
@@ -128,7 +128,7 @@ mod tests {
         let table = [
             ("hub.test:80", "hub.test", 80),
             ("  hub.test :  80 ", "hub.test", 80),
-            // No port, zero and -1 stand for the default.
+            // A missing port, zero and -1 select the default port.
             ("hub", "hub", 4222),
             ("  hub ", "hub", 4222),
             ("hub:0", "hub", 4222),

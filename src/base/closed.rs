@@ -2,7 +2,8 @@
 
 macro_rules! closed_states {
     ($($number:literal $name:ident $text:literal,)*) => {
-        /// The reason for which a connection was closed. The first one recorded wins.
+        /// The reason for which a connection was closed. If several reasons occur, the first is
+        /// kept.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u8)]
         pub enum ClosedState {

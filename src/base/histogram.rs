@@ -8,7 +8,8 @@ pub(crate) const CLASSES: usize = 12;
 /// The upper bound of the first bucket in a histogram of durations, in nanoseconds.
 pub const FIRST_NANOS: u64 = 1_000;
 
-/// Counts values in buckets (classes). Each bucket's upper bound is four times the previous one.
+/// Counts values in buckets (classes). Each bucket's upper bound is four times the bound of the
+/// previous bucket.
 #[derive(Debug)]
 pub struct Histogram {
     first: u64,
@@ -21,7 +22,7 @@ pub struct Histogram {
 pub struct Snapshot {
     /// The upper bound of each bucket, with the cumulative number of values up to that bound.
     pub classes: Vec<(u64, u64)>,
-    /// How many values there were.
+    /// The total number of values.
     pub count: u64,
     /// The sum of all values.
     pub sum: u64,

@@ -28,7 +28,7 @@ pub fn git_commit() -> &'static str {
     GIT_COMMIT.get().copied().unwrap_or("")
 }
 
-/// This server's own version and commit, for people: `0.1.0 (1927fd7)`.
+/// Returns this server's own version and commit in a readable form: `0.1.0 (1927fd7)`.
 pub fn own_version() -> String {
     match git_commit() {
         "" => OWN_VERSION.to_owned(),

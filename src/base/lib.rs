@@ -24,7 +24,7 @@
 
 #![warn(unreachable_pub)]
 
-// First, so that its macros are in scope in the other modules.
+// Declared first, so that its macros are in scope in the other modules.
 #[macro_use]
 pub mod logging;
 

@@ -9,7 +9,7 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
-/// Connections that may wait to be accepted; the kernel limits it further.
+/// The maximum number of connections that may wait to be accepted. The kernel may lower this limit.
 const BACKLOG: i32 = 4096;
 
 /// A listener could not be opened.
@@ -38,7 +38,7 @@ impl ListenError {
         join_host_port(&self.host, port)
     }
 
-    /// Advice for the operator; `option` says how another port is chosen.
+    /// Returns advice for the operator. `option` is the option that selects another port.
     pub fn hint(&self, option: &str) -> Option<String> {
         let Reason::System(_, error) = &self.reason else { return None };
         let port = self.port;

@@ -1,8 +1,8 @@
 //! Decoding and checking of the textual form of NATS keys.
 //!
 //! A key is base32 text over `prefix ‖ payload ‖ crc16`. This module only reads that text: it
-//! answers "is this a public key of that type" for the configuration and hands out the decoded
-//! bytes. Making keys, signing and sealing live elsewhere.
+//! checks for the configuration whether a text is a public key of a given type, and returns the
+//! decoded bytes. Other modules create keys, sign and seal.
 
 use data_encoding::BASE32_NOPAD;
 
@@ -54,7 +54,7 @@ impl KeyType {
 /// The prefix byte that marks a seed; the type of the key follows in the next five bits.
 const SEED_PREFIX: u8 = 18 << 3;
 
-/// The reason why a key's text was refused. The texts are the ones that operators know.
+/// The reason why a key's text was refused. The texts match the Go server's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not base32, or too short to hold a prefix and a checksum.
@@ -153,7 +153,7 @@ pub fn verifier(text: &str) -> Option<nkeys::KeyPair> {
 mod tests {
     use super::*;
 
-    /// Makes the text of a key, for tests only: the product never encodes here.
+    /// Encodes a key as text. Only tests use this function.
     fn encode(head: &[u8], payload: &[u8]) -> String {
         let mut raw = [head, payload].concat();
         raw.extend_from_slice(&crc16(&raw).to_le_bytes());

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A thread is stuck when one piece of its work takes this long. It is twice the time that a
+/// A thread is considered stuck when one task takes this long. The value is twice the time that a
 /// request waits for JetStream.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 const IDLE: u64 = u64::MAX;
@@ -23,7 +23,7 @@ impl Progress {
         Progress { epoch: now, began: AtomicU64::new(IDLE) }
     }
 
-    /// Records that the thread begins a piece of work, which ends the one before.
+    /// Records that the thread begins a task, which also ends the previous task.
     pub fn begin(&self, now: Instant) {
         self.began.store(self.seconds(now), Ordering::Relaxed);
     }
@@ -33,7 +33,8 @@ impl Progress {
         self.began.store(IDLE, Ordering::Relaxed);
     }
 
-    /// Whether the thread has been at one piece of work for too long, or has died in it.
+    /// Returns whether the thread has been working on one task for too long, or has died during the
+    /// task.
     pub fn is_stuck(&self, now: Instant) -> bool {
         self.seconds(now).saturating_sub(self.began.load(Ordering::Relaxed)) > STUCK_AFTER.as_secs()
     }

@@ -1,5 +1,5 @@
-//! docs/runbook.md as a web page, which the monitoring port and the console serve. Each problem
-//! links to its section, also where there is no repository.
+//! docs/runbook.md as a web page, which the monitoring port and the console serve. Each problem can
+//! therefore link to its section, even if the repository is not accessible.
 //!
 //! The conversion knows only the Markdown that the runbook uses. The page has no styles, because the
 //! console's content security policy allows no inline styles.

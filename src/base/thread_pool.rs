@@ -1,5 +1,5 @@
 //! A thread pool for work that blocks on the network. A thread is started when no thread is free
-//! for a job, and exits when idle, so most servers never have one.
+//! for a job, and exits when idle, so most servers never start such a thread.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// A thread that had nothing to do for this long ends.
+/// A thread exits after it has been idle for this long.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// Which of the waiting jobs a free thread takes.
 #[derive(Clone, Copy, Debug)]
 pub enum Order {
-    /// The oldest. The caller bounds how many wait.
+    /// The oldest job. The caller must limit the number of waiting jobs.
     OldestFirst,
-    /// The newest. If more than this many jobs are queued, the oldest is dropped.
+    /// The newest job. If more than this many jobs are queued, the oldest job is dropped.
     NewestFirst(usize),
 }
 
-/// A pool that gives jobs of type `J` to one function. Dropping it stops it.
+/// A pool that passes jobs of type `J` to one function. Dropping the pool stops it.
 pub struct ThreadPool<J>(Arc<SharedPool<J>>);
 
 struct SharedPool<J> {
@@ -73,7 +73,7 @@ impl<J: Send + 'static> ThreadPool<J> {
             let thread = std::thread::Builder::new().name(shared.name.to_owned());
             match thread.spawn(move || shared.run()) {
                 Ok(_) => state.threads += 1,
-                // The existing threads will get to it.
+                // The existing threads will run the job.
                 Err(_) if state.threads > 0 => {}
                 Err(error) => return Err(error),
             }
@@ -87,7 +87,8 @@ impl<J: Send + 'static> ThreadPool<J> {
 }
 
 impl<J> ThreadPool<J> {
-    /// Drops the waiting jobs. The threads end after their current ones, and are not waited for.
+    /// Drops the waiting jobs. The threads exit after their current jobs, and this call does not
+    /// wait for them.
     pub(crate) fn stop(&self) {
         let mut state = self.0.state.lock();
         state.stopped = true;

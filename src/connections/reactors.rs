@@ -1,4 +1,5 @@
-//! The reactors as other threads see them: their mailboxes, their load, the length of their passes.
+//! The view that other threads have of the reactors: their mailboxes, their load, and the duration
+//! of their event loop passes.
 
 use super::worker::ReactorMessage;
 use eventloop::{Sender, Token};
@@ -21,7 +22,7 @@ pub struct Reactors {
 }
 
 impl Reactors {
-    /// Creates the state for one reactor per processor; none runs yet.
+    /// Creates the state for one reactor per processor; the reactors are not started yet.
     pub(super) fn new() -> Reactors {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
         Reactors {

@@ -1,4 +1,4 @@
-//! The server as connections see it: the core, with the reactors, the ports and the links.
+//! The server state that connections use: the core, the reactors, the ports and the links.
 
 use super::links::{Cluster, Gateways, Leafnodes};
 use super::reactors::Reactors;
@@ -18,7 +18,7 @@ use parser::compat::json_write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 
-/// A port on which the reactors accept connections. It decides the kind of connection.
+/// A port on which the reactors accept connections. The port determines the kind of connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listener {
     /// For clients.
@@ -135,7 +135,7 @@ impl ServerConnections {
         }
     }
 
-    /// Prepares the ports; none is open yet.
+    /// Prepares the state of the ports, without opening them.
     ///
     /// # Errors
     /// Certificates are unusable.
@@ -232,7 +232,7 @@ impl ServerConnections {
         }
     }
 
-    /// TLS of all ports that have any.
+    /// Returns the TLS configurations of all ports that use TLS.
     pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
         let websocket = self.websocket.as_ref().and_then(|port| port.tls());
         let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
@@ -275,7 +275,7 @@ impl ServerConnections {
         self.ocsp.restart_cache(&self.core().options(), verifies);
     }
 
-    /// Appends the INFO line for a client; `edit` changes what it says.
+    /// Appends the INFO line for a client; `edit` can modify its fields first.
     pub(crate) fn write_info(
         &self,
         out: &mut Vec<u8>,
@@ -294,7 +294,7 @@ impl ServerConnections {
             info.tls_available = tls;
             info.host.clone_from(&port.host);
             info.port = port.address().map_or(0, |address| address.port().into());
-            // The default URLs are those of the plain client port.
+            // By default, INFO lists the URLs of the plain client port.
             info.connect_urls = self.websocket_urls();
         }
         if client.kind == ConnectionType::InProcess {

@@ -267,7 +267,7 @@ fn a_leafnode_needs_permission_to_use_a_local_consumers_ack_subject_as_reply() {
     let login = |user: &str| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\"}}\r\n");
     let service = rig.connect(Listener::Client, &(login("a") + "SUB ok 1\r\n"));
     let leaf = rig.connect(Listener::Leaf, &login("r"));
-    // The peer's own subscription proves nothing.
+    // A subscription of the peer itself does not grant the permission.
     rig.ask(leaf, "LS+ $JS.ACK.S.extended.>\r\nLS+ $JS.ACK.S.local.>\r\n");
     for (names, arrives) in [
         ("S.local", false),

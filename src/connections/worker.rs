@@ -148,7 +148,8 @@ impl Connection {
     }
 }
 
-/// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
+/// The source of a new connection. For a link, `Some` means that this server dialed it, and `None`
+/// that this server accepted it.
 pub enum ConnectionOrigin {
     /// A client, accepted by one of the client listeners.
     Client(Listener),
@@ -220,7 +221,8 @@ fn accept_client(
 }
 
 /// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is
-/// the write deadline of its block, or zero for the server's.
+/// the write deadline from the link's configuration block; zero selects the server's write
+/// deadline.
 fn link_limits(server: &ServerCore, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
@@ -263,7 +265,7 @@ impl Worker {
         ReactorContext { fanout, traffic, message }
     }
 
-    /// Takes over a socket, and runs the connection that `origin` asks for on it.
+    /// Takes over a socket, and starts the kind of connection that `origin` specifies.
     fn adopt(
         &self,
         core: &mut Core<Worker>,
@@ -369,7 +371,7 @@ impl Worker {
             return Connection::Leaf(Box::new(leaf));
         }
 
-        // Not for leafnodes, which may add compression below the frames.
+        // Leafnodes are excluded, because they may add a compression layer below the frames.
         if let Some(framer) = upgrade.framing.framer() {
             io.set_framer(framer);
         }

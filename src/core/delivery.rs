@@ -59,8 +59,8 @@ const CACHE_BYTES: usize = 64 * 1024 * 1024;
 /// Longer subjects are not stored in the sublist's cache, because every change of a wildcard
 /// subscription scans that whole cache.
 const MAX_SHARED_SUBJECT_BYTES: usize = 256;
-/// The number of slots that are searched for stale entries whenever a lookup finds a stale entry; a
-/// power of two.
+/// The number of slots that are searched for further stale entries whenever a lookup finds a stale
+/// entry. Must be a power of two.
 const SWEPT_SLOTS: usize = 32;
 /// How often a thread empties its match caches.
 const CACHE_LIFETIME_MS: u64 = 60_000;
@@ -89,7 +89,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether it is a network connection, whose reads can be paused.
+    /// Returns whether this kind is a network connection, whose reads can be paused.
     pub(crate) fn is_connection(self) -> bool {
         match self {
             Kind::Client | Kind::Router | Kind::Gateway | Kind::Leaf => true,
@@ -115,21 +115,23 @@ pub struct Origin<'a> {
     pub spoke: bool,
     /// The leaf cluster that the message comes from, or empty.
     pub cluster: &'a [u8],
-    /// The queue groups chosen by the server that sent it; only for links.
+    /// The queue groups that the sending server has chosen. Used only for messages from links.
     pub queues: &'a [&'a [u8]],
     /// How many times the message was forwarded for `queues`. Only a route or a hub that this
     /// server dialed may set this count, because a tenant's leafnode could use it to hide its
     /// messages from streams and plain subscribers.
     pub detours: Detours,
     /// The message is a routed reply whose prefix this server has stripped. All queue groups are
-    /// eligible, whichever the sender chose, and the message may cross one more route or gateway.
+    /// eligible, regardless of which groups the sender chose, and the message may cross one more
+    /// route or gateway.
     pub redirected: bool,
     /// A mapping has changed the subject, so the sender could not know which queue groups match.
     pub mapped: bool,
     /// For a delivery: the sender may not publish on the shown subject, because a leafnode's
     /// permissions or an import along the path do not cover that subject.
     pub shows_forbidden: bool,
-    /// The client that sent it, if any; services of other accounts receive its details.
+    /// The client that sent the message, if any. Services in other accounts receive this client's
+    /// details.
     pub client: Option<&'a Arc<ClientShared>>,
 }
 
@@ -186,8 +188,8 @@ pub struct Message<'a> {
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
-    /// The sizes as the publisher wrote them, which clients get unchanged. Without them, the sizes
-    /// are written from `header_len` and the payload.
+    /// The size fields as the publisher wrote them, which are sent to clients unchanged. If they
+    /// are absent, the sizes are formatted from `header_len` and the payload.
     pub digits: Option<SizeDigits<'a>>,
     /// Headers, body, CR LF.
     pub payload_crlf: &'a [u8],
@@ -283,22 +285,24 @@ pub struct DeliveryOutcome {
 #[derive(Clone, Copy, Default)]
 struct SlotTags {
     cached: u32,
-    /// The tag of the last subject that found the slot occupied. A subject evicts another subject
-    /// only on its second lookup, so that rarely repeated subjects do not pay for storing results.
+    /// The tag of the last subject that found the slot occupied. A subject evicts the cached
+    /// subject only on its second lookup, so that no time is spent on storing results for subjects
+    /// that rarely repeat.
     candidate: u32,
 }
 
 /// An entry of one thread's match cache: a subject and its matches.
 ///
-/// Users of the cache clone the entry's `Arc`, which only this thread touches. The `Arc` inside
-/// comes from the sublist's cache, so all threads that publish to the subject would write its
-/// reference count.
+/// Users of the cache clone the entry's own `Arc`, which only this thread touches. They avoid the
+/// inner `Arc`, which comes from the sublist's cache: all threads that publish to the subject would
+/// contend on its reference count.
 pub struct CachedMatch {
     account: u32,
     generation: u64,
     subject: Vec<u8>,
     matches: Arc<Matches<Arc<Subscription>>>,
-    /// Whether the subject is that of a pull request, so that other requests need not be searched.
+    /// Whether the subject is the subject of a pull request. Caching this saves a search of the
+    /// subject for every other request.
     pub is_pull: bool,
 }
 
@@ -351,7 +355,7 @@ pub struct Fanout {
     /// Drop messages for destinations that are nearly full, instead of applying backpressure to the
     /// publisher.
     pub drop_when_gated: bool,
-    /// Trace what is delivered; set for each read batch.
+    /// Write a protocol trace of each delivery. Set for each read batch.
     pub trace: bool,
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
@@ -408,11 +412,12 @@ impl Fanout {
 
     /// A number below `n`, evenly distributed.
     fn pick(&mut self, n: usize) -> usize {
-        // Multiplying instead of dividing.
+        // Multiply instead of dividing, which is faster.
         ((u64::from(self.random_bits()) * n as u64) >> 32) as usize
     }
 
-    /// The cached matches of a subject, or its hash if it is not worth caching yet.
+    /// Returns the cached matches of a subject, or the subject's hash if the subject is not worth
+    /// caching yet.
     #[inline]
     pub fn matches(
         &mut self,
@@ -663,8 +668,8 @@ impl Fanout {
                     }
                 }
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
-                    // Reset the count here, so that messages that stay in the account do not pay
-                    // for it.
+                    // Reset the count here, so that the reset costs nothing for messages that stay
+                    // in the account.
                     if !crosses && self.hops.is_empty() {
                         self.crossings = 0;
                     }
@@ -695,7 +700,8 @@ impl Fanout {
         {
             add_expected_link(&mut links, &way.link, origin);
         }
-        // Links come last, so that each gets one copy with all the queue groups chosen for it.
+        // Links come last, so that each link gets one copy that lists all the queue groups chosen
+        // for that link.
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
@@ -786,15 +792,15 @@ impl Fanout {
             QueueReceiver::Here => true,
             QueueReceiver::Nobody => false,
             QueueReceiver::There(sub) => {
-                // The link is served later; assume that it accepts the message, since it is in the
-                // sublist.
+                // The link is served later; assume that it accepts the message, since its
+                // subscription is in the sublist.
                 add_link(links, sub, Some(group.name()), origin);
                 true
             }
         }
     }
 
-    /// Stages the message for a client of MQTT, in its own protocol.
+    /// Stages the message as an MQTT packet for an MQTT client.
     #[expect(clippy::too_many_arguments)] // The same arguments as for other clients.
     #[inline]
     fn serve_mqtt(
@@ -824,7 +830,7 @@ impl Fanout {
     }
 
     /// Whether the message being delivered was published in another account, and is not stored in
-    /// this one.
+    /// the current account.
     #[inline]
     pub fn comes_from_another_account(&self, origin: &Origin<'_>) -> bool {
         origin.via == Via::StreamImport || self.hops.last().is_some_and(|hop| !hop.is_stored)
@@ -877,7 +883,7 @@ impl Fanout {
         result.is_ok()
     }
 
-    /// Stages the message for a client, unless the subscription does not take it.
+    /// Stages the message for a client, unless the subscription rejects the message.
     #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be destructured.
     #[inline]
     fn serve_client(
@@ -1057,8 +1063,9 @@ impl Fanout {
         }
     }
 
-    /// Takes the deliveries since the last call: those in the publisher's account, and those in
-    /// other accounts, which have already counted them.
+    /// Returns and resets the delivery counts: first the deliveries in the publisher's account,
+    /// then the deliveries in other accounts. The other accounts have already counted their
+    /// deliveries.
     pub fn take_traffic(&mut self) -> (TrafficBatch, TrafficBatch) {
         (std::mem::take(&mut self.traffic), std::mem::take(&mut self.elsewhere))
     }

@@ -32,7 +32,7 @@ pub enum Destination {
     Internal(Endpoint),
     /// A connection to another server: a route, gateway or leafnode.
     Link(Remote),
-    /// A subscription in another account, which imports a stream of this one.
+    /// A subscription in another account, which imports a stream of this account.
     Shadow(Box<Shadow>),
     /// A service of another account.
     Service(Arc<ServiceImport>),
@@ -40,13 +40,13 @@ pub enum Destination {
     Responses(Arc<Responses>),
 }
 
-/// The stand-in, in an exporting account, for a subscription of the importing account.
+/// A subscription in an exporting account that represents a subscription of the importing account.
 pub struct Shadow {
     /// The stream import.
     pub import: Arc<StreamImport>,
     /// The account that imports.
     pub importer: Arc<Account>,
-    /// The importer's subscription, which holds the state for both.
+    /// The importer's subscription, which holds the state for itself and for the shadow.
     pub parent: Arc<Subscription>,
 }
 
@@ -65,7 +65,7 @@ pub struct Subscription {
     subject_len: u32,
     /// Length of the queue group plus one; zero without one.
     queue_len: u32,
-    /// The destination of its messages.
+    /// The destination of the subscription's messages.
     pub to: Destination,
     delivered: AtomicI64,
     /// Deliveries after which the subscription ends; zero means never.
@@ -131,9 +131,9 @@ impl Subscription {
 
     /// Returns whether the receiver's queue is so full that JetStream consumers must wait.
     ///
-    /// That applies to receivers that cannot slow a consumer down themselves: a stream, an MQTT
-    /// device, and a link, which other accounts share. A NATS client has pull requests and flow
-    /// control for that.
+    /// The check applies to receivers that cannot slow a consumer down themselves: a stream, an
+    /// MQTT device, and a link, which other accounts share. A NATS client uses pull requests and
+    /// flow control instead.
     pub fn is_backed_up(&self) -> bool {
         match &self.to {
             Destination::Internal(endpoint) => endpoint.is_backed_up(),

@@ -15,7 +15,8 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     nats_backup::run(arguments, start_trial_server)
 }
 
-/// The limits admit any stream. A `max_bytes` may exceed this machine's disk.
+/// Starts a server whose limits admit any stream, even a stream whose `max_bytes` exceeds this
+/// machine's disk.
 fn start_trial_server(store: &Path) -> Result<Connector, Box<dyn std::error::Error>> {
     let text = format!(
         "max_payload: 64MB, max_pending: 256MB\n\

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-/// How often [`EmbeddedServer::wait_until_ready`] checks.
+/// The polling interval of [`EmbeddedServer::wait_until_ready`].
 const READY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An error from parsing a configuration, starting or reloading. The text is the one that the
@@ -126,7 +126,7 @@ impl Builder {
     }
 
     /// Passes the log to `sink` in place of the configured destination. The server's threads call
-    /// it, so it must not block, panic or call the server.
+    /// `sink`, so `sink` must not block, panic or call the server.
     pub fn log(self, sink: impl Fn(Level, &str) + Send + Sync + 'static) -> Builder {
         Builder { log: Some(Box::new(sink)), ..self }
     }
@@ -144,8 +144,8 @@ impl Builder {
     /// Starts the server, and returns when it accepts clients.
     ///
     /// # Errors
-    /// The configuration is invalid, or a port or the store cannot be opened. Nothing keeps running
-    /// then.
+    /// The configuration is invalid, or a port or the store cannot be opened. In that case,
+    /// everything that was started is stopped again.
     pub fn start(self) -> Result<EmbeddedServer, Error> {
         super::build_output::install();
         let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
@@ -177,12 +177,12 @@ impl Builder {
     }
 }
 
-/// A running server. Dropping it shuts it down.
+/// A running server. Dropping this value shuts the server down.
 #[must_use]
 pub struct EmbeddedServer(Arc<Server>);
 
 impl EmbeddedServer {
-    /// Where the client port listens, if it is open.
+    /// Returns the address of the client port, if the port is open.
     pub fn client_address(&self) -> Option<SocketAddr> {
         self.0.core().address()
     }

@@ -111,7 +111,7 @@ pub enum ReloadError {
     /// The new account resolver cannot be used.
     #[error(transparent)]
     Resolver(#[from] ResolverError),
-    /// The resolver does not know this account, which is to get a dedicated route.
+    /// The resolver does not know this account, which is configured to have a dedicated route.
     #[error("unable to add account {0:?} to the list of dedicated routes: {1}")]
     PinnedAccount(String, #[source] AccountFetchError),
     /// The mappings of an account are invalid.

@@ -40,11 +40,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server that does not listen yet. The options have their defaults and are validated.
+    /// Creates a server that does not listen yet. The options must be validated and have their
+    /// defaults applied.
     ///
     /// # Errors
-    /// When the system gives no randomness for the server's keys, the configured system account
-    /// does not exist, or certificates are unusable.
+    /// The system provides no randomness for the server's keys, the configured system account does
+    /// not exist, or certificates are unusable.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<Server>, StartError> {
         let core = ServerCore::new(options.clone(), log.clone())?;
         let connections = ServerConnections::new(core.clone())?;

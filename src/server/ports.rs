@@ -190,7 +190,7 @@ impl Server {
         Ok(opened.map(|(listener, _)| TcpListener::from_std(listener)))
     }
 
-    /// Connects to the servers that this one is a leafnode of.
+    /// Connects to the hubs of this server's leafnode remotes.
     pub(super) fn start_leafnodes(self: &Arc<Server>) -> io::Result<()> {
         let Some(leafnodes) = self.connections().leafnodes.get().cloned() else { return Ok(()) };
         let options = self.core().options();

@@ -143,7 +143,8 @@ impl Server {
             self.core().lifetime.spawn(&format!("reactor-{index}"), move || {
                 let mut worker = Worker::new(server.clone(), index);
                 if let Err(e) = reactor.run(&mut worker) {
-                    // Only a permanent poll failure gets here; the reactor's connections are lost.
+                    // This point is reached only after a permanent failure of the poll. The
+                    // reactor's connections are then lost.
                     log_error!(server.core().log, "Reactor {index} failed: {e}");
                 }
             })?;

@@ -11,19 +11,21 @@ use std::time::Duration;
 /// How long a shutdown waits for MQTT connections to close and for their sessions to be stored.
 const MAX_WILL_WAIT: Duration = Duration::from_secs(1);
 /// The time between closing clients and closing the gateways that bring their replies. A client
-/// that reconnects sends requests at once, and backs off for long if a reply is lost.
+/// that reconnects sends requests immediately, and backs off for a long time if a reply is lost.
 const GATEWAY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Server {
-    /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
-    /// Returns when all that is done; a second call waits for the first one.
+    /// Stops the server: closes the listeners, flushes and closes the connections, and ends the
+    /// threads. Returns when the shutdown is complete. A second call waits for the first call to
+    /// finish.
     pub fn shutdown(&self) {
         if !self.core().lifetime.begin_shutdown() {
             return self.wait_for_shutdown();
         }
         log_notice!(self.core().log, "Initiating Shutdown...");
 
-        // Before closing connections, so that subscribers still receive the shutdown event.
+        // Do this before closing the connections, so that subscribers still receive the shutdown
+        // event.
         if let Some(system) = self.services().system() {
             system.shut_down();
         }

@@ -36,7 +36,7 @@ pub mod system;
 use jetstream_util::base62::short_hash;
 use nats_core::server::ServerCore;
 
-/// A new reply subject for a request of this server, below `$SYS._INBOX.<its hash>`.
+/// Returns a new reply subject for a request of this server, below `$SYS._INBOX.<server hash>`.
 fn reply_subject(server: &ServerCore) -> String {
     format!("$SYS._INBOX.{}.{}", short_hash(&server.info().server_name), server.random_text(8))
 }

@@ -88,12 +88,12 @@ impl ServerServices {
         self.account_loader.get()
     }
 
-    /// Where monitoring is served, if it is.
+    /// Returns the address of the monitoring port, if the port is open.
     pub fn monitor_address(&self) -> Option<SocketAddr> {
         self.monitor.port.get().map(|port| port.address)
     }
 
-    /// Where profiles are served, if they are.
+    /// Returns the address of the profiling port, if the port is open.
     pub fn profiling_address(&self) -> Option<SocketAddr> {
         self.profiling.get().map(|port| port.address)
     }
@@ -107,7 +107,7 @@ impl ServerServices {
     /// a TPM has unsealed.
     ///
     /// # Errors
-    /// When JetStream cannot run.
+    /// JetStream cannot be started.
     pub fn run_jetstream(self: &Arc<Self>, options: &Options) -> Result<(), jetstream::StartError> {
         let Some(handle) = jetstream::start(self, options)? else { return Ok(()) };
         let domain = handle.settings().domain.clone().unwrap_or_default();

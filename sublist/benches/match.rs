@@ -1,9 +1,9 @@
 //! Benchmarks of matching, subscribing and unsubscribing.
 //!
-//! `hit` is a subject in the shared result cache, `miss` one that is not. `scattered` spreads
-//! subscriptions over subjects of five tokens with mostly unique ones; misses walk through
-//! them in an order no cache can foresee. `eight_words` is 8 + 8² + … + 8⁵ subjects over
-//! eight words, and three wildcards.
+//! `hit` matches a subject that is in the shared result cache, and `miss` matches a subject that is
+//! not. `scattered` spreads subscriptions over subjects of five mostly unique tokens, and its
+//! misses visit the subjects in an order that no cache can predict. `eight_words` has 8 + 8² + … +
+//! 8⁵ subjects made of eight words, and three wildcard subscriptions.
 
 // The macro below makes a public function without documentation.
 #![allow(missing_docs)]
@@ -44,7 +44,7 @@ fn member(subject: &str, queue: &str) -> Arc<Sub> {
     Arc::new(Sub { subject: subject.as_bytes().into(), queue: Some(queue.as_bytes().into()) })
 }
 
-/// A number that looks random, the same for the same input.
+/// Returns a pseudo-random number that depends only on the input.
 fn scramble(n: usize) -> usize {
     let mut x = (n as u64).wrapping_add(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

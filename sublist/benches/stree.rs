@@ -1,7 +1,7 @@
 //! The subject tree at a million subjects, and the memory it takes for them.
 //!
-//! The subjects have three shapes: readings spread at random over 128 meters, keys dealt in turn to
-//! 640 buckets, and orders with long random identifiers.
+//! The subjects have three shapes: readings spread at random over 128 meters, keys distributed
+//! round robin over 640 buckets, and orders with long random identifiers.
 
 // The functions that criterion's macros make public carry no documentation.
 #![allow(missing_docs)]
@@ -14,7 +14,8 @@ use sublist::stree::SubjectTree;
 /// Unoptimised builds only show that the bench runs, so they store less.
 const SUBJECTS: u64 = if cfg!(debug_assertions) { 50_000 } else { 1_000_000 };
 
-/// A multiplicative scramble: the same subjects in every run, in no order the tree could exploit.
+/// A multiplicative scramble: the same subjects in every run, in an order that the tree cannot
+/// exploit.
 fn scrambled(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
 }

@@ -7,7 +7,7 @@ pub(crate) struct Arena<T> {
     chunks: Vec<Vec<T>>,
 }
 
-/// Items per chunk; a power of two, so that finding one is a shift and a mask.
+/// Items per chunk; a power of two, so that finding an item takes only a shift and a mask.
 const CHUNK: usize = 1 << 12;
 
 impl<T> Arena<T> {

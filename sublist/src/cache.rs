@@ -1,7 +1,7 @@
 //! The shared result cache: published subject to match result, negative results included.
 //!
-//! It is sharded so that hits on different subjects do not contend; a hit takes one shard's read
-//! lock. The shards also hold the match counters, for the same reason.
+//! The cache is sharded so that hits on different subjects do not contend; a hit takes one shard's
+//! read lock. The shards also hold the match counters, for the same reason.
 //!
 //! The cache does not detect stale entries itself. The sublist stores results only while it holds
 //! the trie's lock, and updates or drops entries under the trie's write lock, before it publishes
@@ -27,9 +27,9 @@ pub(crate) const CACHE_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 const SHARDS: usize = 16;
 
-/// When a subscription is added, a larger cached result that is still in use is dropped rather than
-/// copied: otherwise n subscribers to one subject cost n² copies. A subscription with a higher
-/// weight drops all results that it matches.
+/// When a subscription is added, a cached result that is larger than this and still in use is
+/// dropped instead of copied. Otherwise n subscribers to one subject would cost n² copies. A
+/// subscription whose weight exceeds this value drops all results that it matches.
 const COPY_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -255,8 +255,8 @@ impl<S: Subscriber> ResultCache<S> {
         }
     }
 
-    /// Calls `keep` on each entry whose subject matches `filter`. It may modify the entry, or
-    /// return false to drop it.
+    /// Calls `keep` on each entry whose subject matches `filter`. `keep` may modify the entry, or
+    /// return `false` to drop it.
     fn for_affected(
         &self,
         hash: u64,
@@ -310,7 +310,8 @@ impl<S: Subscriber> ResultCache<S> {
     }
 
     fn shard(&self, hash: u64) -> Option<&Shard<S>> {
-        // Use the middle bits: the tables use the lowest and the highest.
+        // Use the middle bits of the hash, because the hash tables use the lowest and the highest
+        // bits.
         self.shards().get((hash >> 40) as usize % SHARDS)
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Edges {
     len: usize,
 }
 
-/// Node zero marks a free slot: it is the root, to which no edge leads.
+/// Node zero marks a free slot. That node is the root, to which no edge leads.
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
     hash: u32,
@@ -144,7 +144,8 @@ mod tests {
     #[ignore = "long"]
     fn edges_stay_findable_while_colliding_edges_are_inserted_and_removed() {
         let mut edges = Edges::new();
-        // Few different hashes, near the end of the table as well, so that runs wrap around.
+        // Use only a few different hashes, including some near the end of the table, so that probe
+        // runs wrap around.
         let hash = |node: u32| [0, 1, 6, 7, u32::MAX, u32::MAX - 8][node as usize % 6];
         let mut present = std::collections::BTreeSet::new();
         for step in 1..4000_u32 {

@@ -4,10 +4,10 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SublistError {
     /// The subject has an empty token or a `>` before the end, or a notification was requested for
-    /// a wildcard subject. The caller's fault.
+    /// a wildcard subject. This is the caller's mistake.
     #[error("sublist: invalid subject")]
     InvalidSubject,
-    /// The subscription to be removed is not there.
+    /// The subscription to be removed is not in the sublist.
     #[error("sublist: no matches found")]
     NotFound,
     /// The listener is registered for this subject and queue group already.

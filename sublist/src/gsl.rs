@@ -1,15 +1,15 @@
-//! The generic subject list: values kept under subjects with wildcards, and the queries that stores
-//! and consumers run on them (generic sublist).
+//! The generic subject list (generic sublist), which stores values under subjects that may have
+//! wildcards. Stores and consumers use it for their queries.
 //!
-//! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no
-//! lock of its own: a caller that shares a list must lock it.
+//! Unlike the subscription trie, the list has no queue groups, cache, statistics or notifications,
+//! and no lock of its own: a caller that shares a list must lock it.
 //!
 //! Matching advances all candidate nodes together, token by token, without backtracking, and the
-//! nodes live in a table. So the stack does not grow with the filters, which come from API
-//! requests. The time grows with their [`Patterns`].
+//! nodes live in a table. The stack depth is therefore independent of the filters, which come from
+//! API requests. The matching time grows with the filters' [`Patterns`].
 //!
-//! Invariant: every node but the root holds a value or leads to one that does, so the existence of
-//! a node implies interest. An insert that fails leaves no trace.
+//! Invariant: every node but the root holds a value or has a descendant that holds a value, so the
+//! existence of a node implies interest. A failed insert changes nothing.
 
 mod patterns;
 mod small_map;
@@ -29,10 +29,10 @@ const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 /// The reason why a subject list rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GenericSublistError {
-    /// The subject has an empty token, or one after `>`.
+    /// The subject has an empty token, or a token after `>`.
     #[error("gsl: invalid subject")]
     InvalidSubject,
-    /// The value is not there under that subject.
+    /// The value is not stored under that subject.
     #[error("gsl: no matches found")]
     NotFound,
 }
@@ -58,7 +58,7 @@ type Active = SmallVec<[NodeId; 4]>;
 struct Node<T> {
     values: SmallMap<T, ()>,
     literals: SmallMap<Box<[u8]>, NodeId>,
-    /// The node for `*`. Node 0 is the root, which is nobody's child.
+    /// The node for `*`. Node 0 is the root, which is never a child.
     partial: Option<NonZeroUsize>,
     /// The node for `>`.
     full: Option<NonZeroUsize>,
@@ -345,7 +345,7 @@ impl<T: Ord> GenericSublist<T> {
     ///
     /// # Panics
     ///
-    /// If an invariant does not hold, which would be a bug in this module.
+    /// Panics if an invariant does not hold, which would be a bug in this module.
     pub fn check_invariants(&self) {
         let mut reached = 0;
         let mut pending = vec![self.root];

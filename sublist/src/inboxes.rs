@@ -1,8 +1,9 @@
-//! Reply inboxes: subjects such as `_INBOX.abc.17`, of which clients use a new one for every
+//! Reply inboxes: subjects such as `_INBOX.abc.17`. Clients use a new reply subject for every
 //! request.
 //!
-//! A cache by subject never hits for them. But a client has one subscription, `_INBOX.abc.*`, for
-//! all of them, so one result holds for the whole inbox unless some subscription names a last token
+//! A cache by subject never hits for reply subjects. However, a client has one subscription,
+//! `_INBOX.abc.*`, for all its reply subjects. One match result is therefore valid for the whole
+//! inbox, unless a subscription has a literal last token
 //! ([`Sublist::match_inbox`](crate::Sublist::match_inbox)).
 
 use hashbrown::HashTable;
@@ -20,7 +21,7 @@ pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
 
 /// Which inboxes have literal subscriptions.
 ///
-/// The default inboxes of all client libraries begin with `_`, and are always known. Any other
+/// The default inboxes of all client libraries begin with `_`, and are always tracked. Any other
 /// subject may be in a custom inbox, but there may be millions of those subjects. So beyond
 /// [`MAX_CUSTOM`] inboxes, every custom inbox is assumed to have literal subscriptions, until no
 /// such subscription is left.

@@ -1,8 +1,8 @@
 //! All subscriptions of one subject: plain ones and queue groups.
 //!
-//! Most subjects have one subscription, which is stored inline. A second one moves both into a
-//! boxed set; when only one remains, it moves back inline. Every operation is O(1) in the number of
-//! subscriptions, except building a result.
+//! Most subjects have one subscription, which is stored inline. With a second subscription, both
+//! move into a boxed set. When only one subscription remains, it moves back inline. Every operation
+//! is O(1) in the number of subscriptions, except building a result.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -49,7 +49,7 @@ const LENGTH_WITHOUT_INDEX: usize = 32;
 pub(crate) enum Added {
     /// The first plain subscription, or the first of its queue group.
     First,
-    /// Not the first of its kind.
+    /// Another plain subscription, or another member of the queue group, was already present.
     Further,
     /// The subscription was already present; nothing changed.
     Duplicate,

@@ -1,11 +1,11 @@
 //! The sublist: the subscriptions of one account or one permission list, indexed by subject.
 //!
-//! Shared by all threads. Literal subscriptions are in a hash table, wildcard ones in a trie. One
-//! lock guards both: matches take it for reading, changes for writing. The shared result cache sits
-//! in front of them; see [`crate::cache`] for how it stays consistent. Callers may cache results
-//! themselves while the generation is unchanged. A change increments the generation only when no
-//! match can miss it, so a caller that reads the generation *before* matching never caches a stale
-//! result under the current generation.
+//! All threads share a sublist. Literal subscriptions are in a hash table, and wildcard
+//! subscriptions are in a trie. One lock guards both: matches take it for reading, changes for
+//! writing. The shared result cache sits in front of them; see [`crate::cache`] for how it stays
+//! consistent. Callers may cache results themselves while the generation is unchanged. A change
+//! increments the generation only when no match can miss it, so a caller that reads the generation
+//! *before* matching never caches a stale result under the current generation.
 //!
 //! The trie's own rules are in [`crate::trie`].
 
@@ -131,7 +131,7 @@ impl<S: Subscriber> Sublist<S> {
         self.cache.set_enabled(enabled);
     }
 
-    /// Adds a subscription. Adding one that is there already changes nothing, though it is
+    /// Adds a subscription. Adding a subscription that is already present changes nothing, but is
     /// counted as an insert. Fails when the subject is invalid for subscribing.
     pub fn insert(&self, subscriber: S) -> Result<(), SublistError> {
         let shape = subscription_shape(subscriber.subject()).ok_or(SublistError::InvalidSubject)?;
@@ -187,8 +187,8 @@ impl<S: Subscriber> Sublist<S> {
         let mut outcome = Ok(());
         while subscribers.peek().is_some() {
             let mut index = self.index.write();
-            // Invalidate first, because a notified listener may match immediately. Without a cached
-            // result, the listener waits for the lock.
+            // Invalidate first, because a notified listener may match immediately. The listener
+            // then finds no cached result, and waits for the lock.
             self.cache.clear();
             self.generation.fetch_add(1, Ordering::Release);
 
@@ -336,18 +336,18 @@ impl<S: Subscriber> Sublist<S> {
         counts
     }
 
-    /// A number that grows with every change, after the change is visible. Read it before a
-    /// match; the result is valid as long as the number stays the same.
+    /// Returns a number that increases with every change, after the change has become visible. Read
+    /// the number before a match. The match result is valid as long as the number stays the same.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// How many subscriptions there are.
+    /// Returns the number of subscriptions.
     pub fn count(&self) -> u64 {
         self.index.read().count
     }
 
-    /// How many results are cached.
+    /// Returns the number of cached results.
     pub fn cache_count(&self) -> usize {
         self.cache.len()
     }
@@ -383,9 +383,9 @@ impl<S: Subscriber> Sublist<S> {
 
     /// Calls `see` for every subscription, in no particular order, and returns the state that
     /// `begin` created and `see` updated. The lock is held only in short steps: a subscription
-    /// added or removed meanwhile may or may not be visited, and every other one is visited exactly
-    /// once. If the table is rehashed meanwhile, the scan restarts with a new state. `see` must not
-    /// call the sublist.
+    /// added or removed meanwhile may or may not be visited, and every other subscription is
+    /// visited exactly once. If the table is rehashed meanwhile, the scan restarts with a new
+    /// state. `see` must not call the sublist.
     pub fn scan<T>(&self, begin: impl Fn() -> T, mut see: impl FnMut(&mut T, &S)) -> T {
         for _ in 0..SCAN_ATTEMPTS {
             if let Some(gathered) = self.scan_in_steps(begin(), &mut see) {

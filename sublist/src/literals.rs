@@ -1,8 +1,8 @@
 //! Subscriptions to subjects without wildcards: one hash table keyed by the whole subject.
 //!
-//! Most subscriptions are of this kind. Keeping them out of the trie makes matching them one probe
-//! whatever the number of tokens, and avoids storing the subject: an entry uses the subject of the
-//! subscription it holds.
+//! Most subscriptions are of this kind. Keeping them out of the trie reduces matching them to one
+//! hash probe regardless of the number of tokens, and avoids storing the subject: an entry uses the
+//! subject of the subscription it holds.
 
 use hashbrown::HashTable;
 use std::ops::Range;

@@ -23,7 +23,8 @@ pub trait InterestListener: Send + Sync {
 /// A bounded channel. A notification is dropped if the channel is full.
 impl InterestListener for SyncSender<bool> {
     fn interest_changed(&self, has_interest: bool) {
-        // By contract, a full or closed channel misses the value.
+        // If the channel is full or closed, the value is dropped, as the listener's contract
+        // allows.
         let _ = self.try_send(has_interest);
     }
 }

@@ -1,8 +1,8 @@
 //! One allow or deny list of a user or a leafnode connection.
 //!
-//! A tenant writes these lists, in a JWT or a CONNECT, and chooses the subjects too. So a long list
-//! is indexed, [`check`] limits the costs that an index cannot reduce, and searches count their
-//! [`steps`].
+//! A tenant writes these lists, in a JWT or a CONNECT, and also chooses the subjects that are
+//! checked against them. A long list is therefore indexed, [`check`] limits the costs that an index
+//! cannot reduce, and searches count their [`steps`].
 
 use crate::gsl::{GenericSublist, Patterns};
 use crate::steps;
@@ -81,8 +81,8 @@ impl List {
         List::of(self.entries.iter().cloned().chain(texts.into_iter().map(Entry::new)))
     }
 
-    /// Returns the entries that no entry with a queue group matches. It is empty if the list names
-    /// no queue group at all.
+    /// Returns the entries that no entry with a queue group matches. The result is empty if the
+    /// list names no queue group at all.
     pub fn beyond_groups(&self) -> List {
         let grouped = self.entries.iter().filter(|entry| entry.queue.is_some());
         let grouped =
@@ -112,7 +112,8 @@ impl List {
         }
 
         for entry in self.entries.iter() {
-            // Every message is compared with the subjects of JetStream, and nearly all differ at once.
+            // Compare the first byte first: every message is compared with the JetStream subjects,
+            // and nearly all subjects differ from them in that byte.
             let first = entry.subject.first();
             if first == subject.first() || matches!(first, Some(b'*' | b'>')) {
                 steps::add(reading);
@@ -137,8 +138,8 @@ impl List {
         self.any_match(subject, |entry| entry.queue.is_none())
     }
 
-    /// Appends the queue names of the entries that match `subject`. Returns whether an entry without
-    /// one matches.
+    /// Appends the queue names of the entries that match `subject`. Returns whether an entry
+    /// without a queue name matches.
     #[inline]
     pub fn collect_queues(&self, subject: &[u8], names: &mut Vec<Arc<[u8]>>) -> bool {
         let mut has_plain = false;

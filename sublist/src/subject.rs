@@ -1,8 +1,8 @@
 //! Subjects: tokens, validity, wildcards and the relations between two subjects.
 //!
-//! A subject is bytes, not text: nothing on the wire makes it UTF-8. Tokens are separated by
-//! `.`; `*` and `>` are wildcards only when they are a whole token. The functions here neither
-//! allocate nor fail. To compare one subject with many, use [`Tokenized`].
+//! A subject is bytes, not text: the protocol does not require UTF-8. Tokens are separated by `.`;
+//! `*` and `>` are wildcards only when they are a whole token. The functions here neither allocate
+//! nor fail. To compare one subject with many, use [`Tokenized`].
 
 use smallvec::SmallVec;
 
@@ -14,7 +14,8 @@ pub const PARTIAL_WILDCARD: u8 = b'*';
 pub const FULL_WILDCARD: u8 = b'>';
 
 /// The longest subject that a stream stores or listens on, or that an MQTT client subscribes to, in
-/// bytes. It is half of a line between servers, which also has a reply subject and queue names.
+/// bytes. The limit is half of a control line between servers, because that line also holds a reply
+/// subject and queue names.
 pub const MAX_SUBJECT_BYTES: usize = 32 * 1024;
 
 const PARTIAL_TOKEN: &[u8] = b"*";
@@ -82,7 +83,7 @@ pub fn token_at(subject: &[u8], position: usize) -> &[u8] {
     }
 }
 
-/// True when some token is `*` or `>`. Does not ask whether the subject is valid.
+/// True when some token is `*` or `>`. Does not check whether the subject is valid.
 pub fn subject_has_wildcard(subject: &[u8]) -> bool {
     let mut token_start = true;
     let mut bytes = subject.iter().peekable();
@@ -325,7 +326,7 @@ fn tokens_overlap<'a, 'b>(
 }
 
 /// A subject that is compared with many others. The cost of each comparison depends only on the
-/// other subject, however long this subject is.
+/// other subject, and not on the length of this subject.
 pub struct Tokenized<'a> {
     subject: &'a [u8],
     tokens: SmallVec<[&'a [u8]; 16]>,
@@ -532,7 +533,7 @@ mod tests {
             // Equal subjects always collide, even if they are invalid.
             ("a..b", "a..b", true),
             ("a..*", "a.b.*", false),
-            // Both hold wildcards, so a token that only starts with one may match.
+            // Both hold wildcards, so a token that only starts with a wildcard character may match.
             ("*.*foo", "*.bar", true),
             ("foo.*foo", "foo.bar", false),
         ];

@@ -14,9 +14,10 @@ pub trait Subscription: Send + Sync + 'static {
     /// The queue group, `None` for a plain subscription. It must not change while in a sublist.
     fn queue(&self) -> Option<&[u8]>;
 
-    /// How many members of the queue group this subscription stands for: the remote weight of a
-    /// route's or leafnode's queue subscription, one for everything local. Zero takes no slot.
-    /// After it changes, call [`crate::Sublist::update_remote_queue_sub`].
+    /// Returns the number of queue group members that this subscription represents: the remote
+    /// weight for a route's or leafnode's queue subscription, and 1 for a local subscription. A
+    /// subscription with weight zero takes no slot. After the weight changes, call
+    /// [`crate::Sublist::update_remote_queue_sub`].
     fn weight(&self) -> u32 {
         1
     }
@@ -30,7 +31,7 @@ pub trait Subscription: Send + Sync + 'static {
 
 /// A cheap handle of a subscription, which the sublist stores and hands out.
 ///
-/// The server's handle is an `Arc` of its subscription, for which this is implemented.
+/// The server's handle is an `Arc` of its subscription, for which this trait is implemented.
 pub trait Subscriber: Clone + Send + Sync + 'static {
     /// See [`Subscription::subject`].
     fn subject(&self) -> &[u8];
@@ -44,7 +45,8 @@ pub trait Subscriber: Clone + Send + Sync + 'static {
     /// See [`Subscription::origin`].
     fn origin(&self) -> &[u8];
 
-    /// A number that two handles share exactly when they stand for the same subscription.
+    /// Returns a number that is equal for two handles exactly if they refer to the same
+    /// subscription.
     fn identity(&self) -> usize;
 }
 
@@ -91,7 +93,8 @@ impl<S: Subscriber> QueueGroup<S> {
 
 /// The subscriptions that match a subject: the plain ones, and one list per queue group.
 ///
-/// Also the reusable buffer of [`crate::Sublist::match_into`]: clearing keeps the memory.
+/// This type is also the reusable buffer of [`crate::Sublist::match_into`]; clearing it keeps the
+/// memory.
 #[derive(Clone, Debug)]
 pub struct Matches<S> {
     plain: SmallVec<[S; 2]>,
@@ -170,12 +173,13 @@ impl<S: Subscriber> Matches<S> {
         self.queues.iter().fold(self.plain.len(), |n, g| n.saturating_add(g.members.len()))
     }
 
-    /// About how much memory the slots and groups take, without spare capacity. Caches count this.
+    /// Returns the approximate memory of the slots and groups, without spare capacity. Caches use
+    /// this value for their size limits.
     pub fn bytes(&self) -> usize {
         self.slots() * size_of::<S>() + self.queues.len() * GROUP_BYTES
     }
 
-    /// Empties the result and keeps a bounded part of its memory for the next one.
+    /// Empties the result and keeps a bounded part of its memory for the next result.
     pub fn clear(&mut self) {
         self.plain.clear();
         if self.plain.capacity() > KEPT_CAPACITY {

@@ -4,7 +4,8 @@
 //! Subscriptions share an entry if their subject, queue group and leaf cluster are the same. A
 //! [`Tally`] has no lock and no thread; every connection to another server reads it with its own
 //! [`Reader`]. A reader that lags sees each changed entry once, in its current state, and never
-//! sees entries added and removed in between. The reader decides what its peer is sent.
+//! sees entries added and removed in between. The reader decides which changes are sent to its
+//! peer.
 
 use crate::subscription::Subscriber;
 use ahash::RandomState;
@@ -16,8 +17,9 @@ use std::ops::Bound;
 /// The subject, queue group and origin of an ordinary subscription are together shorter than this.
 const ORDINARY_BYTES: usize = 256;
 
-/// Returns how many ordinary subscriptions this subscription is worth in a batch. Counting a
-/// subscription hashes its names, and sending it copies them.
+/// Returns the cost of this subscription in a batch, measured in ordinary subscriptions. The cost
+/// grows with the length of the subscription's names, because counting hashes the names and sending
+/// copies them.
 pub fn cost(subscription: &impl Subscriber) -> usize {
     let queue = subscription.queue().unwrap_or_default();
     1 + (subscription.subject().len() + queue.len() + subscription.origin().len()) / ORDINARY_BYTES
@@ -94,7 +96,7 @@ pub struct Reader(usize);
 struct ReaderState {
     /// The number of the last change read.
     read_to: u64,
-    /// A bit for each entry that its peer knows of.
+    /// One bit for each entry, set if the reader's peer knows of the entry.
     knows: Vec<u64>,
 }
 
@@ -123,7 +125,7 @@ struct Entry<S> {
     /// The number of readers whose peers know of this entry. The entry is kept until all of them
     /// have read its removal.
     known_by: u32,
-    /// The number of its last change: its key in `order`.
+    /// The number of the entry's last change, which is its key in `order`.
     changed: u64,
 }
 
@@ -292,8 +294,8 @@ impl<S: Subscriber> Tally<S> {
         more
     }
 
-    /// Makes the reader read every entry again, after the rules for what its peer is sent have
-    /// changed.
+    /// Makes the reader read every entry again. Used after a change of the rules that select the
+    /// interest for the reader's peer.
     pub fn read_again(&mut self, reader: &Reader) {
         if let Some(state) = self.readers.get_mut(reader.0) {
             state.read_to = 0;

@@ -25,15 +25,16 @@ use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, has_empty_token, tokens};
 use crate::subscription::Subscriber;
 use crate::token::NodeToken;
 
-/// The number of a node in the arena. Zero is the root, which is nobody's child, so that zero
-/// in a child field means that there is none.
+/// The number of a node in the arena. Zero is the root, which is never a child, so zero in a child
+/// field means that there is no child.
 type NodeId = u32;
 const ROOT: NodeId = 0;
 const NO_CHILD: NodeId = 0;
-/// Set in [`Node::below`] when the rest of it is a number of folded `*`, not a child.
+/// Set in [`Node::below`] if the field's other bits hold the number of folded `*` tokens instead of
+/// a child.
 const FOLDED: u32 = 1 << 31;
 /// A longer subject is split and hashed once before a match, instead of on each branch. For a short
-/// one, that would cost more than it saves.
+/// subject, that would cost more than it saves.
 const MAX_RESCANNED_BYTES: usize = 256;
 /// Comparing this many bytes of a token counts as one of the [`steps`].
 const BYTES_PER_STEP: usize = 64;
@@ -58,7 +59,8 @@ struct Node<S> {
     token: NodeToken,
     parent: NodeId,
     edge_hash: u32,
-    /// The `*` child, or how many `*` are folded into this node: its interests are below them.
+    /// The `*` child, or the number of `*` tokens that are folded into this node. With folded
+    /// tokens, the node's interests belong to the subject that includes these tokens.
     below: u32,
     literal_children: u32,
 }
@@ -116,7 +118,7 @@ impl<S: Subscriber> Trie<S> {
             }
 
             // The subject diverges from the `*` tokens that are folded into this node, so unfold
-            // one.
+            // one of these tokens.
             if node.folded() > 0 {
                 place.node = self.unfold(place.node)?;
                 continue;
@@ -574,7 +576,7 @@ impl Shape {
 ///
 /// An edge is keyed by the hash of its whole path, not by its parent's number. The addresses to
 /// probe then depend only on the subject, so the CPU can fetch the next level while it waits for
-/// this one. Token hashes are keyed, so peers cannot predict them.
+/// the current level. Token hashes are keyed, so peers cannot predict them.
 #[derive(Clone, Copy, Debug)]
 struct PathHash(u64);
 
@@ -585,7 +587,8 @@ impl PathHash {
         self.then(token_hash(hasher, token))
     }
 
-    /// A literal `*` cannot be below a node, so any fixed number will do for the wildcard.
+    /// A literal `*` token cannot occur below a node, so any fixed number can represent the
+    /// wildcard.
     fn partial(self) -> Self {
         self.then(0x9E37_79B9_7F4A_7C15)
     }

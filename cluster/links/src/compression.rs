@@ -11,7 +11,7 @@ pub enum Mode {
     /// No compression.
     #[default]
     Off,
-    /// Compress if the other side wants it.
+    /// Compress if the other side requests compression.
     Accept,
     /// Choose by round-trip time.
     Auto,
@@ -104,9 +104,10 @@ pub fn level(round_trip: Duration, thresholds: &[Duration]) -> Mode {
 
 /// The level of an `s2_auto` connection over time.
 ///
-/// A busy server answers pings late. The delay looks like distance, which would raise the
-/// compression level and slow the server further. The shortest recent measurement therefore counts,
-/// and a measurement taken while output was pending counts only if it is even shorter.
+/// A busy server answers pings late. The delay looks like network distance, which would raise the
+/// compression level and slow the server further. The level is therefore based on the shortest
+/// recent measurement. A measurement taken while output was pending is used only if it is even
+/// shorter.
 #[derive(Clone, Debug)]
 pub struct AutoLevel {
     thresholds: Vec<Duration>,
@@ -162,8 +163,8 @@ pub enum AfterReload {
     Reconnect,
 }
 
-/// The action for a connection that has `negotiated` one mode when a reload has `configured`
-/// another.
+/// Returns the action for a connection that has `negotiated` one mode, after a reload has
+/// `configured` another mode.
 #[must_use]
 pub fn after_reload(negotiated: Mode, configured: Mode) -> AfterReload {
     match (negotiated, configured) {

@@ -2,7 +2,7 @@
 //!
 //! Local subscriptions always get the message. For other servers: a message crosses at most one
 //! route, never returns to the leaf cluster it came from, and reaches one member of each queue
-//! group, preferring nearer ones. Only a message whose queue member has left crosses further
+//! group, preferring nearer members. Only a message whose queue member has left crosses further
 //! routes; see [`Detours`].
 
 /// A mark that is appended to the queue groups of a message once for each of its [`Detours`]. A
@@ -14,9 +14,9 @@ const GROUPS_ONLY_MARK: [&[u8]; 2] = [b"$GROUPS", b"$GROUPS"];
 /// message.
 const MAX_DETOURS: u8 = 16;
 
-/// The number of times that a message was forwarded since it missed a queue member. After the first
-/// detour, the message is only for the named groups, because all other receivers have already
-/// received it from its origin.
+/// The number of times that a message was forwarded since it failed to reach a queue member. After
+/// the first detour, the message is only for the named groups, because all other receivers have
+/// already received it from its origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Detours(u8);
 
@@ -40,7 +40,7 @@ impl Detours {
         self.0 > 0
     }
 
-    /// Whether the message may not be passed on again.
+    /// Returns whether the message has reached the maximum number of detours.
     #[must_use]
     pub fn is_exhausted(self) -> bool {
         self.0 >= MAX_DETOURS
@@ -89,7 +89,7 @@ pub enum Side {
 pub struct Source<'a> {
     /// The connection.
     pub side: Side,
-    /// The leaf cluster that it comes from, or empty.
+    /// The leaf cluster that the message comes from, or empty.
     pub cluster: &'a [u8],
     /// The message is a reply whose real subject was restored here (from a `_GR_.` prefix or
     /// another account), so it may cross another route or gateway.
@@ -104,7 +104,7 @@ pub struct Target<'a> {
     /// The subscription's leaf cluster, or empty: the remote cluster of a leafnode connection, or
     /// the origin announced over a route.
     pub cluster: &'a [u8],
-    /// How far a gateway is, in any unit.
+    /// The distance to a gateway, in any unit.
     pub distance: u64,
     /// The connection's permissions deny this message to this subscription.
     pub denied: bool,
@@ -151,11 +151,12 @@ pub enum Verdict {
     Deliver,
     /// Forward to this member. The group is served.
     Choose,
-    /// Use this member if no other takes the message.
+    /// Use this member if no other member takes the message.
     Fallback,
     /// A fallback that takes precedence over a route.
     BetterFallback,
-    /// Use this member if none in this cluster takes the message. The nearest wins.
+    /// Use this member if no member in this cluster takes the message. The nearest such member is
+    /// chosen.
     LastResort,
     /// Skip this member.
     Skip,
@@ -208,7 +209,7 @@ pub(crate) fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdi
 /// The receiver of a queue group's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueReceiver<M> {
-    /// A local member has received it.
+    /// A local member has received the message.
     Here,
     /// A member on another server.
     There(M),
@@ -220,10 +221,11 @@ pub enum QueueReceiver<M> {
 /// to a local member and returns whether it succeeded. With a random `start` and `seed`, members of
 /// equal rank get equal shares.
 ///
-/// If a routed message finds that the local members have left, it is forwarded to another server,
-/// unless `bars_detour` holds for the member: a server that does not know [`Detours`] would give its
-/// plain subscriptions a duplicate. With [`Source::any_route`], this server is the origin, and one
-/// copy serves both.
+/// If a routed message arrives after the local members have left, the message is forwarded to a
+/// member on another server, unless `bars_detour` returns `true` for that member. A server that
+/// does not support [`Detours`] would deliver a duplicate to its plain subscriptions. With
+/// [`Source::any_route`], this server is the message's origin, so one copy serves both the queue
+/// group and the plain subscriptions.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,
@@ -304,8 +306,8 @@ enum Rank {
     Suspect,
 }
 
-/// Returns members from random slots. There are so many draws that two given slots are both missed
-/// only once in 3,000 times.
+/// Returns members from random slots. The number of draws is large enough that two given slots are
+/// both missed in only one of 3,000 calls.
 fn draws<M>(members: &[M], mut state: u64) -> impl Iterator<Item = &M> {
     (0..members.len().saturating_mul(4)).filter_map(move |_| {
         // Knuth's linear congruential generator. Its high bits are the most random.

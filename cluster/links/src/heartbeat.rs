@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The delay before the first ping.
 const FIRST: Duration = Duration::from_secs(1);
 
-/// What to do when a ping is due.
+/// The action to take when a ping is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beat {
     /// No ping is due yet.
@@ -27,7 +27,8 @@ pub struct Heartbeat {
     max_outstanding: u32,
     outstanding: u32,
     next: Time,
-    /// Pings without a pong so far. Unlike `outstanding`, other input does not reset this.
+    /// The number of pings without a pong. Unlike `outstanding`, this count is not reset by other
+    /// input.
     unanswered: u32,
     /// The ping that is being timed: when it was sent, and how many pongs precede its own pong.
     timed: Option<(Time, u32)>,

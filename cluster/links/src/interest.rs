@@ -111,7 +111,8 @@ pub struct RouteInterestEncoder {
     takes_origins: bool,
     takes_origins_at_the_end: bool,
     /// The merged interest by account, for a peer before 2.15. Such a peer treats the interest of
-    /// some leafnodes as this server's own interest, so the end of one must not withdraw the other.
+    /// some leafnodes as this server's own interest, so the peer must not be sent an unsubscribe
+    /// until both have ended.
     merged: Option<HashMap<String, MergedInterest>>,
     permissions: Permissions,
 }
@@ -134,7 +135,7 @@ impl RouteInterestEncoder {
         self.permissions = permissions;
     }
 
-    /// Forgets what was sent for an earlier account of that name.
+    /// Forgets the interest that was sent for an earlier account with the same name.
     pub fn begin(&mut self, account: &str) {
         if let Some(accounts) = &mut self.merged {
             accounts.remove(account);
@@ -208,8 +209,8 @@ impl RouteInterestEncoder {
         }
     }
 
-    /// Returns the table that sums the origins which share this line, or `None` if the line cannot
-    /// be shared.
+    /// Returns the table that sums the interest of all origins which share this protocol line, or
+    /// `None` if the line cannot be shared.
     fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut MergedInterest> {
         if !line.origin.is_empty() {
             return None;

@@ -6,9 +6,9 @@ use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard};
 /// The route permissions of this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// The subjects that this server asks its peers for; `None` means all subjects.
+    /// The subjects for which this server sends interest to its peers; `None` means all subjects.
     pub import: Option<SubjectLists>,
-    /// The subjects that the peers may ask for.
+    /// The subjects for which this server accepts interest from its peers.
     pub export: Option<SubjectLists>,
 }
 

@@ -1,15 +1,17 @@
 //! Detects within seconds that a link has fallen silent. The link's regular pings take minutes to
 //! do so.
 //!
-//! After output, the watchdog sends a probe, which is a PING. The link is suspect when neither the
-//! PONG nor any other byte arrives. A slow link is not mistaken for a silent link: the wait grows
-//! with the output ahead of the probe, and the receiving side keeps sending PINGs. The Go server
-//! sends no such PINGs, so output to a Go server is never expected to keep its earlier rate.
+//! After sending output, the watchdog sends a PING as a probe. The link becomes suspect if neither
+//! the PONG nor any other byte arrives. A slow link is not mistaken for a silent link, because the
+//! wait grows with the output that is ahead of the probe, and because the receiving side keeps
+//! sending PINGs. The Go server sends no such PINGs, so the watchdog never assumes that output to a
+//! Go server keeps its earlier rate.
 //!
 //! A suspect link stays open, because a stall looks the same as a vanished peer, and closing would
 //! lose the queued messages. Only the [heartbeat](super::heartbeat) declares a link stale.
 //!
-//! Time is counted in checks, so a server that was suspended itself does not blame its peer.
+//! Time is measured in checks, so a server that was itself suspended does not consider its peer
+//! silent.
 
 use std::time::Duration;
 
@@ -42,13 +44,13 @@ pub struct Traffic {
     pub unanswered: u32,
 }
 
-/// What the watchdog has concluded about a link.
+/// The watchdog's assessment of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
     /// Neither steady nor suspect: for example new, idle, or silent for a short time.
     #[default]
     Unproven,
-    /// Input has arrived in every interval for as long as a probe may take.
+    /// Input has arrived in every interval, for at least as long as a probe may take.
     Steady,
     /// A probe has failed, and no input has arrived since.
     Suspect,
@@ -70,7 +72,7 @@ struct Probe {
 pub struct Watchdog {
     is_route: bool,
     last: Traffic,
-    /// There is output that no probe has followed yet.
+    /// Output has been sent since the last probe.
     has_output: bool,
     probe: Option<Probe>,
     /// The output that the peer is known to have read.
@@ -185,8 +187,8 @@ mod tests {
         assert_eq!(checks_until_suspect(busy, sent(1_800_000)), Some(9));
     }
 
-    /// Regression test: a burst kept one connection of a dead route open for 26 s, which also held
-    /// up the watchers behind that connection.
+    /// Regression test: a burst kept one connection of a dead route open for 26 s, which also
+    /// delayed the watchers that used that connection.
     #[test]
     fn a_burst_hardly_prolongs_the_wait_of_a_route_whose_peer_has_a_watchdog() {
         let mut route = Watchdog::new(true);

@@ -1,9 +1,9 @@
 //! Direct writes to a connection whose only layer adds frame headers without keeping state.
 //!
-//! Only the owning reactor writes a connection with layers. For a message from another thread that
-//! costs a wake-up, and moves the bytes to another processor's cache: a third of the CPU time of a
-//! 1 KiB message over WebSocket. So while the layer has no output pending, the owner allows other
-//! threads to frame and write their own chunks.
+//! Normally, only the owning reactor writes to a connection with layers. For a message from another
+//! thread, this costs a wake-up and moves the bytes to another processor's cache, which together is
+//! a third of the CPU time of a 1 KiB message over WebSocket. While the layer has no output
+//! pending, the owner therefore allows other threads to frame and write their own chunks.
 //!
 //! Invariants:
 //! - the owner writes only between [`Egress::stop_direct_writes`] and

@@ -36,7 +36,7 @@ impl AsFd for Socket {
 pub(super) struct Listener {
     socket: Socket,
     pause_ms: u64,
-    /// Accepting failed and is tried again when a timer fires, not when somebody connects.
+    /// Accepting has failed, and is retried when a timer fires instead of when a peer connects.
     pub(super) paused: bool,
     pub(super) ready: bool,
     /// The last accepted connection got a reserved file descriptor.
@@ -48,7 +48,7 @@ impl Listener {
     /// from `reserved_from` up are reserved.
     pub(super) fn accept(&mut self, reserved_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
-            // The system gives the lowest number that is free.
+            // The system assigns the lowest free descriptor number.
             let next = self.socket.as_fd().try_clone_to_owned()?;
             if next.as_raw_fd() >= reserved_from {
                 return Err(io::Error::from_raw_os_error(libc::EMFILE));
@@ -65,10 +65,10 @@ impl Listener {
 }
 
 impl<S: Service> Core<S> {
-    /// Listens: connections are announced by [`Service::accepted`].
+    /// Starts listening. New connections are reported through [`Service::accepted`].
     ///
     /// # Errors
-    /// When the listener cannot be registered with the poll.
+    /// The listener cannot be registered with the poll.
     pub fn listen(&mut self, id: ListenerId, socket: TcpListener) -> io::Result<()> {
         self.add_listener(id, Socket::Tcp(socket))
     }
@@ -76,7 +76,7 @@ impl<S: Service> Core<S> {
     /// Like [`Core::listen`], on a Unix socket.
     ///
     /// # Errors
-    /// When the listener cannot be registered with the poll.
+    /// The listener cannot be registered with the poll.
     pub fn listen_locally(&mut self, id: ListenerId, socket: LocalListener) -> io::Result<()> {
         self.add_listener(id, Socket::Local(socket))
     }

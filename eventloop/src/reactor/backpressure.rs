@@ -1,4 +1,5 @@
-//! Back-pressure: a connection is not read while a destination that it filled drains.
+//! Back-pressure: a connection that has filled a destination's queue is not read until that queue
+//! has drained.
 
 use super::service::{Service, Stall};
 use super::turn::HandOverLog;
@@ -27,7 +28,7 @@ pub(super) struct Held {
 }
 
 impl<S: Service> Core<S> {
-    /// Stops reading a connection until the destinations it filled have drained.
+    /// Stops reading a connection until the destinations that it has filled have drained.
     pub(super) fn hold(&mut self, service: &mut S, token: Token, log: HandOverLog) {
         let mailbox = self.mailbox.clone();
         let until = self.now + HOLD_TICKS;
@@ -66,7 +67,8 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Stops reading the connections that filled queues of this process, until those have room.
+    /// Stops reading the connections that filled queues of this process, until these queues have
+    /// room.
     #[cold]
     pub(super) fn hold_sink_producers(&mut self, service: &S) {
         let full = self.stager.take_full_sinks();
@@ -108,7 +110,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Ends the connection's wait for one destination that has `drained`, or else for all of them
+    /// Ends the connection's wait for the destination that has `drained`, or for all destinations
     /// if the hold has timed out.
     pub(super) fn release(&mut self, service: &mut S, token: Token, drained: bool) {
         let now = self.now;

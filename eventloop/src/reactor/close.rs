@@ -9,8 +9,8 @@ use std::net::Shutdown;
 
 /// How often a closing connection's remaining output is checked, in ticks.
 const DRAIN_CHECK_TICKS: u64 = 5;
-/// The longest wait for a closing connection's output. It equals the Go server's default write
-/// deadline, which ends a drain without progress anyway.
+/// The longest wait for a closing connection's output. The value equals the Go server's default
+/// write deadline, which would end a drain without progress anyway.
 const DRAIN_LIMIT_TICKS: u64 = 10_000;
 
 impl<S: Service> Core<S> {

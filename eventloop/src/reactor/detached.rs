@@ -22,7 +22,8 @@ impl<S: Service> Core<S> {
         token
     }
 
-    /// Lets bytes arrive on a detached connection, through its layers. The next pass reads them.
+    /// Simulates the arrival of bytes on a detached connection, and passes them through its layers.
+    /// The next pass reads the bytes.
     pub fn inject(&mut self, token: Token, bytes: &[u8]) {
         let Some(entry) = self.entry(token) else { return };
         match &mut entry.layers {
@@ -41,7 +42,7 @@ impl<S: Service> Core<S> {
         self.make_ready(token);
     }
 
-    /// Takes all that a detached connection has sent, as its layers have encoded it.
+    /// Takes all output of a detached connection, encoded by its layers.
     pub fn take_output(&mut self, token: Token) -> Vec<u8> {
         let mut output = Vec::new();
         while let Some(entry) = self.entry(token) {

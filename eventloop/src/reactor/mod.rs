@@ -1,16 +1,18 @@
 //! The reactor: one thread, one poll, its connections, and the application's [`Service`].
 //!
-//! A pass of the loop: poll; take the mail (adopted sockets, notes of egress queues); accept; read
-//! each ready connection once, at most one block, so that none starves the others; hand over what
-//! was staged; expire timers. A connection that filled its block stays ready for the next pass.
+//! One pass of the loop polls, takes the mail (adopted sockets and notes of egress queues), accepts
+//! connections, reads the ready connections, hands over the staged output, and fires expired
+//! timers. Each ready connection is read once, up to one block, so that no connection starves the
+//! others. A connection that has filled its block stays ready for the next pass.
 //!
-//! Back-pressure: when a hand-over leaves a destination with more than
-//! [`HOLD_ABOVE_BYTES`](crate::HOLD_ABOVE_BYTES) pending, the connection whose bytes caused it is
-//! *held*: not read until the destination has drained, for [`HOLD_TICKS`] at most. A destination
-//! that drains too slowly for that is not waited for again (its own limits deal with it), so that
-//! one slow reader cannot throttle a publisher. A queue of this process
-//! ([`BatchSink`](crate::BatchSink)) that is full is waited for without such a limit: the
-//! connections that staged something for it since the last hand-over are held until it has room.
+//! Back-pressure: if a hand-over leaves a destination with more than
+//! [`HOLD_ABOVE_BYTES`](crate::HOLD_ABOVE_BYTES) pending, the connection that produced the bytes is
+//! *held*. A held connection is not read until the destination has drained, or until [`HOLD_TICKS`]
+//! have passed. If the destination does not drain in that time, producers do not wait for it again,
+//! so that one slow reader cannot throttle a publisher; the destination's own limits then apply.
+//! There is no time limit for a full queue inside this process ([`BatchSink`](crate::BatchSink)):
+//! the connections that have staged messages for that queue since the last hand-over are held until
+//! the queue has room.
 
 mod accept;
 mod backpressure;
@@ -55,7 +57,7 @@ const OWN_HAND_OVER_BYTES: usize = 16 * 1024;
 const TRIM_TICKS: u64 = 5_000;
 
 const WAKER: usize = usize::MAX;
-/// Listeners have the tokens from here up.
+/// The first poll token of the range that listeners use.
 const LISTENERS: usize = usize::MAX - 1024;
 
 /// Timer kinds from here up are the reactor's own.
@@ -95,9 +97,10 @@ impl Slots {
 
 struct Entry<C> {
     generation: u32,
-    /// `None` once the service has been told of the end: the entry only drains its output.
+    /// `None` once the service has been told that the connection has closed. The entry then remains
+    /// only to drain its output.
     conn: Option<C>,
-    /// `None` for a connection that is driven by hand: see `detached.rs`.
+    /// `None` for a connection that a test drives without a socket; see `detached.rs`.
     socket: Option<Arc<TcpStream>>,
     egress: Arc<Egress>,
     carry: Vec<u8>,
@@ -115,7 +118,8 @@ struct Entry<C> {
     /// The peer takes no output any more.
     write_closed: bool,
     held: Option<Box<Held>>,
-    /// Not read until the state machine resumes: it waits for a reply from another thread.
+    /// The connection is not read until the state machine resumes it, because the state machine
+    /// waits for a reply from another thread.
     paused: bool,
     /// After a wide fan-out, the connection is not read until `Core::flushed` reaches this count.
     fans_out_until: u64,
@@ -160,7 +164,7 @@ pub struct Core<S: Service> {
     stager: Stager,
     tls_buffers: TlsBuffers,
     started: Instant,
-    /// The time since `started` as [`Reactor::run_at`] has set it, in place of the real one.
+    /// The time since `started`, if [`Reactor::run_at`] has set it. It replaces the real time.
     set_time: Option<Duration>,
     now: u64,
     ready: Vec<Token>,
@@ -184,7 +188,8 @@ pub struct Core<S: Service> {
 }
 
 impl<S: Service> Core<S> {
-    /// Connections, including those that only drain.
+    /// Returns the number of connections, including closed connections that are still draining
+    /// their output.
     pub fn connections(&self) -> usize {
         self.conns.len()
     }
@@ -208,7 +213,7 @@ impl<S: Service> Core<S> {
     /// INFO) and arm timers; the output is written before this returns.
     ///
     /// # Errors
-    /// When the socket cannot be registered with the poll.
+    /// The socket cannot be registered with the poll.
     pub fn adopt(
         &mut self,
         mut stream: TcpStream,
@@ -461,7 +466,7 @@ impl<S: Service> Reactor<S> {
     /// A reactor that has not run yet. `slots` is shared by all reactors of the process.
     ///
     /// # Errors
-    /// When the system has no descriptors left for a poll.
+    /// The system has no file descriptors left for a poll.
     pub fn new(slots: Arc<Slots>) -> io::Result<Reactor<S>> {
         let poll = Poll::new()?;
         let registry = poll.registry().try_clone()?;
@@ -505,7 +510,7 @@ impl<S: Service> Reactor<S> {
     /// Runs until [`Core::stop`].
     ///
     /// # Errors
-    /// When polling fails for another reason than an interrupting signal.
+    /// Polling fails for a reason other than an interrupting signal.
     pub fn run(mut self, service: &mut S) -> io::Result<()> {
         let mut events = Events::with_capacity(1024);
         let mut lists = Lists::default();

@@ -121,7 +121,7 @@ impl<S: Service> Core<S> {
         let Some(entry) = self.entry(token) else { return };
         let gone = entry.write_closed;
         let mut unread = [0; LEFT_SHOWN_BYTES];
-        // A socket that cannot be read has nothing left.
+        // If the socket cannot be read, treat it as having no remaining input.
         let peeked =
             entry.socket.as_ref().and_then(|socket| socket.peek(&mut unread).ok()).unwrap_or(0);
         let carried = entry.carry.get(..LEFT_SHOWN_BYTES).unwrap_or(&entry.carry);

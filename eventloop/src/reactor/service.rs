@@ -42,7 +42,7 @@ pub enum Cause {
     },
 }
 
-/// What the service decides when a write deadline passes.
+/// The service's decision when a write deadline passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadlineAction {
     /// Close the connection as a slow consumer.
@@ -74,7 +74,7 @@ pub struct Taken {
 pub trait Service: Sized {
     /// A connection's state machine.
     type Conn;
-    /// What other threads send to this reactor.
+    /// The type of the messages that other threads send to this reactor.
     type Message: Send + 'static;
 
     /// A listener of this reactor accepted a connection.
@@ -119,8 +119,8 @@ pub trait Service: Sized {
         chunks: usize,
         progress: bool,
     ) -> DeadlineAction;
-    /// This connection's bytes filled `destination` past three quarters of its limit, and it is
-    /// held back for that.
+    /// Reports that this connection has filled `destination` beyond three quarters of its limit,
+    /// and is therefore held back.
     fn stalled(&mut self, conn: &mut Self::Conn, destination: &Arc<Egress>);
     /// A connection that was stalled is read again.
     fn unstalled(&mut self, conn: &mut Self::Conn, stall: Stall) {
@@ -132,23 +132,23 @@ pub trait Service: Sized {
     }
     /// Whether `conn` is held back for destinations that it fills.
     fn holds_producer(&self, conn: &Self::Conn) -> bool;
-    /// Whether `conn` carries the traffic of many unrelated producers. A full sink pauses it only
-    /// if the sink [asks for that](crate::BatchSink::pauses_shared_connections).
+    /// Whether `conn` carries the traffic of many unrelated producers. A full sink pauses such a
+    /// connection only if the sink [asks for that](crate::BatchSink::pauses_shared_connections).
     fn is_shared(&self, conn: &Self::Conn) -> bool {
         let _ = conn;
         false
     }
     /// The connection is closing: it gets no more input, and its output is flushed where the cause
-    /// allows. Its subscriptions end here.
+    /// allows. The service must end the connection's subscriptions in this call.
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
     /// A message arrived.
     fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
     /// The poll has returned, and a pass of the loop begins.
     fn pass_began(&mut self, _now: Instant) {}
-    /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish
-    /// counters.
+    /// A pass of the loop has ended, `took` after its poll returned. The service can publish its
+    /// counters in this call.
     fn pass_ended(&mut self, took: Duration);
-    /// The reactor is idle and frees its buffers. This is the time to free caches.
+    /// The reactor is idle and frees its buffers. The service can free its caches in this call.
     fn trim(&mut self) {}
 }
 

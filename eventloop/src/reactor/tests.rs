@@ -191,7 +191,7 @@ fn a_reader_beyond_its_limit_is_closed_and_its_publisher_is_not() {
     assert_eq!(rig.ask(publisher, "on\n"), "on\n");
 }
 
-/// A layer that changes nothing, and takes a measurable time for that.
+/// A layer that leaves the bytes unchanged, but takes a measurable time to encode them.
 struct Unchanged;
 
 impl Layer for Unchanged {

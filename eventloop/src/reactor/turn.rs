@@ -40,7 +40,8 @@ pub(super) enum InputSource<'a> {
 }
 
 impl<'a> Input<'a> {
-    /// Bytes that did not come from the socket: one state machine has translated them for another.
+    /// Creates an input from bytes that did not come from the socket, but that one state machine
+    /// has translated for another.
     pub fn of(bytes: &'a Bytes) -> Input<'a> {
         Input { bytes, source: InputSource::Carried, shared: Some(bytes.clone()) }
     }
@@ -61,12 +62,14 @@ impl<'a> Input<'a> {
     }
 }
 
-/// What a connection's state machine can do besides staging: see [`crate::Service::input`].
+/// The operations that a connection's state machine can perform besides staging output; see
+/// [`crate::Service::input`].
 pub struct Io<'a> {
     /// Ticks (milliseconds) since the reactor started.
     pub now: u64,
-    /// The tick at which the socket last had bytes, even if the state machine has not seen them:
-    /// parts of a payload or frame, and the input of a connection that is held or paused.
+    /// The tick at which bytes last arrived on the socket, even if the state machine has not seen
+    /// them yet. Such bytes may be part of a payload or frame, or the input of a connection that is
+    /// held or paused.
     pub input_at: u64,
     /// The thread's stages.
     pub stager: &'a mut Stager,
@@ -168,7 +171,8 @@ impl<'a> Io<'a> {
         self.stager.stage(self.egress).0.buffer()
     }
 
-    /// Closes the connection after this call; with `flush`, after its pending output.
+    /// Closes the connection after this call. If `flush` is set, the pending output is written
+    /// first.
     pub fn close(&mut self, flush: bool) {
         self.close.get_or_insert(flush);
     }
@@ -192,8 +196,8 @@ impl<'a> Io<'a> {
         self.tls_elsewhere = true;
     }
 
-    /// Adds a layer on top. It applies neither to output staged earlier nor to the input being
-    /// processed. The layer is flushed soon, even if nothing is staged.
+    /// Adds a layer on top. The layer applies neither to output staged earlier nor to the input
+    /// being processed. The layer is flushed soon, even if nothing is staged.
     pub fn add_layer(&mut self, layer: Box<dyn Layer>) {
         self.hand_over_now();
         self.egress.set_mode(WriteMode::Owner);
@@ -211,8 +215,8 @@ impl<'a> Io<'a> {
     }
 
     /// Lets any thread write to the connection while it has no output pending, with `framer` in
-    /// place of the layer's [`Layer::encode`]. The connection must have one layer and get no more.
-    /// Has no effect with TLS.
+    /// place of the layer's [`Layer::encode`]. The connection must have exactly one layer, and no
+    /// layer may be added later. Has no effect with TLS.
     pub fn set_framer(&mut self, framer: Framer) {
         if let Some(layers) = self.layers {
             layers.set_framer(framer);
@@ -246,9 +250,9 @@ impl<'a> Io<'a> {
         self.arm.push((kind, self.now + after_ms));
     }
 
-    /// Hands over if a lot of output is staged. Returns whether this connection may continue:
-    /// `false` if a destination is full, or if other connections have waited long enough. Call it
-    /// after every message.
+    /// Hands the staged output over if there is a lot of it. Returns whether this connection may
+    /// continue: `false` if a destination is full, or if other connections have waited long enough.
+    /// Call it after every message.
     #[inline]
     pub fn within_budget(&mut self) -> bool {
         let staged = self.stager.staged_bytes();

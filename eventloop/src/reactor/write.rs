@@ -1,4 +1,5 @@
-//! Writing the output that only the connection's own reactor may write, and write deadlines.
+//! Writes the output that only the connection's own reactor may write, and enforces write
+//! deadlines.
 
 use super::service::{Cause, DeadlineAction, Service};
 use super::{Core, Entry, KIND_WRITE_DEADLINE};

@@ -99,8 +99,8 @@ impl JsonError {
 /// decoded field.
 ///
 /// # Errors
-/// When the text is not JSON, in which case nothing was set. Or when a value has the wrong type, in
-/// which case the error names the first such value, and all other fields were set.
+/// The text is not JSON, in which case no field was set. Or a value has the wrong type, in which
+/// case the error names the first such value, and all other fields were set.
 pub fn decode(
     json: &[u8],
     name: &str,
@@ -436,7 +436,7 @@ fn is_blank(byte: u8) -> bool {
 /// Validates the next JSON value from `at` on, and returns the position after it.
 ///
 /// # Errors
-/// When the text is not JSON, in the Go server's wording.
+/// The text is not JSON. The error has the Go server's wording.
 pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
     // Whether each open level is an object.
     let mut open: Vec<bool> = Vec::new();
@@ -482,7 +482,8 @@ pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
             }
             (Expect::Colon, _) => return Err(unexpected(json, at, "after object key")),
             (Expect::AfterValue, _) => {
-                // There is an open level: a complete value was returned above.
+                // A level is still open, because a complete top-level value would have been
+                // returned above.
                 match (open.last() == Some(&true), next) {
                     (true, Some(b',')) => expect = Expect::Key,
                     (false, Some(b',')) => expect = Expect::Value,

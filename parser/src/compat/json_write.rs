@@ -1,9 +1,9 @@
 //! JSON as the Go server writes it.
 //!
-//! Clients and tools compare and sometimes scan these texts, so besides being JSON they keep the
-//! Go server's choices: `<`, `>`, `&`, U+2028 and U+2029 are escaped inside strings, and numbers
-//! with a fraction use the shortest form without a trailing `.0`. Field order is the declaration
-//! order of the structs; maps must be ordered ones.
+//! Clients and tools compare and sometimes scan these texts, so besides being JSON they keep the Go
+//! server's choices: `<`, `>`, `&`, U+2028 and U+2029 are escaped inside strings, and numbers with
+//! a fraction use the shortest form without a trailing `.0`. Field order is the declaration order
+//! of the structs; maps must have a defined order.
 
 use std::fmt::{Display, LowerExp};
 use std::io;
@@ -14,7 +14,7 @@ use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter};
 /// Serialises without white space.
 ///
 /// # Errors
-/// When the value's own serialisation fails.
+/// The value's own serialisation fails.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     to_vec_within(value, usize::MAX)
 }
@@ -22,7 +22,7 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
 /// Like [`to_vec`], but stops as soon as the text exceeds `max_bytes`.
 ///
 /// # Errors
-/// When the text is too long, or the value's own serialisation fails.
+/// The text is too long, or the value's own serialisation fails.
 pub fn to_vec_within<T: Serialize + ?Sized>(
     value: &T,
     max_bytes: usize,
@@ -33,7 +33,7 @@ pub fn to_vec_within<T: Serialize + ?Sized>(
 /// Serialises with `indent` (blanks) per level and no newline at the end.
 ///
 /// # Errors
-/// When the value's own serialisation fails.
+/// The value's own serialisation fails.
 pub fn to_vec_indented<T: Serialize + ?Sized>(
     value: &T,
     indent: &str,
@@ -42,7 +42,8 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
     serialize(value, out, Some(PrettyFormatter::with_indent(indent.as_bytes())))
 }
 
-/// All layouts use one type of serializer, so that each document is compiled once.
+/// All layouts use one type of serializer, so that the serialisation code of each document type is
+/// compiled only once.
 fn serialize<T: Serialize + ?Sized>(
     value: &T,
     out: BoundedBuffer,

@@ -54,7 +54,7 @@ pub fn quote_into(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Writes `bytes` escaped for use between double quotes, but without the quotes.
 ///
 /// # Errors
-/// When writing to `out` fails.
+/// Writing to `out` fails.
 pub fn write_escaped(out: &mut impl Write, bytes: &[u8]) -> fmt::Result {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
@@ -70,7 +70,7 @@ pub fn write_escaped(out: &mut impl Write, bytes: &[u8]) -> fmt::Result {
 /// Writes one character, escaped for use between two `delimiter` characters.
 ///
 /// # Errors
-/// When writing to `out` fails.
+/// Writing to `out` fails.
 pub fn write_escaped_char(out: &mut impl Write, character: char, delimiter: char) -> fmt::Result {
     match character {
         c if c == delimiter => {

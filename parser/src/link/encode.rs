@@ -1,9 +1,9 @@
 //! Building the lines sent to other servers. Everything is appended to the caller's buffer.
 //!
-//! Invariant: whatever the fields of a message or of interest contain, this module writes exactly
-//! one command that the peer accepts, or nothing. A link carries all accounts, so if one account
-//! could split a line or make it too long, it could inject commands into other accounts or
-//! disconnect them.
+//! Invariant: regardless of the contents of a message's or a subscription's fields, this module
+//! writes exactly one command that the peer accepts, or nothing. A link carries all accounts, so if
+//! one account could split a line or make it too long, it could inject commands into other accounts
+//! or disconnect them.
 
 use crate::encode::decimal;
 use crate::line::has_no_separator;
@@ -129,7 +129,7 @@ pub struct MessageLine<'a> {
 }
 
 impl MessageLine<'_> {
-    /// Checks that a peer which reads lines of up to `max_line` bytes would accept this one.
+    /// Checks that a peer which reads lines of up to `max_line` bytes would accept this line.
     ///
     /// # Errors
     /// See [`EncodeError`].

@@ -42,7 +42,7 @@ impl ParseError {
         Self::Arguments(format!("{what}: '{}'", String::from_utf8_lossy(arg)).into())
     }
 
-    /// The text of the `-ERR` the peer gets, if it gets one before the close.
+    /// Returns the text of the `-ERR` that the peer is sent before the close, if any.
     #[must_use]
     pub const fn wire_error(&self) -> Option<&'static str> {
         match self {

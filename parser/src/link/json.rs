@@ -1,5 +1,5 @@
-//! The JSON of INFO and CONNECT between servers: read as the Go server reads it, written byte for
-//! byte as it writes it.
+//! The JSON of INFO and CONNECT between servers. It is read in the same way as by the Go server,
+//! and written with exactly the same bytes.
 
 use crate::compat::json_read;
 use crate::compat::json_read::{INT, JsonError, Kind, SubjectLists, Value};
@@ -45,8 +45,8 @@ fields! {
     u8: Kind::Integer("uint8", 0, 255), Integer;
 }
 
-/// Declares a message once: the structure, how it is read, and how it is written, in the order of
-/// its fields. A field with `if set` is left out when it is empty.
+/// Declares a message's struct, decoder and encoder from one list of fields, which are written in
+/// the listed order. A field with `if set` is left out when it is empty.
 macro_rules! json_message {
     (
         $(#[$attribute:meta])*
@@ -217,7 +217,8 @@ json_message! {
         /// are for queue groups only.
         link_extensions: bool = "link_extensions" if set,
         /// The number of responses per request that `allow_responses` permits a leafnode: 0 for
-        /// none, negative for any number. Only our servers send and read this field.
+        /// none, negative for any number. Only servers of this implementation send and read this
+        /// field.
         max_responses: i64 = "max_responses" if set,
         /// The time for those responses in nanoseconds; 0 for no limit.
         response_ttl: u64 = "response_ttl" if set,
@@ -253,7 +254,7 @@ json_message! {
         lnocu: bool = "lnocu" if set,
         /// The name of the server's gateway, if this is one.
         gateway: String = "gateway" if set,
-        /// Only clients send a language, so it reveals a client on the wrong port.
+        /// Only clients send a language, so this field reveals a client on the wrong port.
         lang: String = "lang" if set,
         /// Not allowed.
         account: String = "account" if set,
@@ -291,7 +292,7 @@ json_message! {
         cluster: String = "cluster" if set,
         /// Whether the server takes messages with headers.
         headers: bool = "headers" if set,
-        /// Whether its account has JetStream.
+        /// Whether the leafnode's account has JetStream.
         jetstream: bool = "jetstream" if set,
         /// Subjects whose messages the leafnode does not want.
         deny_pub: Vec<String> = "deny_pub" if set,
@@ -301,11 +302,11 @@ json_message! {
         compress_mode: String = "compress_mode" if set,
         /// Sent only by a gateway that has connected to the wrong port.
         gateway: String = "gateway" if set,
-        /// The account that the connection is bound to on its side.
+        /// The account to which the connection is bound on the leafnode's side.
         remote_account: String = "remote_account" if set,
         /// See [`Info::proto`].
         protocol: i64 = "protocol" if set,
-        /// Only clients send a language, so it reveals a client on the wrong port.
+        /// Only clients send a language, so this field reveals a client on the wrong port.
         lang: String = "lang" if set,
         /// Not allowed.
         account: String = "account" if set,

@@ -1,15 +1,15 @@
 //! The protocol between servers: the commands of routes, gateways and leafnodes.
 //!
-//! [`Parser`] takes commands out of the bytes of a connection, [`encode`] builds them, [`Info`],
-//! [`PeerConnect`] and [`LeafConnect`] are the JSON in them. As with clients, commands are slices
-//! of the bytes that were read.
+//! [`Parser`] extracts commands from the bytes of a connection, and [`encode`] builds commands.
+//! [`Info`], [`PeerConnect`] and [`LeafConnect`] are the JSON arguments of commands. As with
+//! clients, commands are slices of the bytes that were read.
 //!
-//! A command is parsed when its line is complete, a message when its payload is. Until then the
-//! owner keeps the bytes, which are bounded by the control line limit and the largest payload, and
-//! [`Parser::wanted`] says how many are needed to continue. Unlike for clients, a line without an
-//! argument counts towards the limit too.
+//! A command is parsed when its line is complete, and a message when its payload is complete. Until
+//! then the owner keeps the bytes, which are bounded by the control line limit and the largest
+//! payload, and [`Parser::wanted`] says how many are needed to continue. Unlike for clients, a line
+//! without an argument counts towards the limit too.
 //!
-//! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused.
+//! Peers are servers, so the commands that only clients send (`PUB`, `SUB`, `UNSUB`) are refused.
 
 mod arguments;
 pub mod encode;
@@ -34,7 +34,7 @@ pub enum LinkKind {
     Route,
     /// To a server of another cluster.
     Gateway,
-    /// To a server that extends this one, or that this one extends.
+    /// A connection to a leafnode of this server, or to a hub of which this server is a leafnode.
     Leaf,
 }
 
@@ -134,7 +134,7 @@ pub enum Op<'a> {
 pub struct Interest<'a> {
     /// The verb, in upper case.
     pub verb: &'static str,
-    /// The leaf cluster it is for, or empty.
+    /// The leaf cluster that the interest belongs to, or empty.
     pub origin: &'a [u8],
     /// The account; empty where the connection implies it.
     pub account: &'a [u8],
@@ -153,7 +153,7 @@ pub struct Interest<'a> {
 pub struct Message<'a> {
     /// The verb, in upper case.
     pub verb: &'static str,
-    /// The leaf cluster that it comes from, or empty.
+    /// The leaf cluster that the message comes from, or empty.
     pub origin: &'a [u8],
     /// The account; empty where the connection implies it.
     pub account: &'a [u8],
@@ -161,7 +161,7 @@ pub struct Message<'a> {
     pub subject: &'a [u8],
     /// The reply subject, unchecked; empty when there is none.
     pub reply: &'a [u8],
-    /// The queue groups that are to get it.
+    /// The queue groups that must receive the message.
     pub queues: Queues<'a>,
     /// Length of the header block in bytes.
     pub header_len: u32,
@@ -184,7 +184,7 @@ pub struct Message<'a> {
 pub struct Queues<'a>(&'a [u8]);
 
 impl<'a> Queues<'a> {
-    /// Whether there are none.
+    /// Returns whether the list has no queue groups.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0.is_empty()
@@ -198,8 +198,8 @@ impl<'a> Queues<'a> {
 
 /// A resumable parser; one per connection, without a buffer of its own.
 ///
-/// Call [`Parser::next`] until it gives `None`, then read more and pass the bytes from `*pos` on
-/// again, followed by the new ones. After an error the connection is to be closed.
+/// Call [`Parser::next`] until it returns `None`. Then read more, and pass the bytes from `*pos` on
+/// again, followed by the new bytes. After an error, the connection must be closed.
 #[derive(Clone, Debug, Default)]
 pub struct Parser {
     /// Bytes needed from `*pos` on to continue.
@@ -221,15 +221,16 @@ impl Parser {
         Self::default()
     }
 
-    /// How many bytes, counted from `*pos`, the buffer must hold before the next call can do
-    /// anything; a lower bound, at least 1.
+    /// Returns how many bytes, counted from `*pos`, the buffer must hold before the next call can
+    /// make progress. The result is a lower bound, and is at least 1.
     #[must_use]
     pub const fn wanted(&self) -> usize {
         if self.wanted == 0 { 1 } else { self.wanted as usize }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on
-    /// when the last call gave `None`) followed by new ones, and moves `*pos` past it.
+    /// Takes the next command from `buf`, which holds the bytes carried over (the bytes from `*pos`
+    /// on when the last call returned `None`) followed by new bytes, and moves `*pos` past the
+    /// command.
     ///
     /// # Errors
     /// See [`ParseError`].

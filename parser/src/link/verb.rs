@@ -1,4 +1,4 @@
-//! The verbs of links, and the states of the grammar that they take a parser through.
+//! The verbs of links, and the grammar states through which a parser passes while it reads them.
 
 use super::LinkKind;
 use super::arguments::Form;

@@ -17,7 +17,7 @@ pub struct Ack<'a> {
 }
 
 impl<'a> Ack<'a> {
-    /// `flags` are those that the first byte must have.
+    /// `flags` are the flags that the packet's first byte must have.
     pub(super) fn read(
         first: u8,
         body: &'a [u8],

@@ -37,9 +37,9 @@ pub struct Connect<'a> {
     pub clean: bool,
     /// The keep-alive interval in seconds; 0 for none.
     pub keep_alive: u16,
-    /// The client id; empty if the server is to choose one.
+    /// The client id; empty if the server must assign an id.
     pub client_id: &'a str,
-    /// What to publish if the connection ends without a DISCONNECT.
+    /// The message to publish if the connection ends without a DISCONNECT.
     pub will: Option<Will<'a>>,
     /// The user name, which is not empty in 3.1.1.
     pub user_name: Option<&'a str>,

@@ -69,20 +69,20 @@ pub fn disconnect(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
     });
 }
 
-/// Everything of a PUBLISH packet before its payload.
+/// The part of a PUBLISH packet that precedes the payload.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishHead<'a> {
     /// The topic, of at most 65,535 bytes.
     pub topic: &'a [u8],
     /// The quality of service.
     pub qos: QoS,
-    /// Whether it is a retained message.
+    /// Whether the message is a retained message.
     pub retain: bool,
-    /// Whether it was sent before.
+    /// Whether the packet was sent before.
     pub dup: bool,
     /// The packet id, required unless the QoS is 0.
     pub packet_id: Option<PacketId>,
-    /// `None` in 3.1.1; in MQTT 5 what [`put_properties`] has written.
+    /// `None` in MQTT 3.1.1. In MQTT 5, the bytes that [`put_properties`] has written.
     pub properties: Option<&'a [u8]>,
 }
 
@@ -186,7 +186,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes.get(..usize::from(len)).unwrap_or(bytes));
 }
 
-/// Appends what `body` writes, with its length in front.
+/// Appends the bytes that `body` writes, preceded by their length.
 fn with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     body(out);

@@ -50,7 +50,7 @@ pub enum Reason {
     WildcardSubscriptionsNotSupported = 0xa2,
 }
 
-/// A packet that breaks the rules. The connection is to be closed.
+/// A packet that violates the protocol. The connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct PacketError {
@@ -58,7 +58,7 @@ pub struct PacketError {
     pub text: String,
     /// The reason code for an MQTT 5 client.
     pub reason: Reason,
-    /// The return code of the CONNACK that a client of 3.1.1 gets before the close, if it gets one.
+    /// The return code of the CONNACK that an MQTT 3.1.1 client is sent before the close, if any.
     pub connack: Option<u8>,
 }
 

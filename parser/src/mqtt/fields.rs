@@ -19,7 +19,7 @@ impl<'a> Fields<'a> {
         self.rest.is_empty()
     }
 
-    /// All that is left.
+    /// Takes all remaining bytes.
     pub(super) fn rest(self) -> &'a [u8] {
         self.rest
     }

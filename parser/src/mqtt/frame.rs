@@ -8,13 +8,13 @@ pub const MAX_REMAINING_LENGTH: usize = 268_435_455;
 pub struct Frame<'a> {
     /// The first byte: type and flags.
     pub first: u8,
-    /// What follows the remaining length.
+    /// The bytes that follow the remaining length field.
     pub body: &'a [u8],
     /// The total size of the packet in bytes.
     pub len: usize,
 }
 
-/// What [`frame`] found.
+/// The result of [`frame`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Framing<'a> {
     /// A whole packet.

@@ -1,11 +1,11 @@
 //! MQTT 3.1.1 and 5: decoding clients' packets and encoding the server's.
 //!
 //! The socket's owner calls [`frame`] to find a complete packet, and [`decode`] to decode it.
-//! Decoded packets borrow from the read buffer. Nothing here knows sessions: the connection's owner
-//! decides whether a packet is allowed at this point.
+//! Decoded packets borrow from the read buffer. This module has no session state: the connection's
+//! owner decides whether a packet is allowed at this point.
 //!
-//! Error texts are the Go server's where it has any; each error also carries the reason code that
-//! the standards ask for.
+//! Error texts match the Go server's, where the Go server has a text; each error also carries the
+//! reason code that the standards ask for.
 
 mod ack;
 mod connect;

@@ -44,7 +44,7 @@ pub enum Property<'a> {
     SharedSubscriptionAvailable(bool),
 }
 
-/// Identifier of user properties, the only ones that a client may repeat.
+/// The identifier of user properties, which are the only properties that a client may repeat.
 const USER_PROPERTY: u8 = 0x26;
 
 /// A bit set of the packet types in which a property is allowed.
@@ -213,7 +213,7 @@ impl<'a> Properties<'a> {
                 let text = format!("property {id} is not allowed in this packet");
                 return Err(PacketError::protocol(text));
             }
-            // Identifiers are below 64: unknown ones have been refused.
+            // Identifiers are below 64, because unknown identifiers have already been refused.
             let bit = 1 << (id & 63);
             if seen & bit != 0 && id != USER_PROPERTY {
                 return Err(PacketError::protocol(format!("property {id} is there twice")));
@@ -242,7 +242,7 @@ impl<'a> Properties<'a> {
         UserProperties(*self)
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no properties.
     pub fn is_empty(&self) -> bool {
         self.checked.is_empty()
     }

@@ -14,7 +14,7 @@ pub struct Publish<'a> {
     pub qos: QoS,
     /// Whether the message is to be retained.
     pub retain: bool,
-    /// Whether the client has sent it before.
+    /// Whether the client has sent this packet before.
     pub dup: bool,
     /// The packet id, present unless the QoS is 0.
     pub packet_id: Option<PacketId>,

@@ -46,7 +46,7 @@ pub struct Subscribe<'a> {
     pub packet_id: PacketId,
     /// Comes with every message of these subscriptions; only in MQTT 5.
     pub identifier: Option<u32>,
-    /// What to subscribe to.
+    /// The topic filters to subscribe to.
     pub filters: Filters<'a>,
 }
 
@@ -55,7 +55,7 @@ pub struct Subscribe<'a> {
 pub struct Unsubscribe<'a> {
     /// To be echoed in the UNSUBACK.
     pub packet_id: PacketId,
-    /// What to unsubscribe from.
+    /// The topic filters to unsubscribe from.
     pub filters: Filters<'a>,
 }
 

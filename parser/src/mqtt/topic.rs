@@ -1,9 +1,9 @@
 //! Topics of MQTT and subjects of NATS.
 //!
-//! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is
-//! `/`, a dot is `//`. Unlike in the Go server, a space is `/%20`, and the levels `*` and `>` are
-//! `/%2A` and `/%3E`. No other topic has such a subject, since a single `/` otherwise ends its
-//! token.
+//! Topic levels become tokens. Text that a NATS token cannot hold is escaped with `/`: an empty
+//! level becomes `/`, and a dot becomes `//`. Unlike in the Go server, a space becomes `/%20`, and
+//! the levels `*` and `>` become `/%2A` and `/%3E`. These escapes are unambiguous, because a single
+//! `/` otherwise ends its token.
 
 use super::error::{PacketError, Reason};
 use crate::compat::quote::quote;
@@ -20,7 +20,7 @@ const ESCAPES: [(&str, char); 5] =
 /// The subject on which messages of a topic are published.
 ///
 /// # Errors
-/// When the topic has wildcards, or a control character that [`filter_to_subject`] refuses.
+/// The topic has wildcards, or a control character that [`filter_to_subject`] refuses.
 pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
     if topic.contains(['+', '#']) {
         let text = format!("wildcards not allowed in publish's topic: {}", quote(topic));
@@ -33,7 +33,8 @@ pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
 /// the level above: see [`level_above`].
 ///
 /// # Errors
-/// Tabs, line ends, form feeds and DEL. The standard lets a server refuse control characters.
+/// The filter contains a tab, a line end, a form feed or DEL. The standard lets a server refuse
+/// control characters.
 pub fn filter_to_subject(filter: &str) -> Result<Cow<'_, str>, PacketError> {
     convert(filter, Reason::TopicFilterInvalid)
 }

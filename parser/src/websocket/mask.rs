@@ -4,7 +4,7 @@
 /// the two ranges may overlap. Returns the key for the bytes that follow.
 ///
 /// # Panics
-/// When a range is outside `bytes`.
+/// Panics if a range is outside `bytes`.
 pub fn mask_into(bytes: &mut [u8], from: usize, to: usize, len: usize, key: [u8; 4]) -> [u8; 4] {
     debug_assert!(to <= from);
     if key == [0; 4] {

@@ -8,8 +8,8 @@ pub fn memory_limit_bytes() -> Option<u64> {
     memory_limit(&groups, Path::new("/sys/fs/cgroup"))
 }
 
-/// The lowest memory limit of the control groups that the process is in. `groups` is what the
-/// kernel lists in `/proc/self/cgroup`, `mounted` where the groups are.
+/// Returns the lowest memory limit of the process's control groups. `groups` is the content of
+/// `/proc/self/cgroup`, and `mounted` is the directory where the groups are mounted.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {
@@ -24,7 +24,7 @@ fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
         };
 
         let group = Path::new(group.trim_start_matches('/'));
-        // Seen from a container, a group may lie outside of what is mounted.
+        // Inside a container, a group may lie outside the mounted hierarchy.
         let inside = group.components().all(|part| matches!(part, Component::Normal(_)));
         let innermost = if inside { group } else { Path::new("") };
         for group in innermost.ancestors() {

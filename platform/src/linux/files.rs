@@ -1,15 +1,17 @@
-//! What `/proc` and `/sys` show of files: who uses them, and on which mount they are.
+//! Information about files from `/proc` and `/sys`: which processes use them, and on which mount
+//! they are.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Open files of other processes that are looked at, at most: some tenths of a second.
+/// The maximum number of other processes' open files that are inspected, which takes a few tenths
+/// of a second.
 const MAX_FILES: usize = 100_000;
 
-/// The process that has locked a file or directory exclusively, as `/proc/locks` tells:
-/// `1: FLOCK ADVISORY WRITE <process> <device>:<inode> 0 EOF`.
+/// The process that has locked a file or directory exclusively, according to a line of
+/// `/proc/locks`: `1: FLOCK ADVISORY WRITE <process> <device>:<inode> 0 EOF`.
 pub fn lock_holder(path: &Path) -> Option<u32> {
     let inode = fs::metadata(path).ok()?.ino().to_string();
     let locks = fs::read_to_string("/proc/locks").ok()?;
@@ -51,8 +53,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     file_id(one).is_some_and(|one| file_id(other) == Some(one))
 }
 
-/// Whether a process has a file open for writing, by the access mode in its `flags`: a backup only
-/// reads.
+/// Returns whether a process has a file open for writing, according to the access mode in its
+/// `flags`. A backup tool only reads, and so does not count.
 fn is_written(process: &Path, file: &OsStr) -> bool {
     let info = fs::read_to_string(process.join("fdinfo").join(file)).unwrap_or_default();
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
@@ -61,9 +63,9 @@ fn is_written(process: &Path, file: &OsStr) -> bool {
 
 /// Identifies the page cache that holds the unsynced writes below `dir`.
 ///
-/// The boot is not enough, because a volume also loses its cache when it is detached. Linux gives
-/// ext4 and XFS a directory in sysfs, which has a new inode each time that the volume is mounted
-/// anew. The inode of `dir` tells it from a copy.
+/// The boot id is not sufficient, because a volume also loses its page cache when it is detached.
+/// For ext4 and XFS, Linux creates a directory in sysfs that gets a new inode each time the volume
+/// is mounted. The inode of `dir` distinguishes the directory from a copy.
 pub fn page_cache_id(dir: &Path) -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let dir = fs::metadata(dir).ok()?;

@@ -1,4 +1,4 @@
-//! What `/proc/self` shows of this process.
+//! Information about this process from `/proc/self`.
 
 use crate::{ProcessStat, Thread};
 use nix::unistd::{SysconfVar, sysconf};
@@ -42,7 +42,7 @@ pub fn threads() -> Vec<Thread> {
     ids.sort_unstable();
 
     let look_at = |id: u64| {
-        // A thread may end while it is looked at.
+        // A thread may exit while it is being inspected.
         let read = |file: &str| {
             let text = fs::read_to_string(format!("/proc/self/task/{id}/{file}"));
             text.map(|t| t.trim().to_owned()).unwrap_or_default()

@@ -4,8 +4,8 @@
 
 use std::sync::LazyLock;
 
-/// A filter of system calls may kill the process for `sched_setattr`, as those of hardened
-/// systemd units do.
+/// Whether `sched_setattr` may be called. A system call filter, as in hardened systemd units, may
+/// kill the process for that call.
 static IS_ALLOWED: LazyLock<bool> = LazyLock::new(|| {
     std::fs::read_to_string("/proc/self/status").is_ok_and(|status| is_unfiltered(&status))
 });
@@ -26,7 +26,7 @@ fn attributes() -> Option<libc::sched_attr> {
 }
 
 /// Sets the time slice of the calling thread, where 0 is the default, and keeps the thread's policy
-/// and niceness. Returns whether the kernel has taken the request; a refusal costs only latency.
+/// and niceness. Returns whether the kernel has accepted the request; a refusal costs only latency.
 pub fn set_time_slice(nanos: u64) -> bool {
     // Kernels that ignore the request report no slice.
     let has_slice = |found: &libc::sched_attr| {

@@ -15,7 +15,7 @@ use crate::verify::{TrialServer, private_directory};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What every command has.
+/// The state that all commands share.
 struct Context<'a> {
     arguments: &'a Arguments,
     output: Output,
@@ -112,7 +112,7 @@ fn origins_first(configs: &BTreeMap<String, Value>) -> Vec<String> {
         };
         let (waiting, ready): (Vec<&String>, Vec<&String>) = left.iter().copied().partition(waits);
         if ready.is_empty() {
-            // Streams that source each other have no order.
+            // Streams that source from each other cannot be ordered.
             ordered.extend(waiting.into_iter().cloned());
             break;
         }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
-/// A point, and what it was read from.
+/// The chosen restore point, and its name in the repository.
 pub(super) struct Chosen {
     name: PointName,
     point: Point,
@@ -31,7 +31,7 @@ pub(super) fn list(cx: &Context<'_>, from: &str) -> Result<Status> {
         let mut points = Vec::new();
         if cx.arguments.streams.is_empty() {
             points.extend(repository.last_point(&chains, None, &Kind::ALL)?);
-            // Only a point has the stream's exact name.
+            // Only a restore point contains the stream's exact name.
             let last = repository.last_point(&chains, None, &Kind::WITH_MESSAGES)?;
             match last.map(|name| repository.read_point(&name)).transpose() {
                 Ok(point) => label = point.map_or(label, |point| point.stream().to_owned()),
@@ -82,7 +82,8 @@ pub(super) fn export(cx: &Context<'_>, choice: &Choice, output: &Path) -> Result
         let Chosen { name, point } = chosen;
         let dir = output.join(FileName::of(point.stream()));
         let failed = |error| Error::file(&dir, error);
-        // The manifest is written last, so that an interrupted export is no backup.
+        // The manifest is written last, so that an interrupted export does not look like a complete
+        // backup.
         let manifest = dir.join("backup.json");
         if manifest.try_exists().map_err(failed)? {
             return Err(Error::file(&dir, "it has a backup already"));
@@ -157,7 +158,8 @@ fn restore_point(
 
 fn set_replicas(point: &mut Point, replicas: u8) {
     let saved = point.config.insert("num_replicas".into(), replicas.into());
-    // The Go server refuses a consumer with more replicas than its stream. 0 follows the stream.
+    // The Go server refuses a consumer with more replicas than its stream. A value of 0 makes the
+    // consumer use the stream's number of replicas.
     for json in point.consumers.values_mut() {
         let Ok(mut consumer) = serde_json::from_str::<Value>(json) else { continue };
         if let Some(own) = consumer.pointer_mut("/config/num_replicas")
@@ -238,7 +240,7 @@ fn each_point(
     Ok(status)
 }
 
-/// Chooses the point of a stream that must have one.
+/// Chooses a stream's restore point, and fails if the stream has none.
 pub(super) fn choose(
     cx: &Context<'_>,
     repository: &Repository,
@@ -266,7 +268,7 @@ fn choose_in(
         return Ok(None);
     };
     if last.kind == Kind::Deleted && !is_named {
-        // Reading checks that the mark is genuine.
+        // Read the object to verify that the deletion marker is genuine.
         repository.read(&last.object)?;
         let text = format!(
             "{label}: left out, because it was deleted before {}; --stream selects it",

@@ -1,4 +1,4 @@
-//! `save`: its schedule, its streams, and its metric.
+//! The command `save`: its schedule, its selection of streams, and its metric.
 
 use super::{Context, origins_first, row};
 use crate::arguments::SaveArguments;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const MAX_STORAGE_FAILURES: u32 = 3;
 
 pub(super) fn run(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
-    // A mistake in the options ends even a command with `--every`.
+    // An error in the options ends the command, even with `--every`.
     cx.open(&wanted.to)?;
     cx.client(&wanted.server)?;
     loop {
@@ -40,8 +40,8 @@ pub(super) fn run(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
     }
 }
 
-/// The streams to save. A mirror precedes its origin, or else it could be saved with messages that
-/// the origin's point lacks.
+/// Returns the streams to save. A mirror precedes its origin; otherwise the mirror could be saved
+/// with messages that the origin's point lacks.
 pub(super) fn selected_streams(cx: &Context<'_>, client: &mut Client) -> Result<Vec<String>> {
     let names = match &cx.arguments.streams[..] {
         [] => client.stream_names()?,
@@ -50,14 +50,14 @@ pub(super) fn selected_streams(cx: &Context<'_>, client: &mut Client) -> Result<
     let mut configs = BTreeMap::new();
     let has_order = names.len() > 1;
     for name in names {
-        // Saving the stream reports the error, if the error lasts.
+        // If the error persists, it is reported when the stream is saved.
         let config = if has_order { client.stream_config(&name).ok().flatten() } else { None };
         configs.insert(name, config.unwrap_or_default());
     }
     Ok(origins_first(&configs).into_iter().rev().collect())
 }
 
-/// One run. It reads the key and all credentials again.
+/// Saves all selected streams once. Each run reads the key and all credentials again.
 fn all_streams(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
     let repository = cx.open(&wanted.to)?;
     let mut client = cx.client(&wanted.server)?;
@@ -190,7 +190,8 @@ fn record_deletion(
     Ok(())
 }
 
-/// Writes the time of a good run. After a failed run the file keeps its time, or is created with 0.
+/// Writes the time of a successful run to the metrics file. After a failed run, the file keeps its
+/// previous time, or is created with the time 0.
 fn write_metric(path: &Path, repository: &str, good: Option<Timestamp>) -> std::io::Result<()> {
     if good.is_none() && path.try_exists()? {
         return Ok(());

@@ -1,4 +1,5 @@
-//! A blocking connection that speaks the client protocol. After an error it is of no further use.
+//! A blocking connection that speaks the client protocol. After an error, the connection cannot be
+//! used any more.
 
 use crate::error::{Error, Result};
 use jetstream_util::text::shortened;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 /// How long a transport may block in a read, after which the deadline is checked.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// API replies and the chunks of snapshots are far smaller.
+/// The maximum size of a received message. API replies and snapshot chunks are far smaller.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 const READ_BYTES: usize = 64 << 10;
 
@@ -18,7 +19,7 @@ impl<T: Read + Write> Transport for T {}
 
 pub(super) struct Message {
     pub subject: String,
-    /// Empty if there is none.
+    /// The reply subject, or empty if the message has none.
     pub reply: String,
     pub header: Vec<u8>,
     pub payload: Vec<u8>,
@@ -46,7 +47,7 @@ impl Connection {
         header: &[u8],
         payload: &[u8],
     ) -> Result<()> {
-        // Some subjects come from the server or from a repository.
+        // Validate the subject, because some subjects come from the server or from a repository.
         if subject.is_empty() || !parser::line::has_no_separator(subject.as_bytes()) {
             return Err(Error::Refused(format!("invalid subject {subject:?}")));
         }

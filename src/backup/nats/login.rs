@@ -15,7 +15,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-/// A server that takes longer for a connection is skipped for the next URL.
+/// If connecting to a server takes longer than this, the next URL is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection on which the client is logged in, and the server's `INFO`.
@@ -164,7 +164,8 @@ fn login(url: &Url, options: &ServerArguments, nonce: &str) -> Result<Value> {
         login["auth_token"] = token.as_str().into();
     }
 
-    // The errors do not quote the path: a seed is easily given in place of its file.
+    // The errors do not quote the path, because a user can easily pass a seed by mistake instead of
+    // the seed's file.
     let read = |path: &String, option: &str| {
         let content = std::fs::read_to_string(path);
         content

@@ -20,12 +20,14 @@ use std::time::{Duration, Instant};
 
 /// The pauses between the attempts of a request. Together they outlast an election of the Go server.
 const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 4000];
-/// The wait for the first attempt's reply, which then doubles. A group without a leader is silent.
+/// The timeout for the reply to the first attempt; it doubles with each attempt. A timeout is
+/// needed because a group without a leader does not reply.
 const FIRST_WAIT: Duration = Duration::from_secs(4);
 const CHUNK_BYTES: u64 = 128 << 10;
-/// The most streams of an account, or consumers of a stream.
+/// The maximum number of an account's streams, or of a stream's consumers.
 const MAX_NAMES: usize = 1_000_000;
-/// The errors with status 503 that a repetition does not cure: JetStream is not enabled.
+/// The error codes with status 503 that a retry does not fix, because they mean that JetStream is
+/// not enabled.
 const NOT_ENABLED: [u64; 2] = [10039, 10076];
 /// The error of a restore whose stream exists.
 const NAME_IN_USE: u64 = 10130;
@@ -125,7 +127,8 @@ impl Client {
         let subject = started["deliver_subject"].as_str().unwrap_or_default();
         self.attempt(&mut |session| session.send_backup(subject, backup, timeout, output)).map_err(
             |error| match error {
-                // Somebody else has created the stream meanwhile, so it is no remnant of this restore.
+                // Another client has created the stream in the meantime, so the stream is not left
+                // over from this restore.
                 Error::Api { code: NAME_IN_USE, .. } => error,
                 _ => Error::Refused(format!(
                     "{error}; if the stream exists now, delete it before you try again"
@@ -198,7 +201,7 @@ impl Client {
         let mut wait = FIRST_WAIT.min(self.timeout);
         for pause in PAUSES_MS.map(Duration::from_millis) {
             match self.attempt(&mut |session| work(session, wait)) {
-                // A transfer that has failed late gets at least a second attempt.
+                // A transfer that has failed after a long time is still retried at least once.
                 Err(Error::Unavailable(_))
                     if began.elapsed() < self.timeout || pause.as_millis() <= 100 => {}
                 result => return result,
@@ -222,7 +225,8 @@ impl Client {
     }
 
     fn connect(&mut self) -> Result<Session> {
-        // A server that is cut off from its cluster still accepts clients, so the URLs take turns.
+        // A server that is cut off from its cluster still accepts clients, so each attempt uses the
+        // next URL.
         let start = self.connections;
         self.connections += 1;
         let (mut connection, info) = match &self.target {
@@ -284,7 +288,7 @@ impl Session {
     }
 
     /// Receives a snapshot into a file. A server waits only 5 seconds for the acknowledgement of a
-    /// chunk, so the transfer cannot depend on the bucket.
+    /// chunk, so the transfer must not have to wait for the bucket.
     fn receive_snapshot(
         &mut self,
         subject: &str,
@@ -297,7 +301,7 @@ impl Session {
         let reply = self.next_reply_subject();
         let (id, chunks) = (self.last_id, format!("{reply}.chunks"));
         self.connection.send(format!("SUB {chunks} {id}\r\n").as_bytes())?;
-        // Any value makes our server report its position.
+        // Any value makes a server of this implementation report its position.
         let mut header = Vec::new();
         headers::append(&mut header, headers::BACKUP_AFTER, request.position.unwrap_or("none"));
         let body = json!({

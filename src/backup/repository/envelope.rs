@@ -15,7 +15,7 @@ const MAGIC: &[u8] = b"NATSBKP";
 const VERSION: u8 = b'1';
 const PLAIN: u8 = b'p';
 const ENCRYPTED: u8 = b'e';
-/// The key is not stretched, so a short password would be guessed.
+/// The minimum length of a key. The key is not stretched, so a short password could be guessed.
 const MIN_KEY_BYTES: usize = 32;
 
 /// The key of an encrypted repository.
@@ -58,8 +58,8 @@ pub(super) fn seal(key: Option<&Key>, object: &str, content: &[u8]) -> Result<Ve
     Ok([MAGIC, &[VERSION, ENCRYPTED], &key.id, &nonce, &sealed].concat())
 }
 
-/// Returns the content of an object. A wrong key or a later version is not [`Error::Damaged`], which
-/// `save` would cure with a new chain.
+/// Returns the content of an object. A wrong key or a newer format version is not reported as
+/// [`Error::Damaged`], because `save` would react to that error by starting a new chain.
 pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<u8>> {
     let corrupt = || Error::damaged(object, "it is corrupt");
     let refused = |reason: &str| Err(Error::Refused(format!("object {object}: {reason}")));
@@ -82,7 +82,7 @@ pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<
             let payload = Payload { msg, aad: object.as_bytes() };
             key.cipher.decrypt(nonce.into(), payload).map_err(|_| corrupt())
         }
-        // Otherwise whoever can write to the repository could forge a point.
+        // Otherwise anyone who can write to the repository could forge a point.
         (PLAIN, Some(_)) => refused("it is not encrypted, but --key-file is given"),
         (ENCRYPTED, None) => refused("it is encrypted: use --key-file"),
         _ => Err(corrupt()),

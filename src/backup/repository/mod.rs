@@ -21,9 +21,9 @@ use std::time::Duration;
 
 /// A full segment plus one message of the largest size.
 const MAX_OBJECT_BYTES: usize = 80 << 20;
-/// The most names in one folder.
+/// The maximum number of names in one folder.
 const MAX_LISTED: usize = 2_000_000;
-/// The names that a search for one point lists first.
+/// The number of names that a search for one point lists first.
 const FIRST_PAGE: usize = 4;
 
 /// A directory or a bucket. Names are relative to the repository, with slashes between folders.
@@ -37,7 +37,8 @@ pub(crate) trait Storage {
     /// Deletes an object, unless the object is gone already.
     fn delete(&self, object: &str) -> Result<()>;
 
-    /// The first `limit` names above `after` of the objects and folders in a folder, ascending.
+    /// Lists the objects and folders in a folder in ascending order, and returns the first `limit`
+    /// names after `after`.
     fn list(&self, folder: &str, after: &str, limit: usize) -> Result<Vec<String>>;
 
     /// Makes the deletions in a folder durable, and removes the folder if it is empty.
@@ -159,7 +160,7 @@ impl Repository {
 pub(crate) struct Segments<'a> {
     repository: &'a Repository,
     chain: &'a Chain,
-    /// The parts that are left, the lowest last.
+    /// The remaining parts, with the lowest sequences last.
     left: Vec<Part>,
 }
 

@@ -12,14 +12,15 @@ use crate::{is_unique_id, unique_id};
 use jetstream_util::time::Timestamp;
 use sha2::{Digest, Sha256};
 
-/// The folder of a stream. The hash separates names that a file system would not.
+/// Returns the folder of a stream. The hash distinguishes stream names that a file system would
+/// treat as equal.
 pub(crate) fn stream_folder(stream: &str) -> String {
     let plain = |it: char| if it.is_ascii_alphanumeric() || it == '-' { it } else { '_' };
     let readable: String = stream.chars().take(100).map(plain).collect();
     format!("{readable}.{}", data_encoding::HEXLOWER.encode(&Sha256::digest(stream)[..8]))
 }
 
-/// The readable part of a stream's folder; `None` if the folder is not a stream's.
+/// The readable part of a stream's folder; `None` if the folder does not belong to a stream.
 pub(crate) fn readable_stream(folder: &str) -> Option<&str> {
     let (readable, hash) = folder.split_once('.')?;
     let is_plain = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'-' | b'_');
@@ -27,7 +28,7 @@ pub(crate) fn readable_stream(folder: &str) -> Option<&str> {
     (is_hash && readable.bytes().all(is_plain)).then_some(readable)
 }
 
-/// The start of the names of a time. Later times sort first.
+/// Returns the name prefix for a time. Later times sort first.
 pub(super) fn age(time: Timestamp) -> String {
     format!("{:019}", i64::MAX - time.nanos().max(0))
 }
@@ -92,7 +93,8 @@ impl Kind {
     }
 }
 
-/// What a listing says of a point. The object's checksum covers its name.
+/// The information about a point that its object name contains. The object's checksum covers the
+/// name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PointName {
     pub object: String,

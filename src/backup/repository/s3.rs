@@ -17,13 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Every request is idempotent, because each name gets only one content.
+/// The number of attempts of a request. Every request is idempotent, because an object's content
+/// never changes.
 const ATTEMPTS: u32 = 5;
 /// The pause after the first failed attempt, which then doubles.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(900);
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// The longest reply that is not an object. A page of a listing has 1,000 names.
+/// The maximum size of a reply that is not an object. A page of a listing has 1,000 names.
 const MAX_DOCUMENT_BYTES: usize = 4 << 20;
 const PAGE_NAMES: usize = 1000;
 const MAX_XML_DEPTH: usize = 16;
@@ -55,7 +56,7 @@ impl S3 {
         let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         let custom = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
-        // The certificate of AWS does not cover a host name with a bucket's dots.
+        // The AWS certificate is not valid for a host name that contains a bucket name with dots.
         let has_own_host = custom.is_none() && !name.contains('.');
         let style = if has_own_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let endpoint = custom.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
@@ -122,7 +123,8 @@ impl S3 {
         Request { method, url, headers, body: b"", timeout: self.timeout, max_response_bytes }
     }
 
-    /// Long enough for all attempts of a request. S3 allows a week at most.
+    /// Returns the lifetime of a signed URL, which is long enough for all attempts of a request. S3
+    /// allows a week at most.
     fn lifetime(&self) -> Duration {
         (SIGNATURE_LIFETIME + self.timeout * ATTEMPTS).min(Duration::from_secs(7 * 86_400))
     }
@@ -136,7 +138,8 @@ impl S3 {
 impl Storage for S3 {
     fn put(&self, object: &str, bytes: &[u8]) -> Result<()> {
         let key = format!("{}{object}", self.prefix);
-        // S3 then refuses a damaged upload. A bucket with Object Lock requires the header.
+        // This header lets S3 refuse a corrupted upload. A bucket with Object Lock requires the
+        // header.
         let digest = data_encoding::BASE64.encode(&Md5::digest(bytes));
         let mut action = self.bucket.put_object(Some(&self.credentials), &key);
         action.headers_mut().insert("content-md5", &digest);
@@ -228,7 +231,8 @@ impl Page {
                 _ => continue,
             };
             let name = key.strip_prefix(prefix)?.trim_end_matches('/');
-            // Pruning deletes listed names, which therefore must not lead out of their folder.
+            // Pruning deletes the listed names, so a name must not refer to anything outside its
+            // folder.
             if !matches!(name, "" | "." | "..") && !name.contains(['/', '\\']) {
                 names.push(name.to_owned());
             }

@@ -1,4 +1,4 @@
-//! Repairs the consumer states that the Go server writes but that no server restores.
+//! Repairs the consumer states that the Go server writes but that no server can restore.
 //!
 //! After a purge or a rollup, a Go server can have an unacknowledged message below the consumer's
 //! ack floor.

@@ -1,8 +1,8 @@
 //! Recognises the saved messages in a complete snapshot of a server that reports no position.
 //!
-//! A stream that was restored or recreated uses its sequences again, so equal sequences prove
-//! nothing. Each segment therefore has an object with 16 bytes for each message: the sequence and a
-//! hash of everything else, both little-endian.
+//! A stream that was restored or recreated uses its sequences again, so equal sequences do not
+//! imply equal messages. Each segment therefore has an object with 16 bytes for each message: the
+//! sequence and a hash of everything else, both little-endian.
 
 use crate::error::Result;
 use crate::point::{Cursor, Point};
@@ -20,7 +20,8 @@ pub(super) fn of(message: &BackupMessage) -> [u8; 16] {
     (u128::from(hash.digest()) << 64 | u128::from(message.sequence.get())).to_le_bytes()
 }
 
-/// The fingerprints of a point's messages. Only those of one segment are in memory.
+/// The fingerprints of a point's messages. Only the fingerprints of one segment are in memory at a
+/// time.
 pub(super) struct Fingerprints<'a> {
     repository: &'a Repository,
     chain: &'a Chain,
@@ -37,7 +38,7 @@ impl<'a> Fingerprints<'a> {
         Fingerprints { repository, chain, live, segments, loaded: Vec::new(), loaded_through: 0 }
     }
 
-    /// Whether the point has this message. The sequences of the calls must ascend.
+    /// Whether the point has this message. Successive calls must pass ascending sequences.
     pub(super) fn contains(&mut self, message: &BackupMessage) -> Result<bool> {
         let sequence = message.sequence.get();
         if !self.live.contains(sequence..=sequence) {

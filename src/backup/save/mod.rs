@@ -22,7 +22,8 @@ use std::fs::File;
 use std::time::Duration;
 use survey::Survey;
 
-/// An incomplete snapshot is requested at least this often, and more often while that is cheap.
+/// An incomplete snapshot is requested at least this many times. Further attempts follow while they
+/// are cheap.
 const MIN_ATTEMPTS: u32 = 3;
 const MAX_ATTEMPTS: u32 = 20;
 const CHEAP_BYTES: u64 = 32 << 20;
@@ -64,7 +65,7 @@ pub(crate) struct Saved {
     /// The stream equals an existing point, so nothing was written.
     pub is_unchanged: bool,
     pub begins_chain: bool,
-    /// What an incomplete point lacks.
+    /// For an incomplete point, a description of the missing data.
     pub defect: Option<String>,
     /// The bytes of the server's snapshots.
     pub received_bytes: u64,
@@ -191,8 +192,8 @@ impl Saver<'_> {
         Ok(Saved { name, is_unchanged, begins_chain, defect, received_bytes })
     }
 
-    /// Returns what a snapshot lacks. The Go server omits the messages that are removed while it
-    /// sends a snapshot, and sometimes all consumers.
+    /// Returns a description of the data that a snapshot lacks. The Go server omits the messages
+    /// that are removed while it sends a snapshot, and sometimes all consumers.
     fn find_defect(
         &self,
         survey: &Survey,

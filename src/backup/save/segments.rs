@@ -9,10 +9,10 @@ use crate::unique_id;
 use jetstream::backup::{BackupMessage, EntryWriter};
 use jetstream_util::time::Timestamp;
 
-/// A segment ends at this compressed size, or when its fingerprints have this size. The tests use
-/// many segments.
+/// A segment ends at this compressed size, or when its fingerprints have this size. Tests use a
+/// small size, so that they create many segments.
 const SEGMENT_BYTES: usize = if cfg!(test) { 48 } else { 8 << 20 };
-/// This many parts of one level become a list.
+/// The number of parts of one level that are combined into a list.
 const LIST_PARTS: usize = if cfg!(test) { 3 } else { 64 };
 
 struct OpenSegment {

@@ -102,8 +102,8 @@ pub(super) fn unreadable(reason: String) -> Error {
 /// Returns the sequences that a Go server's snapshot has announced, if the base has all messages
 /// that were removed during the snapshot. That is the normal case for a busy stream at its limits.
 ///
-/// The stream can only have held messages of the base, and later sequences. If those are as many as
-/// the snapshot has announced, the stream held all of them.
+/// The stream can only have held messages of the base and messages with later sequences. If their
+/// number equals the number that the snapshot has announced, the stream held all of them.
 fn announced_messages(state: &BackupState, base: &Point, new: u64) -> Option<SequenceRanges> {
     let from_first = |first: u64, last| first.max(state.first_seq)..=last;
     let mut all: SequenceRanges =

@@ -74,8 +74,8 @@ impl ClaimsDecoder for UnverifiedClaims {
         let claims = decode(token, "user")?;
         let nats = claims.get("nats");
 
-        // Everything beside these fields is a permission or a limit; the zero value of each is
-        // the same as leaving it out.
+        // Every field other than these is a permission or a limit. A field with its zero value is
+        // equivalent to an absent field.
         const NOT_PERMISSIONS: [&str; 4] = ["issuer_account", "tags", "type", "version"];
         let is_zero = |value: &Value| match value {
             Value::Null => true,

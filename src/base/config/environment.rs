@@ -1,7 +1,7 @@
 //! The configuration's access to files and environment variables.
 //!
-//! Everything else in [`crate::config`] computes over values. Tests put their own files and
-//! variables behind [`Environment`]; the server uses [`ProcessEnvironment`].
+//! No other code in [`crate::config`] accesses the system. Tests provide their own files and
+//! variables through [`Environment`]; the server uses [`ProcessEnvironment`].
 
 use super::text::system_error;
 use std::fs;
@@ -38,7 +38,7 @@ impl Environment for ProcessEnvironment {
     }
 
     fn variable(&self, name: &str) -> Option<Vec<u8>> {
-        // Names the system does not allow would panic in the standard library.
+        // The standard library would panic on a name that the system does not allow.
         if name.is_empty() || name.contains(['=', '\0']) {
             return None;
         }
@@ -66,7 +66,7 @@ pub struct ReadError {
 }
 
 fn failed_action(error: &io::Error) -> &'static str {
-    // A directory can be opened; only reading it fails.
+    // Opening a directory succeeds, and only reading it fails.
     if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" }
 }
 

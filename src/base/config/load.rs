@@ -134,7 +134,8 @@ pub(super) enum SecondsError {
     Malformed(String),
 }
 
-/// Seconds, as a number or a duration. The error names the problem without its block.
+/// Reads a time in seconds, given as a number or a duration. The error describes the problem but
+/// does not name the block.
 pub(super) fn seconds(value: &Value) -> Result<f64, SecondsError> {
     match &value.kind {
         #[expect(clippy::cast_precision_loss)]
@@ -242,7 +243,8 @@ impl Loader<'_> {
         integer(value).map(SignedDuration::from_secs)
     }
 
-    /// A duration, or zero for a negative one; a bare number counts seconds and gets a warning.
+    /// Reads a duration; a negative duration becomes zero. A bare number is taken as seconds and
+    /// causes a warning.
     pub(super) fn duration(&mut self, field: &str, value: &Value) -> Result<Duration, Diagnostic> {
         self.signed_duration(field, value).map(SignedDuration::clamp_to_zero)
     }

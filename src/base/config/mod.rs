@@ -1,11 +1,11 @@
 //! Configuration: the language of configuration files, the options of a server, their validation
 //! and the command line.
 //!
-//! The path of a configuration file: [`lang`] turns its text into a table of values with
-//! positions, `options` turns the table into one typed [`Options`] tree and
-//! collects errors and warnings, [`Options::apply_defaults`] adds the defaults, `validate` checks
-//! what belongs together. [`cli`] drives all of it for the command. Nothing here opens a socket
-//! or starts a thread; files and variables are reached through [`environment::Environment`].
+//! A configuration file passes through these stages: [`lang`] turns its text into a table of values
+//! with positions, `options` turns the table into one typed [`Options`] tree and collects errors
+//! and warnings, [`Options::apply_defaults`] adds the defaults, and `validate` checks the options
+//! against each other. [`cli`] runs all stages for the command. This module opens no socket and
+//! starts no thread; it accesses files and variables through [`environment::Environment`].
 
 pub mod claims;
 pub mod cli;

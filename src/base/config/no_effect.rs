@@ -1,8 +1,8 @@
 //! Settings of the Go server that this server accepts but ignores (docs/compatibility.md).
 //!
 //! They are logged as warnings instead of being added to the [`Report`](super::report::Report),
-//! because `-t` fails on the report's warnings: a file that passes the Go server's check must pass
-//! ours.
+//! because `-t` fails on the report's warnings: a file that passes the Go server's check must also
+//! pass this server's check.
 
 use super::environment::Environment;
 use super::report::KeyPositions;
@@ -50,7 +50,8 @@ pub const GO_MEMORY_LIMIT: NoEffect = NoEffect {
     reason: "it only sets the default of JetStream's `max_cache_memory`",
 };
 
-/// Variables of Go's runtime, each with the text that its value must contain to matter.
+/// Variables of Go's runtime, each with the text that its value must contain for the variable to be
+/// reported.
 pub const VARIABLES: [(NoEffect, &str); 3] = [
     (NoEffect { key: "GOMAXPROCS", reason: "limit the processors with a cgroup or taskset" }, ""),
     (GO_MEMORY_LIMIT, ""),

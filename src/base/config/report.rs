@@ -1,9 +1,9 @@
 //! Errors and warnings of a configuration, collected and reported together.
 //!
-//! A value of the wrong type ends its block, as in the Go server, where it surfaces as a recovered
-//! runtime error. This server gives the same text for that error. It does not reproduce the
-//! follow-up errors that the Go server sometimes reports, because they describe no mistake by the
-//! operator.
+//! A value of the wrong type ends its block, as in the Go server, where the mistake causes a
+//! runtime error from which the server recovers. This server gives the same text for that error. It
+//! does not reproduce the follow-up errors that the Go server sometimes reports, because they
+//! describe no mistake by the operator.
 
 use super::hints;
 use super::lang::{LanguageError, Position, Table, Value};
@@ -120,7 +120,8 @@ impl fmt::Display for Diagnostic {
 /// All errors and warnings of a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Ignored at start and on reload, fatal when only checking.
+    /// The warnings. They are not fatal at startup or on reload, but they make a configuration
+    /// check fail.
     pub warnings: Vec<Diagnostic>,
     /// Always fatal.
     pub errors: Vec<Diagnostic>,

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::hint::black_box;
 
-/// A text that must not be printed. Its debug form is redacted and comparing two secrets takes a
-/// time that depends on their lengths alone.
+/// A text that must not be printed. Its debug form is redacted, and the time to compare two secrets
+/// depends only on their lengths.
 #[derive(Clone, Default)]
 pub struct Secret(String);
 
@@ -15,7 +15,7 @@ impl Secret {
         Secret(text.into())
     }
 
-    /// The text, for the one place that has to use it.
+    /// Returns the secret text. Call it only where the secret itself is needed.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -27,7 +27,7 @@ impl Secret {
         self.0.is_empty()
     }
 
-    /// Compares with bytes from elsewhere in a time that depends on the lengths alone.
+    /// Compares the secret with other bytes, in a time that depends only on the lengths.
     #[must_use]
     pub fn matches(&self, other: &[u8]) -> bool {
         let own = self.0.as_bytes();

@@ -1,7 +1,8 @@
 //! Textual forms the configuration shares with the Go server: quoting, durations, numbers and
 //! system error texts.
 //!
-//! Operators' tools match on these texts, so they are spelled here once and tested by table.
+//! Operators' tools match on these texts, so they are defined in one place and covered by table
+//! tests.
 
 use parser::compat::duration::{self, DurationError, GoDuration};
 pub use parser::compat::quote::quote;
@@ -60,7 +61,7 @@ impl SignedDuration {
         self.0 < 0
     }
 
-    /// The duration, a negative one cut to zero.
+    /// Returns the duration, or zero if it is negative.
     #[must_use]
     pub fn clamp_to_zero(self) -> Duration {
         Duration::from_nanos(u64::try_from(self.0).unwrap_or(0))
@@ -107,7 +108,7 @@ pub fn seconds(value: f64) -> Duration {
 }
 
 /// A floating point number in its shortest form, with an exponent for very large and very small
-/// ones (below 1e-4 and from 1e21 on).
+/// numbers (below 1e-4 and from 1e21 on).
 #[must_use]
 pub fn float(value: f64) -> String {
     let magnitude = value.abs();
@@ -164,8 +165,8 @@ pub(crate) fn directory_of(path: &str) -> String {
     }
 }
 
-/// Joins two paths with a slash and cleans the result. An absolute second path is joined under
-/// the first one just the same.
+/// Joins two paths with a slash and cleans the result. The second path is appended even if it is
+/// absolute.
 #[must_use]
 pub(crate) fn join_path(first: &str, second: &str) -> String {
     match (first.is_empty(), second.is_empty()) {

@@ -1,8 +1,8 @@
 //! URLs of routes, gateways, leafnode remotes and proxies.
 //!
-//! Configurations in the field hold URLs that stricter parsers refuse or rewrite, and error
-//! texts and remote names print them back. This parser therefore accepts what the Go server
-//! accepts, keeps the parts as they were written, and prints them the same way.
+//! Existing configurations contain URLs that stricter parsers refuse or rewrite, and these URLs
+//! also appear in error texts and in the names of remotes. This parser therefore accepts the same
+//! URLs as the Go server, keeps the parts as they were written, and prints them the same way.
 
 use super::secret::Secret;
 use super::text::quote;
@@ -25,7 +25,7 @@ pub struct UserInfo {
 pub struct Url {
     /// In lower case, empty for a relative reference.
     pub scheme: String,
-    /// What follows the scheme when that is not a path.
+    /// The text after the scheme, if that text is not a path.
     pub opaque: String,
     /// Credentials, if any were given.
     pub user: Option<UserInfo>,
@@ -57,7 +57,7 @@ pub struct UrlError {
     fault: UrlFault,
 }
 
-/// What is wrong with a URL, in the Go server's wording.
+/// The reason why a URL is invalid, in the Go server's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UrlFault {
     #[error("empty url")]
@@ -270,13 +270,13 @@ pub struct AddressError {
 }
 
 impl AddressError {
-    /// Whether no port follows the host. Some callers have a default for it.
+    /// Returns whether the address lacks a port. Some callers then use a default port.
     pub fn is_missing_port(&self) -> bool {
         self.fault == AddressFault::MissingPort
     }
 }
 
-/// What is wrong with an address, in the Go server's wording.
+/// The reason why an address is invalid, in the Go server's wording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum AddressFault {
     #[error("missing port in address")]
@@ -445,7 +445,7 @@ fn escape_into(out: &mut String, text: &str, part: Part) {
     }
 }
 
-/// The text as written when it is a valid encoding, else encoded anew.
+/// Returns the text unchanged if it is validly escaped, and otherwise escapes it.
 fn as_escaped(text: &str, part: Part) -> String {
     let valid = |b: u8| b"!$&'()*+,;=:@[]%".contains(&b) || !must_escape(b, part);
     if text == "*" || text.bytes().all(valid) {
@@ -481,7 +481,7 @@ fn unescape(text: &str, part: Part) -> Result<String, UrlFault> {
             return refuse();
         };
 
-        // In a host only bytes beyond ASCII may be escaped, and the percent sign of a zone.
+        // In a host, only non-ASCII bytes and the percent sign of a zone may be escaped.
         let percent = value == b'%';
         if part == Part::Host && high < 8 && !percent
             || part == Part::Zone && !percent && value != b' ' && must_escape(value, Part::Host)

@@ -1,7 +1,7 @@
 //! Checks of options against each other, and the adjustments that follow from them.
 //!
-//! Runs at start and on every reload, after [`Options::apply_defaults`]. The first failure is the
-//! result, in the order in which the Go server checks.
+//! Validation runs at startup and on every reload, after [`Options::apply_defaults`]. The checks
+//! run in the Go server's order, and the first failure is returned.
 
 use super::claims::ClaimsDecoder;
 use super::options::Options;
@@ -130,8 +130,8 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
         let Ok(user) = claims.user(&options.default_sentinel) else {
             return fail("default sentinel JWT not valid");
         };
-        // A user of a scoped signing key gets its rights from the account, which is not known
-        // yet; it is checked when it is used.
+        // A user of a scoped signing key gets its rights from the account, which is not known yet,
+        // so such a user is checked at login.
         let scoped = !user.issuer_account.is_empty() && user.has_empty_permissions;
         if !user.bearer_token && !scoped {
             return fail("default sentinel must be a bearer token");
@@ -452,7 +452,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
         cluster.name.clone_from(gateway);
     }
 
-    // A leafnode outside of a cluster sends its server name as that of its cluster.
+    // A leafnode outside of a cluster sends its server name as its cluster name.
     let is_single_leafnode =
         cluster.name.is_empty() && !cluster.port.is_set() && !options.leafnode.remotes.is_empty();
     let name = if is_single_leafnode { &options.server_name } else { &cluster.name };
@@ -706,7 +706,7 @@ fn rtt_thresholds(
     let mut highest = SignedDuration::ZERO;
     for threshold in configured {
         let threshold = (*threshold).max(SignedDuration::ZERO);
-        // Zero skips a level and may stand anywhere.
+        // Zero skips a level, and may appear at any position.
         if threshold != SignedDuration::ZERO && threshold < highest {
             return Err(format!("RTT threshold values {} should be in ascending order", shown()));
         }

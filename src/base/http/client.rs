@@ -20,9 +20,9 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Redirections followed for one request.
+/// The maximum number of redirects that one request follows.
 const MAX_REDIRECTIONS: usize = 10;
-/// The most header fields that a response may have.
+/// The maximum number of header fields in a response.
 const MAX_HEADERS: usize = 256;
 
 /// A request.
@@ -153,7 +153,7 @@ pub fn send_only(
 /// As [`send`], but a redirection is returned like any other response.
 ///
 /// # Errors
-/// When no whole reply comes; a status other than 200 is no error.
+/// No complete response arrives. A status other than 200 is not an error.
 pub fn send_once(
     request: &Request<'_>,
     tls: Option<&Arc<ClientConfig>>,
@@ -259,8 +259,8 @@ fn send_to(
     }
 }
 
-/// What follows scheme and host in an address, without blanks and control characters that would end
-/// the request's line.
+/// Returns the part of an address after the scheme and the host, without spaces and control
+/// characters, which would end the request line.
 fn after_authority(url: &str) -> String {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let path = rest.find(['/', '?']).map_or("", |at| &rest[at..]);
@@ -330,7 +330,7 @@ fn exchange(
     Ok(response)
 }
 
-/// What the head of a reply says about its body.
+/// The information about the body that the head of a response contains.
 struct ResponseHead {
     len: usize,
     /// `None` if the body ends when the connection closes.

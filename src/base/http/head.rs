@@ -4,7 +4,7 @@
 /// complete. Lines may end with LF alone. The first `searched` bytes were already searched, and are
 /// skipped.
 pub fn head_len(bytes: &[u8], searched: usize) -> Option<usize> {
-    // The end may straddle what was searched and what is new.
+    // The end of the head may begin in the bytes that were already searched.
     let from = searched.saturating_sub(2);
     let mut line_starts = memchr::memchr_iter(b'\n', bytes.get(from..)?).map(|at| from + at + 1);
     line_starts.find_map(|start| match bytes.get(start..)? {

@@ -1,6 +1,6 @@
 //! The query of an HTTP request, and escapes in its target.
 
-/// Decoded query parameters; of several with one name the first counts.
+/// Decoded query parameters. If several parameters have the same name, the first is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query {
     pairs: Vec<(String, String)>,
@@ -28,8 +28,8 @@ impl Query {
     }
 }
 
-/// Decodes `%xx`, and `+` as a blank where asked to; None when an escape is malformed. Bytes that
-/// are not UTF-8 become U+FFFD.
+/// Decodes `%xx` escapes, and decodes `+` as a space if requested. Returns `None` if an escape is
+/// malformed. Bytes that are not UTF-8 become U+FFFD.
 pub fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
     let hex = |byte: Option<u8>| char::from(byte?).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let mut out = Vec::with_capacity(text.len());

@@ -16,7 +16,7 @@ use nkeys::{KeyPair, KeyPairType, XKey};
 /// Bytes of randomness each of the two key pairs is made from.
 pub const SEED_BYTES: usize = 32;
 
-/// The keys a server makes for itself at start.
+/// The keys that a server generates for itself at startup.
 pub struct ServerIdentity {
     key_pair: KeyPair,
     xkey: XKey,
@@ -28,7 +28,7 @@ impl ServerIdentity {
     /// Makes the keys from randomness the caller provides.
     ///
     /// # Errors
-    /// When the signing key cannot be made from the seed.
+    /// The signing key cannot be created from the seed.
     pub fn from_seeds(
         signing: [u8; SEED_BYTES],
         sealing: [u8; SEED_BYTES],

@@ -1,4 +1,4 @@
-//! NUIDs: 22 characters, unique and cheap.
+//! NUIDs: unique identifiers of 22 characters that are cheap to generate.
 //!
 //! A NUID has a prefix of twelve random characters and a counter of ten characters. The counter
 //! starts at a random value and advances by a random stride, and a new prefix is drawn before it
@@ -17,13 +17,14 @@ const SEQUENCE_BYTES: usize = NUID_BYTES - PREFIX_BYTES;
 const MAX_SEQUENCE: u64 = 839_299_365_868_340_224;
 const _: () = assert!(MAX_SEQUENCE == 62u64.pow(SEQUENCE_BYTES as u32));
 
-/// The stride lies in this range, the end excluded.
+/// The range of the counter's stride, excluding the upper bound.
 const STRIDES: std::ops::Range<u64> = 33..333;
 
 /// Fills a buffer with unpredictable bytes.
 pub(crate) type RandomSource = Box<dyn FnMut(&mut [u8]) + Send>;
 
-/// A generator of identifiers. It belongs to one owner; two must not share a seed.
+/// A generator of identifiers. A generator has a single owner, and two generators must not share a
+/// seed.
 pub struct Nuid {
     random: RandomSource,
     prefix: [u8; PREFIX_BYTES],
@@ -70,8 +71,8 @@ fn draw(random: &mut RandomSource) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// A uniformly drawn digit: bytes beyond the last whole multiple of 62 are drawn again, a bounded
-/// number of times so that a broken source cannot hang the server.
+/// Draws a uniformly distributed digit. A byte beyond the last whole multiple of 62 is drawn again,
+/// but only a bounded number of times, so that a broken source cannot hang the server.
 fn draw_digit(random: &mut RandomSource) -> u8 {
     let mut byte = [0];
     for _ in 0..64 {

@@ -211,7 +211,7 @@ pub struct WeightedMapping {
     /// Percentage; 0 is 100.
     #[serde(skip_serializing_if = "is_default")]
     pub weight: i64,
-    /// In that cluster only.
+    /// The cluster in which this destination applies.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
 }
@@ -238,7 +238,7 @@ pub struct ExternalAuthorization {
     pub xkey: String,
 }
 
-/// The destination of message traces that trace headers request.
+/// The destination for message traces that are requested by trace headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Trace {
     /// The subject.
@@ -275,7 +275,7 @@ pub struct Account {
     /// Revoked users: the user key or `*`, and the revocation time in seconds since the epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub revocations: BTreeMap<String, i64>,
-    /// The permissions of users whose JWTs have none.
+    /// The permissions of users whose JWTs specify no permissions.
     pub default_permissions: Permissions,
     /// Subject mappings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -47,10 +47,10 @@ pub struct ClientInformation {
     /// Name of the application.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Tags of its user.
+    /// The tags of the client's user.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Name of its user.
+    /// The name of the client's user.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name_tag: String,
     /// `Client` or `Leafnode`.
@@ -205,7 +205,7 @@ pub struct AuthorizationResponse {
     /// The reason, if the user is refused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// The account, where one of its signing keys issued the reply.
+    /// The account, if one of its signing keys issued the reply.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
 }

@@ -2,7 +2,7 @@
 
 use parser::compat::quote::quote;
 
-/// How much an issue matters.
+/// The severity of an issue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IssueLevel {
     /// The claims cannot be used.
@@ -50,7 +50,7 @@ impl Issues {
         })
     }
 
-    /// Whether nothing was found.
+    /// Returns whether no issue was found.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -90,8 +90,9 @@ pub(super) fn has_wildcards(text: &str) -> bool {
     text.split('.').any(|token| token == "*") || text == ">" || text.ends_with(".>")
 }
 
-/// Whether a subject is within another one, token by token. A `*` contains a `>` here, so this only
-/// decides whether claims are well-formed; access needs `is_subset_match`.
+/// Returns whether a subject is contained in another subject, token by token. Here a `*` contains a
+/// `>`, so use this function only to check that claims are well-formed. Access checks must use
+/// `is_subset_match`.
 pub(super) fn is_contained_in(text: &str, other: &str) -> bool {
     let own: Vec<&str> = text.split('.').collect();
     let others: Vec<&str> = other.split('.').collect();

@@ -53,7 +53,8 @@ impl ExportKind {
 /// Where measurements of a service go.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Latency {
-    /// Percentage of requests measured; 0 measures those whose headers ask for it.
+    /// The percentage of requests that are measured. With 0, only the requests whose headers ask
+    /// for a measurement are measured.
     #[serde(serialize_with = "sampling")]
     pub sampling: i64,
     /// The subject of the measurements.
@@ -307,7 +308,8 @@ impl Import {
         })
     }
 
-    /// Adds to `issues` what is wrong with this import in the claims of account `importer`.
+    /// Validates this import in the claims of the account `importer`, and adds any problems to
+    /// `issues`.
     pub fn validate(&self, importer: &str, issues: &mut Issues) {
         if self.is_null {
             return issues.error("null import is not allowed");
@@ -453,8 +455,8 @@ pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut 
     }
 }
 
-/// Maps the index of each service import that overlaps earlier ones from the same account to the
-/// subjects of those.
+/// Finds the service imports that overlap earlier imports from the same account. Maps the index of
+/// each such import to the subjects of the earlier imports.
 fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usize, Vec<String>> {
     let mut by_account: BTreeMap<&str, Vec<(usize, String)>> = BTreeMap::new();
     for (index, import) in
@@ -496,7 +498,7 @@ pub struct ActivationClaims {
     /// Whether the subject is a stream or a service.
     #[serde(rename = "kind", skip_serializing_if = "is_default")]
     pub share: ExportKind,
-    /// The exporting account, where one of its signing keys issued the token.
+    /// The exporting account, if one of its signing keys issued the token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
     /// Tags.

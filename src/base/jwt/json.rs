@@ -1,10 +1,10 @@
 //! Reading JSON objects as the Go server does: names match in any case, `null` counts as missing,
-//! and a value of another type than asked for is an error.
+//! and a value of an unexpected type is an error.
 
 use super::DecodeError;
 use serde_json::{Map, Value};
 
-/// An object, or a missing one, which has no members.
+/// A JSON object. A missing object is represented as an object without members.
 #[derive(Clone, Copy)]
 pub(super) struct Object<'a> {
     map: Option<&'a Map<String, Value>>,
@@ -95,7 +95,7 @@ impl<'a> Object<'a> {
         }
     }
 
-    /// The member of that name as an object; one without members if it is missing.
+    /// Returns the member with this name as an object, or an empty object if the member is missing.
     pub(super) fn object(&self, field: &'a str) -> Result<Object<'a>, DecodeError> {
         Object::of(self.value(field).unwrap_or(&Value::Null), field)
     }

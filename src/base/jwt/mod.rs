@@ -4,8 +4,8 @@
 //! reads its claims. Decoding does not check whether the issuer is trusted, or whether the claims
 //! are currently valid: see the `validate` methods, which list [`Issue`]s. [`encode`] signs claims.
 //!
-//! Two versions of the format are read, and one is written. Claims are stateless values; the
-//! current time is passed as an argument.
+//! This module reads two versions of the format, and writes the newer version. Claims are stateless
+//! values; the current time is passed as an argument.
 
 pub mod account;
 pub mod authorization;
@@ -154,7 +154,7 @@ pub struct OperatorClaims {
     pub system_account: String,
     /// The minimum server version.
     pub assert_server_version: String,
-    /// The operator's identity key signs nothing but the operator JWT.
+    /// The operator's identity key may sign only the operator JWT.
     pub strict_signing_key_usage: bool,
     /// Tags.
     pub tags: Vec<String>,
@@ -300,7 +300,7 @@ impl Claims {
 /// Decodes a token and checks its signature and the kind of its issuer.
 ///
 /// # Errors
-/// The reason, worded as tools show it.
+/// The token is invalid. The error has the wording that the NATS tools use.
 pub fn decode(token: &str) -> Result<Claims, DecodeError> {
     let parts = token::split(token)?;
     let json = json::parse(&parts.payload)?;

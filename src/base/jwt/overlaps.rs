@@ -1,7 +1,7 @@
 //! Finds the subjects in a list that are contained in other subjects.
 //!
-//! Claims may have thousands of exports and imports. Each subject is looked up once in a tree of
-//! all of them, token by token, instead of being compared with every other one.
+//! Claims may have thousands of exports and imports. Each subject is therefore looked up once in a
+//! tree of all subjects, instead of being compared with every other subject.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ impl<'a> Tree<'a> {
             let mut next = Vec::new();
             for node in active.iter().filter_map(|at| self.nodes.get(*at)) {
                 let child = |token: &str| node.next.get(token).copied();
-                // `>` ends a subject, and covers the rest of another one.
+                // `>` ends a subject, and covers the rest of any other subject.
                 let rest = child(">").and_then(|at| self.nodes.get(at));
                 found.extend(rest.into_iter().flat_map(|node| &node.subjects));
                 next.extend(child("*"));
@@ -82,8 +82,8 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Pairs of indexes in the list: the first subject lies within the second, or is the same. In the
-/// order of the list.
+/// Returns pairs of list indexes, in list order. In each pair, the first subject is contained in
+/// the second subject or equals it.
 pub(super) fn overlaps(subjects: &[&str]) -> Result<Vec<(usize, usize)>, TooManyPatterns> {
     let mut tree = Tree::of(subjects);
     let mut pairs = Vec::new();

@@ -13,7 +13,8 @@ const MAX_BYTES: usize = 4 * 1024 * 1024;
 /// invalid.
 const UNFIT: &str = " ";
 
-/// What the placeholders of a template are filled with, besides the user's own claims.
+/// The account values that fill the placeholders of a template, in addition to the user's own
+/// claims.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountSpec<'a> {
     /// The account's human-readable name.
@@ -93,8 +94,8 @@ fn expand_lists(
     Ok(())
 }
 
-/// Splits a text around its first placeholder: `{{`, at least one character that is no `}`, `}}`.
-/// Returns what is before, within and after the braces.
+/// Splits a text around its first placeholder: `{{`, at least one character other than `}`, and
+/// `}}`. Returns the text before, within and after the braces.
 fn split_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     let mut rest = text;
     loop {
@@ -204,7 +205,8 @@ fn expand_subject(
     account: AccountSpec<'_>,
     budget: &mut Budget,
 ) -> Result<Vec<String>, TemplateError> {
-    // For each placeholder: its values, and the combinations of them with all earlier ones.
+    // For each placeholder: its values, and the number of combinations of these values with the
+    // values of all earlier placeholders.
     let mut known: BTreeMap<&str, (Vec<String>, usize)> = BTreeMap::new();
     let mut parts = Vec::new();
     let mut count = 1_usize;

@@ -26,7 +26,7 @@ impl Network {
         Some(Network { address, bits })
     }
 
-    /// Whether that address is in it.
+    /// Returns whether the range contains the address.
     #[must_use]
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
@@ -43,7 +43,7 @@ impl Network {
     }
 }
 
-/// Whether a user may connect from there.
+/// Returns whether a user may connect from the address.
 #[must_use]
 pub fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
     let Some(sources) = user.sources.as_ref().filter(|s| !s.is_empty()) else { return true };
@@ -84,11 +84,11 @@ pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
     TimeZone::get(name).map_err(|_| format!("unknown time zone {name}"))
 }
 
-/// The current time is outside the user's allowed time ranges.
+/// The error for a login outside the user's allowed time ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutsideTimes;
 
-/// For how long from `now` on a user may be connected; `None` is for ever.
+/// Returns how long from `now` on a user may stay connected; `None` means no time limit.
 ///
 /// # Errors
 /// `now` is outside the user's time ranges, or a range or the time zone is invalid.

@@ -129,8 +129,8 @@ pub enum EncodeError {
     Sign(#[from] nkeys::error::Error),
 }
 
-/// Signs claims: the issuer becomes the key, the time `now` (seconds since the epoch) that of
-/// issue, and the id is made from the base claims.
+/// Signs claims. The key becomes the issuer, `now` (seconds since the epoch) becomes the issue
+/// time, and the id is computed from the base claims.
 ///
 /// # Errors
 /// The key cannot sign, or the claims have no subject.

@@ -14,8 +14,8 @@ use serde_json::Value;
 /// No limit.
 pub const UNLIMITED: i64 = -1;
 
-/// Allowed and denied subjects. A missing list differs from an empty list only where a user must
-/// have no permissions at all.
+/// Allowed and denied subjects. The difference between a missing list and an empty list matters
+/// only for a user who must have no permissions at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
     /// The allowed subjects.
@@ -73,7 +73,7 @@ pub struct Responses {
     pub ttl: i64,
 }
 
-/// Permissions without limits: those of users, and the default ones of accounts.
+/// Permissions without limits, as used for users and as the default permissions of accounts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Permissions {
     /// Publishing.
@@ -146,7 +146,7 @@ pub struct UserPermissions {
     /// Bytes of a message; -1 is no limit.
     #[serde(rename = "payload", skip_serializing_if = "is_default")]
     pub max_payload: i64,
-    /// The token is enough; nothing has to be signed.
+    /// The token alone authenticates the user, who need not sign the nonce.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub bearer_token: bool,
     /// The user must connect through a trusted proxy.
@@ -241,7 +241,7 @@ pub struct UserClaims {
     /// The user's permissions and limits.
     #[serde(flatten)]
     pub user: UserPermissions,
-    /// The account, where one of its signing keys issued the token.
+    /// The account, if one of its signing keys issued the token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
     /// Tags.

@@ -38,7 +38,7 @@ impl LogFile for File {
     }
 }
 
-/// Opens a log file for appending and tells its present size.
+/// A function that opens a log file for appending and returns its current size.
 pub(crate) type Opener = fn(&Path) -> io::Result<(Box<dyn LogFile>, u64)>;
 
 /// Opens or creates the file on disk.
@@ -59,15 +59,15 @@ pub(crate) struct RotatingFile {
     configured_limit: u64,
     /// The limit in force: doubled while rotation fails.
     limit: u64,
-    /// How many files to keep, the current one included; 0 keeps all.
+    /// The number of files to keep, including the current file; 0 keeps all files.
     max_files: u64,
 }
 
 impl RotatingFile {
-    /// Opens the file; a limit or count of 0 means none.
+    /// Opens the file. A size limit or file count of 0 means unlimited.
     ///
     /// # Errors
-    /// When the file can be neither opened nor created.
+    /// The file can be neither opened nor created.
     pub(crate) fn open(
         path: &Path,
         size_limit: u64,

@@ -56,7 +56,7 @@ impl ConnectionKind {
     }
 }
 
-/// What a client's CONNECT tells about the client library; absent fields are empty.
+/// The information about the client library in a client's CONNECT. Absent fields are empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnectIdentity<'a> {
     /// Version of the client library.
@@ -111,7 +111,7 @@ impl ConnectionLabel {
         }
     }
 
-    /// Appends what the first CONNECT of a client revealed; call it once, after
+    /// Appends the details from a client's first CONNECT. Call it once, after
     /// [`ConnectionLabel::set_account_and_user`].
     pub fn append_connect(&mut self, identity: ConnectIdentity<'_>) {
         let version = if identity.version.is_empty() {
@@ -137,8 +137,8 @@ impl ConnectionLabel {
         self.text = format!("{} - {}", self.text, quoted(text)).into();
     }
 
-    /// The key under which a rate-limited statement of this connection is counted: the same
-    /// statement from any connection of the same account shares it.
+    /// Returns the key under which a rate-limited statement of this connection is counted. All
+    /// connections of an account share the key for the same statement.
     pub fn limited_key(&self, message: &str) -> String {
         match &self.account {
             Some(account) => format!("{message} - Account:{account}"),

@@ -15,12 +15,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::tz::TimeZone;
 
-/// The most bytes of a message or field that are logged. It has room for the longest subject of a
-/// client's default control line.
+/// The maximum number of bytes of a message or field that are logged. The limit leaves room for the
+/// longest subject in a client's default control line.
 pub(super) const MAX_TEXT_BYTES: usize = 8 << 10;
 
 /// Sanitises a text that may quote a peer: truncates it, and indents further lines so that they
-/// cannot pass for the server's own log lines.
+/// cannot be mistaken for the server's own log lines.
 pub fn confined(text: &[u8]) -> Cow<'_, [u8]> {
     let body = text.strip_suffix(b"\n").unwrap_or(text);
     if body.len() <= MAX_TEXT_BYTES && !body.contains(&b'\n') {
@@ -88,7 +88,7 @@ impl Level {
     }
 }
 
-/// The context of a log line, as far as it is known. The message contains it too.
+/// The context of a log line, as far as it is known. The line's message also contains this context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LineContext<'a> {
     /// The connection's id.
@@ -123,7 +123,7 @@ impl LineContext<'_> {
     }
 }
 
-/// Which clock zone a stamp is shown in.
+/// The time zone in which a timestamp is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Zone {
     Local,
@@ -217,8 +217,8 @@ impl LineFormat {
 
     /// Appends a line the file destination writes about itself.
     ///
-    /// These have always been stamped in local time and ended by CRLF, and log shippers may
-    /// rely on either.
+    /// These lines have always had a local timestamp and ended with CRLF, and log shippers may rely
+    /// on both.
     pub(super) fn own_line(
         &mut self,
         out: &mut Vec<u8>,

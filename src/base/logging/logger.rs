@@ -1,8 +1,8 @@
 //! The logger every thread shares.
 //!
-//! Invariants: the three switches change only in [`Logger::configure`] and
-//! [`Logger::set_levels`]; a message below its switch costs one relaxed load; one line is one
-//! write, made under the lock of the sink, so lines never mix.
+//! Invariants: the three switches change only in [`Logger::configure`] and [`Logger::set_levels`];
+//! a message whose level is switched off costs one relaxed load; one line is one write, made under
+//! the lock of the sink, so lines never mix.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -138,7 +138,8 @@ impl Logger {
         Self::default()
     }
 
-    /// A logger that passes all messages to `sink`; options only set its switches.
+    /// Creates a logger that passes all messages to `sink`. The options set only the logger's level
+    /// switches.
     pub fn to_sink(sink: LogSink) -> Self {
         Logger { custom: Some(sink), ..Self::new() }
     }
@@ -175,8 +176,8 @@ impl Logger {
     /// order of precedence is file, remote syslog, local syslog, stderr.
     ///
     /// # Errors
-    /// The destination cannot be opened; the current one is then kept. The Go server exits in this
-    /// case, and at startup the caller must do the same.
+    /// The destination cannot be opened; the current destination is then kept. The Go server exits
+    /// in this case, and at startup the caller must do the same.
     pub fn configure(&self, options: &LogOptions) -> Result<(), LogError> {
         self.install_opened(self.open(options)?);
         Ok(())
@@ -193,7 +194,7 @@ impl Logger {
         Ok(OpenedLog { sink, options: options.clone() })
     }
 
-    /// Replaces destination and switches by those of [`Logger::open`].
+    /// Replaces the destination and the level switches with the result of [`Logger::open`].
     pub fn install_opened(&self, opened: OpenedLog) {
         let OpenedLog { sink, options } = opened;
         self.install(sink, &options, true);
@@ -216,12 +217,12 @@ impl Logger {
         }
     }
 
-    /// Opens the log file anew, after it was moved away by an external rotation (SIGUSR1).
+    /// Reopens the log file after it was moved away by an external rotation (SIGUSR1).
     ///
-    /// Unlike in the Go server, `log_max_num` and the switches survive this.
+    /// Unlike in the Go server, `log_max_num` and the level switches keep their values.
     ///
     /// # Errors
-    /// When the file cannot be opened; logging then goes on to the file that was moved.
+    /// The file cannot be opened. Logging then continues in the file that was moved.
     pub fn reopen(&self) -> Result<(), LogError> {
         let options = {
             let destination = self.destination.lock();
@@ -274,7 +275,7 @@ impl Logger {
         }
     }
 
-    /// Logs a statement unless the same one was logged lately.
+    /// Logs a statement unless the same statement was logged recently.
     pub fn limited(&self, level: Level, now: Instant, message: fmt::Arguments<'_>) {
         let statement = message.to_string();
         if self.allow(&statement, now) {
@@ -296,7 +297,7 @@ impl Logger {
         }
     }
 
-    /// Logs a connection's statement unless any connection of the account lately logged it.
+    /// Logs a connection's statement unless any connection of the account has logged it recently.
     pub fn limited_for(
         &self,
         level: Level,
@@ -310,7 +311,8 @@ impl Logger {
         }
     }
 
-    /// Charges a warning or error to the account that has caused it. Returns whether to log it.
+    /// Charges a warning or error to the account that has caused it. Returns whether the line
+    /// should be logged.
     pub fn charge(&self, account: &str, text: &str) -> bool {
         let now = Instant::now();
         let bytes = text.len().min(MAX_TEXT_BYTES) + LINE_OVERHEAD_BYTES;
@@ -328,8 +330,8 @@ impl Logger {
         self.limiter.allow(key, now)
     }
 
-    /// Logs at a level chosen at run time, honouring the switches. A fatal level logs the line
-    /// without ending anything.
+    /// Logs at a level chosen at run time, honouring the switches. A fatal level only logs the
+    /// line, and does not stop the server.
     #[inline]
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
         self.about(level, &LineContext::default(), message);
@@ -381,7 +383,7 @@ impl Logger {
     }
 
     fn deliver(&self, level: Level, verbose: bool, about: &LineContext<'_>, message: &[u8]) {
-        // Traces have a limit of their own, and no peer causes a fatal line twice.
+        // Traces have a separate limit, and a peer cannot cause a fatal line more than once.
         let shown = (!matches!(level, Level::Trace | Level::Fatal)).then(|| confined(message));
         let message = shown.as_deref().unwrap_or(message);
         if let Some(sink) = &self.custom {
@@ -419,7 +421,7 @@ impl Output {
             Sink::Syslog(syslog) => syslog.send(level, now, message),
             Sink::Stream { format, out } => {
                 format.line(line, level, now, about, message);
-                // A closed stderr is no reason to stop serving.
+                // Ignore the error: the server must keep serving even if stderr is closed.
                 let _ = out.write_all(line);
             }
             Sink::File { format, file } => {

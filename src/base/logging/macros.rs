@@ -1,8 +1,8 @@
 //! One macro for each level: `log_warn!(log, "Account fetch failed: {error}")`.
 //!
 //! The first argument is anything with a method `at_level`: the server's logger, or a client or a
-//! link, which puts its label in front. The other arguments are those of `format!`. They are always
-//! evaluated, but formatted only if the level is switched on.
+//! link, which prefixes the line with its label. The other arguments are the same as for `format!`.
+//! They are always evaluated, but formatted only if the level is switched on.
 //!
 //! The higher crates import all macros with `#[macro_use]`.
 

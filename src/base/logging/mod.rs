@@ -1,13 +1,13 @@
-//! The server's log: what a line looks like, where it goes, and what is held back.
+//! The server's log: the format of lines, their destinations, and rate limiting.
 //!
-//! A [`Logger`] is a value shared as `Arc<Logger>` by every thread; there is no global one.
-//! A line is formatted by the calling thread, then prefixed and written with one `write(2)`
-//! by the thread `log`, or by the caller if there is none. Errors of a destination never reach the
-//! caller: a log that cannot be written must not stop a server that can still serve.
+//! A [`Logger`] is shared by all threads as an `Arc<Logger>`; there is no global logger. The
+//! calling thread formats a line. The thread `log`, or the caller if that thread does not run, then
+//! adds the prefix and writes the line with one `write(2)`. Errors of a destination never reach the
+//! caller, because a log that cannot be written must not stop a server that can still serve.
 //!
-//! * `macros`: `log_notice!` and its like, with which lines are written;
+//! * `macros`: `log_notice!` and the other macros that write lines;
 //! * [`logger`]: the shared handle, level switches, configuration and re-opening;
-//! * `queue`: the lines that wait for that thread;
+//! * `queue`: the lines that wait for the thread `log`;
 //! * [`line`](mod@line): the text of a line;
 //! * [`file`](mod@file): the rotating file;
 //! * [`syslog`]: local and remote syslog;

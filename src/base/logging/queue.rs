@@ -21,7 +21,7 @@ pub(super) struct LineQueue<T> {
     state: Mutex<State<T>>,
     /// Wakes the writer.
     filled: Condvar,
-    /// Wakes those who wait for the writer.
+    /// Wakes the threads that wait for the writer.
     advanced: Condvar,
 }
 
@@ -56,8 +56,8 @@ impl<T> LineQueue<T> {
         self.filled.notify_one();
     }
 
-    /// Records that the previous batch is written, and waits for the next one. Returns it with the
-    /// number of lines that were dropped after it.
+    /// Records that the previous batch is written, and waits for the next batch. Returns that
+    /// batch, and the number of lines that were dropped after it.
     pub(super) fn next_batch(&self) -> (Vec<T>, u64) {
         let mut state = self.state.lock();
         state.written = state.taken;

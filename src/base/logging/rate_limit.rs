@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 /// The minimum time between two ticks, and the age at which an entry expires.
 pub const TICK: Duration = Duration::from_secs(1);
 
-/// Most keys remembered at once; further new statements are held back until the next tick. This
-/// is also the most lines per second the limited statements can produce.
+/// The maximum number of keys that are remembered. Further new statements are suppressed until the
+/// next tick, so this is also the maximum number of rate-limited lines per second.
 const MAX_STATEMENTS: usize = 16 * 1024;
 
 /// Decides which of the repeated statements are logged; shared by all threads.
@@ -24,7 +24,7 @@ const MAX_STATEMENTS: usize = 16 * 1024;
 pub struct StatementLimiter {
     hasher: ahash::RandomState,
     seen: Mutex<std::collections::HashMap<u64, Instant, ahash::RandomState>>,
-    /// When the last tick was; nothing before the first statement.
+    /// The time of the last tick; `None` before the first statement.
     ticked: Mutex<Option<Instant>>,
 }
 
@@ -45,7 +45,7 @@ impl StatementLimiter {
         true
     }
 
-    /// Ticks if the last tick is [`TICK`] ago.
+    /// Ticks if at least [`TICK`] has passed since the last tick.
     pub fn tick_if_due(&self, now: Instant) {
         let mut ticked = self.ticked.lock();
         if ticked.is_none_or(|last| now.saturating_duration_since(last) >= TICK) {
@@ -67,15 +67,16 @@ const ACCOUNT_BYTES_PER_SECOND: u32 = 16 * 1024;
 /// The burst allowance: an account may spend this much time's budget in advance.
 const ACCOUNT_BURST: Duration = Duration::from_secs(64);
 
-/// How much each account has made the server log; shared by all threads.
+/// Tracks how much log output each account has caused. Shared by all threads.
 #[derive(Default)]
 pub(super) struct AccountBudgets {
-    /// By account: when its whole budget is available again.
+    /// For each account, the time at which its whole budget is available again.
     restored: Mutex<std::collections::HashMap<String, Instant>>,
 }
 
 impl AccountBudgets {
-    /// Charges a line to an account, unless its budget is used up. Returns whether it did.
+    /// Charges a line to an account, unless its budget is used up. Returns whether the line was
+    /// charged.
     pub(super) fn spend(&self, account: &str, bytes: usize, now: Instant) -> bool {
         let mut restored = self.restored.lock();
         let from = restored.get(account).map_or(now, |at| now.max(*at));

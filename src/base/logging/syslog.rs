@@ -1,8 +1,8 @@
 //! Syslog destinations.
 //!
 //! Local: the daemon's socket, `<PRI>Mmm _d HH:MM:SS tag[pid]: msg\n`, facility daemon. Remote:
-//! UDP, TCP or a named socket, `<PRI>RFC3339 hostname tag[pid]: msg\n`, facility kernel (0).
-//! Lines carry no level label and no stamp of ours.
+//! UDP, TCP or a named socket, `<PRI>RFC3339 hostname tag[pid]: msg\n`, facility kernel (0). Lines
+//! carry neither the server's level label nor its timestamp.
 //!
 //! If the daemon goes away, the logger reconnects and resends the line once. Writes and reconnects
 //! time out, so that a dead or stalled peer cannot block a reactor. After a timeout, nothing is
@@ -36,20 +36,22 @@ const FACILITY_KERNEL: u8 = 0;
 /// Longest wait for the first connection to a remote daemon.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest wait for a later connection; a reactor may be the one waiting.
+/// The connect timeout for later connections. It is short, because the waiting thread may be a
+/// reactor.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A delivery that took this long and failed counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(20);
 
-/// How long nothing is sent after a stall; bounds the share of time a bad peer can cost.
+/// How long nothing is sent after a stall. The pause limits the share of time that a stalled peer
+/// can cost.
 const STALL_PAUSE: Duration = Duration::from_secs(5);
 
 /// Longest wait for the peer to take one line.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Level {
-    /// The syslog severity; traces go out as notices, as they always have.
+    /// Returns the syslog severity. Traces are sent as notices, as in all earlier versions.
     fn severity(self) -> u8 {
         match self {
             Level::Fatal => 2,
@@ -76,7 +78,7 @@ impl RemoteAddress {
     /// Parses the value of `remote_syslog`.
     ///
     /// # Errors
-    /// The text the Go server prints for an unusable value.
+    /// The value is unusable. The text is the Go server's.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let (scheme, rest) = split_scheme(url)?;
         let after_authority = rest.strip_prefix("//");
@@ -107,7 +109,7 @@ fn split_scheme(url: &str) -> Result<(String, &str), String> {
     Ok((scheme.to_ascii_lowercase(), rest))
 }
 
-/// The name a process goes by in syslog: the last part of its own path.
+/// Returns the process's name in syslog, which is the last part of its path.
 pub(crate) fn tag_of(argv0: &str) -> &str {
     argv0.rsplit('/').find(|part| !part.is_empty()).unwrap_or(argv0)
 }
@@ -141,7 +143,7 @@ enum Daemon {
 pub(crate) struct Syslog {
     peer: Daemon,
     socket: Option<Socket>,
-    /// Nothing is sent before this, after the peer stalled.
+    /// After the peer has stalled, nothing is sent before this time.
     paused_until: Option<Instant>,
     facility: u8,
     hostname: String,
@@ -155,7 +157,7 @@ impl Syslog {
     /// Connects to the daemon of this machine.
     ///
     /// # Errors
-    /// The Go server's text, when no daemon listens.
+    /// No daemon is listening. The text is the Go server's.
     pub(crate) fn local(tag: &str) -> Result<Self, String> {
         let socket = connect_local(&LOCAL_SOCKETS).ok_or_else(|| {
             format!("error connecting to syslog: {}", quoted("Unix syslog delivery error"))
@@ -166,7 +168,8 @@ impl Syslog {
     /// Connects to the daemon a `remote_syslog` URL names.
     ///
     /// # Errors
-    /// The Go server's text: a bad URL, a name that does not resolve, or no connection.
+    /// The URL is invalid, the name does not resolve, or the connection fails. The text is the Go
+    /// server's.
     pub(crate) fn remote(url: &str, tag: &str) -> Result<Self, String> {
         let address = RemoteAddress::parse(url)?;
         let failed = |reason: String| format!("error connecting to syslog: {}", quoted(&reason));
@@ -514,7 +517,7 @@ mod tests {
         let mut syslog = Syslog::remote(&url, "nats").expect("connected");
         let (_stalled, _) = daemon.accept().expect("a connection");
         let line = [b'x'; 4096];
-        // Socket buffers are finite, so at some point the daemon's is full.
+        // Socket buffers are finite, so the daemon's buffer eventually fills up.
         while syslog.paused_until.is_none() {
             syslog.send(Level::Notice, march(), &line);
         }

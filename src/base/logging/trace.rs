@@ -7,14 +7,14 @@ use std::fmt::{self, Display};
 
 use parser::compat::quote::{Quoted, write_escaped};
 
-/// Which way a traced operation went.
+/// The direction of a traced operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// From the connection to the server.
     Inbound,
     /// From the server to the connection.
     Outbound,
-    /// Neither: the server's own bookkeeping, as for `DELSUB`.
+    /// The server's own bookkeeping, such as `DELSUB`.
     Internal,
 }
 
@@ -31,7 +31,7 @@ impl Direction {
 /// A protocol operation: `<<- [OP args]`, or `<<- [OP]` without arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation<'a> {
-    /// Which way it went.
+    /// The direction of the operation.
     pub direction: Direction,
     /// The verb.
     pub verb: &'a str,
@@ -60,9 +60,10 @@ pub struct Payload<'a> {
 impl<'a> Payload<'a> {
     /// The trace of a message, or None when there is nothing to show.
     ///
-    /// `message` is header block and payload without the final CRLF, `header_bytes` the size of
-    /// the header block (0 without one). `max_bytes` is the option `max_traced_msg_len`, where 0
-    /// means no limit; `headers_only` the option `trace_headers`.
+    /// `message` is the header block and the payload, without the final CRLF. `header_bytes` is the
+    /// size of the header block, or 0 if there is none. `max_bytes` is the option
+    /// `max_traced_msg_len`, where 0 means no limit, and `headers_only` is the option
+    /// `trace_headers`.
     pub fn new(
         direction: Direction,
         message: &'a [u8],

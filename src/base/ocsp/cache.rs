@@ -16,7 +16,7 @@
 //! }
 //! ```
 //!
-//! A cache is replaced at each reload; the one before saves what it has first.
+//! A cache is replaced at each reload, after the previous cache has saved its contents.
 
 use super::response::{Response, Status};
 use crate::config::options::ocsp::OcspCacheOptions;
@@ -40,8 +40,9 @@ const FILE: &str = "cache.json";
 const TEMPORARY: &str = "ocsprc-";
 /// The longest response that is taken from a file.
 const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
-/// The maximum number of cached responses. Each is for a presented certificate from a trusted CA.
-/// When the cache is full, expired responses are evicted first.
+/// The maximum number of cached responses. Each response belongs to a certificate that a peer has
+/// presented and that a trusted CA has issued. When the cache is full, expired responses are
+/// evicted first.
 const MAX_RESPONSES: usize = 1 << 16;
 /// The timestamp that means "no time".
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
@@ -386,7 +387,7 @@ impl Cache {
     }
 }
 
-/// Writes `bytes` into a file of its own in `directory`, makes them durable, and gives the file its
+/// Writes `bytes` to a temporary file in `directory`, syncs the file, and renames it to its final
 /// name.
 ///
 /// # Errors

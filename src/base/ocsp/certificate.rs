@@ -31,7 +31,7 @@ pub struct Certificate {
     pub serial: Vec<u8>,
     /// The subject's key.
     pub key: PublicKey,
-    /// The addresses of responders that know the status, whatever their scheme.
+    /// The addresses of the responders that know the certificate's status, with any URL scheme.
     pub responders: Vec<String>,
     /// The certificate may sign certificates.
     pub is_ca: bool,
@@ -57,7 +57,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Takes a certificate apart; `None` if it is malformed.
+    /// Parses a certificate. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
         if !syntax::is_certificate(der) {
@@ -130,7 +130,7 @@ impl Certificate {
         signature::check(self.signature_kind, &issuer.key, &self.signed, &self.signature)
     }
 
-    /// Whether it is valid at that time, in seconds since the epoch.
+    /// Returns whether the certificate is valid at the given time, in seconds since the epoch.
     #[must_use]
     pub fn is_valid_at(&self, now: i64) -> bool {
         (self.validity.0..=self.validity.1).contains(&now)

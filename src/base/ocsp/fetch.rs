@@ -30,7 +30,7 @@ impl Fetcher {
     /// `trying` is called with each URL before the request.
     ///
     /// # Errors
-    /// No responder gave a response. The text has the last one's error.
+    /// No responder gave a response. The text contains the last responder's error.
     pub(crate) fn get_from_any(
         &self,
         responders: &[String],
@@ -62,7 +62,7 @@ impl Fetcher {
     /// the request in the URL. `replied` is called for each reply.
     ///
     /// # Errors
-    /// No responder gave a response. The text has the last one's errors.
+    /// No responder gave a response. The text contains the last responder's errors.
     pub(crate) fn post_or_get_from_any(
         &self,
         responders: &[String],
@@ -122,7 +122,7 @@ fn post<'a>(url: &'a str, body: &'a [u8], timeout: Duration) -> Request<'a> {
     Request { method: "POST", headers, body, ..get(url, timeout) }
 }
 
-/// The addresses of a certificate's responders that can be asked over the web.
+/// Returns the addresses of the certificate's responders that can be queried over HTTP or HTTPS.
 #[must_use]
 pub(crate) fn web_endpoints(responders: &[String]) -> Vec<String> {
     let web = |address: &&String| {

@@ -142,8 +142,8 @@ impl Ocsp {
         self.check_peer(("Client", REJECTED), options, chains)
     }
 
-    /// Checks the OCSP status of a peer's certificates. May wait for responders. Events call the
-    /// peer `kind`.
+    /// Checks the OCSP status of a peer's certificates. May wait for responders. `kind` is the name
+    /// for the peer in events.
     ///
     /// # Errors
     /// The text `rejected`, if the peer is refused.

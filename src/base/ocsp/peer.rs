@@ -1,7 +1,7 @@
 //! Checks the OCSP status of a client's certificates (`ocsp_peer`).
 //!
 //! A client is admitted if one of its chains is good: the chain is directly trusted, or none of its
-//! certificates names a responder, or all certificates that name one have a good status.
+//! certificates names a responder, or all certificates that name a responder have a good status.
 //! [`PeerVerifier::ask`] fetches the responses; this module does the rest, and logs each step.
 
 use super::cache::Cache;
@@ -59,7 +59,8 @@ impl PeerVerifier<'_> {
                 return true;
             }
 
-            // The last certificate is trusted, and only it could vouch for itself.
+            // The last certificate is trusted and is not checked, because only that certificate
+            // could vouch for itself.
             let eligible: Vec<Link<'_>> = chain
                 .windows(2)
                 .take(if self.options.checks_issuers { chain.len() } else { 1 })

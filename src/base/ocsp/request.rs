@@ -18,7 +18,7 @@ pub fn request(certificate: &Certificate, issuer: &Certificate) -> Vec<u8> {
     id.extend(element(OCTETS, &sha1(&issuer.subject)));
     id.extend(element(OCTETS, &sha1(&issuer.key.bits)));
     id.extend(element(INTEGER, &certificate.serial));
-    // Request list, request, its id: one inside the other.
+    // The request list, the request and the certificate id are nested in this order.
     (0..5).fold(id, |inner, _| element(SEQUENCE, &inner))
 }
 

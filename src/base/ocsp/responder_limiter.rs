@@ -123,7 +123,7 @@ mod tests {
     const URL: &str = "http://silent.example/ocsp";
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Regression test: 200 connections with one certificate, whose responder did not answer,
+    /// Regression test: 200 connections that presented a certificate whose responder did not answer
     /// locked out all other clients.
     #[test]
     fn a_silent_responder_blocks_few_handshakes_and_then_gets_a_backoff() {

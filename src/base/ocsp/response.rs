@@ -150,7 +150,7 @@ impl Response {
             AlgorithmIdentifier::from_der(basic.peek()?.0).map_err(|_| ResponseError::Malformed)?;
         basic.next()?;
         let bits = basic.next()?;
-        // The first byte counts unused bits, of which a signature has none.
+        // The first byte is the number of unused bits, which is zero in a signature.
         let signature =
             bits.content.split_first().map(|(_, bits)| bits).ok_or(ResponseError::Malformed)?;
         let embedded = match basic.optional_context(0)? {

@@ -1,8 +1,8 @@
 //! OCSP stapling of the server's own certificate (`ocsp`).
 //!
-//! A [`Staple`] is created when TLS is configured, and has a status from then on: from a file below
-//! the store directory, or from a responder. Its thread refreshes the status when half of its
-//! validity has passed.
+//! A [`Staple`] is created when TLS is configured, and has a status from then on. The status comes
+//! from a file below the store directory, or from a responder. The staple's thread refreshes the
+//! status when half of the status's validity period has passed.
 //!
 //! No handshake waits for a responder. If the status has expired, the certificate is sent without a
 //! status, and the thread is asked to refresh soon.
@@ -49,7 +49,7 @@ pub enum Policy {
     None,
     /// No stapling, although the certificate requires it.
     Refused,
-    /// Staple the status, whatever it is.
+    /// Staple any status, even a bad one.
     Staple,
     /// Staple a good status, and stop the server for any other status.
     StapleOrStop,
@@ -168,7 +168,7 @@ impl Staple {
     /// this certificate.
     ///
     /// # Errors
-    /// There is no status, or the server must not run with the status.
+    /// No status is available, or the policy forbids running the server with the status.
     pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, StapleError> {
         let at = from.cert_file;
         // As in the Go server, a malformed certificate further up the chain does not fail the start.
@@ -320,7 +320,7 @@ impl Staple {
     // ---- the thread ----
 
     /// Starts the thread that keeps the status fresh, until [`Staple::stop`]. The thread calls
-    /// `shut_down` if the server must not go on with the status that it gets.
+    /// `shut_down` if it receives a status with which the server must not continue.
     ///
     /// # Errors
     /// The thread cannot be spawned.
@@ -345,7 +345,7 @@ impl Staple {
         self.watch_changed.notify_all();
     }
 
-    /// Keeps the status fresh; returns whether the server has to stop because of it.
+    /// Keeps the status fresh; returns whether the server must stop because of the status.
     fn watch(&self) -> bool {
         let kind = self.kind;
         let at = &self.cert_file;
@@ -411,8 +411,8 @@ impl Staple {
         }
     }
 
-    /// Waits for `time`, or less if a client gets no status in the meantime. Returns whether the
-    /// thread must stop.
+    /// Waits for `time`. The wait is shortened if a client is served without a status in the
+    /// meantime. Returns whether the thread must stop.
     fn wait_for_stop(&self, time: Duration) -> bool {
         let begun = Instant::now();
         let mut watch = self.watch.lock();

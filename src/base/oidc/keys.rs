@@ -1,7 +1,8 @@
 //! A JSON Web Key Set, and signatures by its keys.
 //!
-//! Only asymmetric algorithms exist here, and the key's type decides which of them a token may
-//! name. So neither `none` nor a public key that is used as an HMAC secret can pass.
+//! Only asymmetric algorithms are supported, and the key's type determines which algorithms a token
+//! may name. A token therefore cannot pass with the algorithm `none`, or by using a public key as
+//! an HMAC secret.
 
 use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use data_encoding::BASE64URL_NOPAD;
@@ -49,7 +50,7 @@ struct Jwk {
 /// The reason why a signature was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureError {
-    /// The set has no key of that id; a newer set may have it.
+    /// The set has no key with that id, but a newer set may have the key.
     UnknownKey,
     /// The signature is wrong, or its algorithm does not match the key.
     Invalid,
@@ -70,7 +71,7 @@ impl KeySet {
     /// Reads a key set. Keys for encryption and keys of unknown types are passed over.
     ///
     /// # Errors
-    /// It is not JSON with `keys`, or has no usable key.
+    /// The text is not a JSON object with `keys`, or it has no usable key.
     pub fn parse(json: &[u8]) -> Result<KeySet, KeySetError> {
         #[derive(Deserialize)]
         struct Document {
@@ -85,12 +86,13 @@ impl KeySet {
         Ok(KeySet(keys))
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Checks a signature by the key of that id; without an id, by one of the first keys.
+    /// Checks a signature with the key that has the given id. Without an id, the first few keys are
+    /// tried.
     ///
     /// # Errors
     /// See [`SignatureError`].

@@ -1,7 +1,7 @@
 //! Permissions with placeholders for claims, such as `orders.{{tenant}}.>`.
 //!
-//! Users often choose the values of their claims, so a value may only ever be (part of) one token
-//! of a subject. Where a value is missing or unfit, the result is less access, never more.
+//! Users often choose the values of their claims, so a value may never form more than one token of
+//! a subject. A missing or unsuitable value always results in less access, never in more.
 
 use super::token::Claims;
 use crate::config::options::auth::{Permissions, SubjectPermission};
@@ -15,14 +15,14 @@ const MAX_BYTES: usize = 1024 * 1024;
 pub struct Expansion {
     /// The texts, one for each combination of usable values.
     pub texts: Vec<String>,
-    /// No claim was missing, and no value unfit.
+    /// No claim was missing, and all values were suitable.
     pub is_complete: bool,
 }
 
 /// The reason why a template cannot be filled in with a token's claims.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// This denied subject needs a claim that is missing or unfit.
+    /// This denied subject needs a claim that is missing or unsuitable.
     #[error("its claims do not fill in the denial {0}")]
     IncompleteDenial(String),
     /// A list would have too many subjects.
@@ -95,7 +95,7 @@ pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permission
     Ok(Permissions {
         publish: of(&template.publish).transpose()?,
         subscribe: of(&template.subscribe).transpose()?.map(|mut lists| {
-            // An empty list of subjects to subscribe to would allow all.
+            // An empty allow list for subscribing would allow all subjects.
             if lists.allow.as_ref().is_some_and(Vec::is_empty) {
                 lists.deny.push(">".to_owned());
             }

@@ -26,7 +26,7 @@ fn verify(
     UnverifiedToken::parse(&token).expect("a token").verify(&keys, &["nats".to_owned()], NOW)
 }
 
-/// Verifies a token with these headers and claims beside valid ones.
+/// Verifies a token that has these headers and claims in addition to valid defaults.
 fn verify_with(header: &Value, claims: &Value) -> Result<Claims, TokenError> {
     let key = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a key");
     let jwk = json!({"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": base64(key.public_key())});

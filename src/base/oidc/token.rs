@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// The maximum token size. Tokens come from unauthenticated clients, and are parsed on a reactor.
 const MAX_TOKEN_BYTES: usize = 32 * 1024;
-/// How far the provider's clock may be ahead of ours.
+/// How far the provider's clock may be ahead of this server's clock.
 const CLOCK_SKEW_SECONDS: f64 = 60.0;
 
 /// A token whose signature has not been verified yet.
@@ -28,20 +28,20 @@ struct Header {
     crit: Option<IgnoredAny>,
 }
 
-/// The claims of a token that is signed by its issuer, meant for us, and valid now.
+/// The claims of a token that is signed by its issuer, intended for this server, and valid now.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claims {
     claims: Map<String, Value>,
-    /// Time until it expires.
+    /// The time until the token expires.
     pub valid_for: Duration,
 }
 
 /// The reason why a token is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenError {
-    /// A newer key set may have its key.
+    /// The token's key is unknown, but a newer key set may have the key.
     UnknownKey,
-    /// Anything else, with the text for the log.
+    /// Any other reason, with the text for the log.
     Invalid(&'static str),
 }
 

@@ -11,7 +11,7 @@
 //! KiB for Arm.
 //!
 //! The library installs no allocator: the command and the benches make [`Allocator`] the global
-//! one.
+//! allocator.
 
 pub use imp::Allocator;
 
@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_GLOBAL: AtomicBool = AtomicBool::new(false);
 
-/// Declares that [`Allocator`] is the global one, so that the server may tune it and report its
-/// figures.
+/// Declares that [`Allocator`] is the global allocator, so that the server may tune it and report
+/// its statistics.
 pub fn declare_global() {
     IS_GLOBAL.store(true, Ordering::Relaxed);
 }
@@ -30,7 +30,7 @@ pub fn declare_global() {
 pub struct Heap {
     /// In use.
     pub in_use: u64,
-    /// Obtained from the system, and not given back.
+    /// The bytes that were obtained from the system and not returned.
     pub obtained: u64,
 }
 
@@ -43,7 +43,7 @@ impl Heap {
         imp::read()
     }
 
-    /// Obtained, but not in use.
+    /// Returns the bytes that were obtained from the system but are not in use.
     pub fn free(&self) -> u64 {
         self.obtained.saturating_sub(self.in_use)
     }
@@ -56,14 +56,15 @@ pub fn give_way() {
     if !IS_GLOBAL.load(Ordering::Relaxed) {
         return;
     }
-    // New threads inherit the time slice of the one that starts them.
+    // New threads inherit the time slice of the thread that starts them.
     ONCE.call_once(|| super::scheduling::in_background(imp::restart_threads));
 }
 
 /// Returns the allocator's unused pages to the system at once, if they exceed `max_bytes`.
 ///
 /// Each arena keeps the pages that it has freed in the last seconds, and no other arena can use
-/// them. Caches that evict on many threads would take several times their size.
+/// them. Without this call, caches that evict entries on many threads would use several times their
+/// nominal size.
 pub fn release_unused(max_bytes: u64) {
     static RELEASING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     if IS_GLOBAL.load(Ordering::Relaxed)

@@ -124,7 +124,7 @@ pub struct Operator<'a> {
 /// The facts about the configuration that are logged at startup.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigurationFacts<'a> {
-    /// Some password is in the clear; see [`is_bcrypt`].
+    /// At least one password is in plain text; see [`is_bcrypt`].
     pub plaintext_passwords: bool,
     /// Port of the profiling endpoint, where one listens.
     pub profile_port: Option<u16>,
@@ -302,7 +302,7 @@ pub enum Listener {
     },
 }
 
-/// The line that announces a listener; `host_port` holds the port really listened on.
+/// The line that announces a listener; `host_port` holds the port that was actually bound.
 pub fn listening(listener: Listener, host_port: &str) -> Line {
     notice(match listener {
         Listener::Client => format!("Listening for client connections on {host_port}"),
@@ -366,7 +366,7 @@ pub fn client_listener(facts: ClientListenerFacts) -> Vec<Line> {
 }
 
 /// Whether a configured password is a bcrypt hash: `$2a$`, `$2b$`, `$2x$` or `$2y$`, a two-digit
-/// cost and `$`. Any other counts as plain text.
+/// cost and `$`. Any other password counts as plain text.
 pub fn is_bcrypt(password: &str) -> bool {
     let variant = ["$2a$", "$2b$", "$2x$", "$2y$"];
     let Some(rest) = variant.iter().find_map(|prefix| password.strip_prefix(prefix)) else {

@@ -1,7 +1,8 @@
 //! The wording of operating-system errors.
 //!
-//! The Go server's texts for error numbers are its own, the same on every C library, lower case
-//! and without a number; they appear in fatal lines and on stderr, where scripts match on them.
+//! The Go server has its own texts for error numbers, which are independent of the C library, in
+//! lower case and without the number. They appear in fatal log lines and on stderr, where scripts
+//! match on them.
 
 use std::fmt::Display;
 use std::io;
@@ -53,7 +54,7 @@ pub(crate) fn errno_text(number: i32) -> String {
     known.map_or_else(|| format!("errno {number}"), |(_, text)| (*text).to_owned())
 }
 
-/// Error numbers a server can meet; anything else shows as `errno <n>`.
+/// The error numbers that a server can encounter. Any other number is shown as `errno <n>`.
 const KNOWN: &[(i32, &str)] = &[
     (libc::EPERM, "operation not permitted"),
     (libc::ENOENT, "no such file or directory"),
@@ -138,8 +139,8 @@ const KNOWN: &[(i32, &str)] = &[
     (libc::ECANCELED, "operation canceled"),
 ];
 
-/// Words a failed name lookup as the Go server does. The standard library gives the resolver's
-/// error only as text.
+/// Describes a failed name lookup in the Go server's words. The standard library gives the
+/// resolver's error only as text.
 pub fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.rsplit(": ").next().unwrap_or_default();

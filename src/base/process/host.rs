@@ -10,7 +10,8 @@ pub fn hostname() -> Option<String> {
 /// Returns all addresses of all interfaces, including loopback and link-local addresses, ordered by
 /// interface index.
 ///
-/// A process that may not ask (a sandbox without netlink) gets an empty list.
+/// A process that is not allowed to query the interfaces, for example in a sandbox without netlink,
+/// gets an empty list.
 pub fn interface_addresses() -> Vec<IpAddr> {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
     let mut addresses: Vec<(u32, IpAddr)> = interfaces

@@ -10,15 +10,15 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 pub struct OpenFiles {
     /// How many descriptors the process may hold.
     pub soft: u64,
-    /// How far an unprivileged process may raise that.
+    /// The value up to which an unprivileged process may raise the soft limit.
     pub hard: u64,
 }
 
 /// Raises the soft limit on open files as far as the system allows.
 ///
 /// # Errors
-/// When the limit cannot be read or set, as in some sandboxes; the server then goes on with the
-/// limit it has.
+/// The limit cannot be read or set, as in some sandboxes. The server then continues with its
+/// current limit.
 pub fn raise_open_files() -> io::Result<OpenFiles> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let highest = platform::max_open_files().map_or(hard, |max| max.min(hard));
@@ -55,8 +55,8 @@ pub(crate) fn total_memory_bytes() -> u64 {
     platform::memory_bytes().unwrap_or(0)
 }
 
-/// The memory that the process may use, in bytes: the machine's, or what its container or service
-/// is limited to; 0 when unknown.
+/// Returns the memory that the process may use, in bytes: the machine's memory, or the limit of the
+/// process's container or service. Returns 0 if the size is unknown.
 pub fn usable_memory_bytes() -> u64 {
     let limit = platform::memory_limit_bytes();
     let total = total_memory_bytes();

@@ -9,8 +9,8 @@
 //! * [`panic`](mod@panic): ending the process when a thread panics;
 //! * [`usage`]: processor and memory use, as `/varz` shows them;
 //! * [`limits`]: the open-files limit and the size of memory;
-//! * [`scheduling`]: long work that gives way to other threads;
-//! * [`host`], [`errno`], [`version`]: facts and wordings used by the above.
+//! * [`scheduling`]: long work that other threads may preempt;
+//! * [`host`], [`errno`], [`version`]: information and texts that the other modules use.
 
 pub mod allocator;
 pub mod banner;

@@ -1,5 +1,5 @@
-//! Telling systemd that the server is ready (`Type=notify`): a datagram to the socket that it
-//! names.
+//! Notifies systemd that the server is ready (`Type=notify`), by sending a datagram to the socket
+//! that systemd names.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;

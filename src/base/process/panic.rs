@@ -1,13 +1,14 @@
 //! Ends the process when any thread panics.
 //!
-//! A server that has lost a reactor or a shard would keep its routes and leaderships, and serve
-//! only a part of its clients. Its peers and its supervisor can replace one that has exited.
+//! A server that has lost a reactor or a shard would keep its routes and leaderships, but serve
+//! only some of its clients. If the server exits instead, its peers and its supervisor can replace
+//! it.
 
 use crate::logging::Logger;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// The exit status after a panic, which is also that of a Go program.
+/// The exit status after a panic, which is the same as for a Go program.
 const EXIT_STATUS: i32 = 2;
 /// How long the exit waits for the log.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! The pid file.
 //!
-//! It holds the decimal process id and no newline: readers (the configuration reloader among
-//! them) parse it untrimmed. It is not removed on exit.
+//! The file holds the decimal process id without a newline, because readers such as the
+//! configuration reloader do not trim it. The file is not removed on exit.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -13,10 +13,10 @@ use super::errno::PathError;
 /// Permissions of a new pid file, before the umask.
 const PID_FILE_MODE: u32 = 0o600;
 
-/// Writes the process id, truncating what was there.
+/// Writes the process id, replacing the file's previous content.
 ///
 /// # Errors
-/// When the file cannot be opened or written; at start the server then logs the fatal line
+/// The file cannot be opened or written. At startup, the server then logs the fatal line
 /// `Could not write pidfile: <error>`.
 pub fn write(path: &Path, pid: u32) -> Result<(), PathError> {
     let mut options = OpenOptions::new();

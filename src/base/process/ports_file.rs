@@ -31,7 +31,8 @@ pub struct Ports {
     pub websocket: Vec<String>,
 }
 
-/// The URLs of a listener: one, or one per interface address when it listens on all of them.
+/// Returns the URLs of a listener: a single URL, or one URL per interface address if the listener
+/// is bound to all interfaces.
 pub fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<String> {
     let own = [listener.ip()];
     let addresses = if listener.ip().is_unspecified() { interfaces } else { &own };
@@ -51,7 +52,7 @@ pub fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
 /// Writes the file with the permissions the umask leaves.
 ///
 /// # Errors
-/// When it cannot be written; logged as `Error writing ports file (<path>): <error>`.
+/// The file cannot be written. The error is logged as `Error writing ports file (<path>): <error>`.
 pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
     let json =
         json_write::to_vec(ports).map_err(io::Error::from).map_err(PathError::of("write", path))?;
@@ -61,7 +62,8 @@ pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
 /// Removes the file.
 ///
 /// # Errors
-/// When it cannot be removed; logged as `Error cleaning up ports file <path>: <error>`.
+/// The file cannot be removed. The error is logged as `Error cleaning up ports file <path>:
+/// <error>`.
 pub fn remove(path: &Path) -> Result<(), PathError> {
     fs::remove_file(path).map_err(PathError::of("remove", path))
 }

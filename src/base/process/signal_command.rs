@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use super::errno::errno_text;
 use parser::compat::quote::quoted;
 
-/// The name processes are looked for by.
+/// The process name that is searched for.
 const PROCESS_NAME: &str = "nats-server";
 
 /// The processes of the machine.
@@ -29,7 +29,7 @@ pub trait ProcessTable {
     fn own_pid(&self) -> i64;
 }
 
-/// The machine this runs on.
+/// The processes of this machine.
 pub struct SystemProcesses;
 
 impl ProcessTable for SystemProcesses {
@@ -142,7 +142,7 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
         if is_glob && !pid.to_string().starts_with(prefix) {
             continue;
         }
-        // The system would take these for groups of processes.
+        // The system would interpret these numbers as process groups.
         let sent = if pid > 0 { processes.kill(pid, signal) } else { Err(Errno::ESRCH) };
         if let Err(errno) = sent {
             failures.push((pid, errno));

@@ -20,7 +20,7 @@ pub enum ServerSignal {
     Terminate,
     /// SIGHUP: reload the configuration.
     Hangup,
-    /// SIGUSR1: open the log file anew.
+    /// SIGUSR1: reopen the log file.
     User1,
     /// SIGUSR2: enter lame duck mode.
     User2,
@@ -57,11 +57,11 @@ pub struct SignalThread {
 }
 
 impl SignalThread {
-    /// Installs the handlers and starts the thread. To be called before the log is configured,
-    /// so that no signal sent early kills the server.
+    /// Installs the handlers and starts the thread. Call it before the log is configured, so that
+    /// an early signal does not kill the server.
     ///
     /// # Errors
-    /// When the handlers cannot be installed or the thread cannot be started.
+    /// The handlers cannot be installed, or the thread cannot be started.
     pub fn spawn(mut on_signal: impl FnMut(ServerSignal) + Send + 'static) -> io::Result<Self> {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2])?;
         let handle = signals.handle();

@@ -7,8 +7,8 @@ pub use platform::{ProcessStat, uptime};
 use platform::TICKS_PER_SECOND;
 use std::time::Duration;
 
-/// Turns successive readings into a load figure. The first covers the life of the process, each
-/// further one the time since the last.
+/// Computes the CPU load from successive readings. The first result covers the whole life of the
+/// process, and each later result covers the time since the previous reading.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CpuMeter {
     last_ticks: u64,

@@ -17,7 +17,8 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    /// The certificates of a listener; with none, every handshake fails.
+    /// Creates a resolver for the certificates of a listener. Without a certificate, every
+    /// handshake fails.
     #[must_use]
     pub(crate) fn new(certificates: Vec<Arc<CertifiedKey>>) -> Certificates {
         Certificates { all: certificates, staple: None }

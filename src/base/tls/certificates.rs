@@ -1,4 +1,4 @@
-//! From PEM to a certificate chain with its key.
+//! Converts PEM files to a certificate chain with its key.
 
 use super::KeyPairError;
 use eventloop::rustls::SignatureAlgorithm;
@@ -16,7 +16,7 @@ pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect()
 }
 
-/// A chain with its key, checked to belong together.
+/// Loads a chain and its key, and checks that they belong together.
 ///
 /// # Errors
 /// The certificate or the key is unusable, or they do not belong together.

@@ -1,10 +1,9 @@
-//! Distinguished names: as certificates have them, as users are configured, and as they are
-//! printed.
+//! Distinguished names: in certificates, in the configuration of users, and in printed form.
 //!
 //! Three forms of one subject are in use, because users have been configured with each of them:
 //! * the relative names in reverse order, for matching ([`DistinguishedName`]);
 //! * the standard attributes regrouped in a fixed order ([`regrouped`]);
-//! * the same with every other attribute behind it, as monitoring shows it ([`shown`]).
+//! * the regrouped form followed by all other attributes, as monitoring shows it ([`shown`]).
 
 use crate::ocsp::request::element;
 use data_encoding::HEXLOWER;
@@ -45,7 +44,8 @@ pub struct Attribute {
 }
 
 impl Attribute {
-    /// Reads `kind=value`. The kind is empty without an equals sign; of several, the last counts.
+    /// Reads `kind=value`. If the text has no equals sign, the kind is empty. If it has several,
+    /// the last equals sign is the separator.
     fn parse(symbols: &[Symbol]) -> Option<Attribute> {
         // Such a value is encoded in BER, which is not supported.
         if symbols.windows(2).any(|pair| pair == b"=#".map(Symbol::Plain)) {
@@ -112,14 +112,14 @@ impl DistinguishedName {
         Some(DistinguishedName { parts })
     }
 
-    /// Whether both have the same parts in the same places.
+    /// Returns whether both names have the same parts in the same order.
     #[must_use]
     pub fn equals(&self, other: &DistinguishedName) -> bool {
         self.parts.len() == other.parts.len()
             && self.parts.iter().zip(&other.parts).all(|(a, b)| same_part(a, b))
     }
 
-    /// Whether both have the same parts in whatever order.
+    /// Returns whether both names have the same parts, in any order.
     #[must_use]
     pub fn equals_in_any_order(&self, other: &DistinguishedName) -> bool {
         if self.parts.len() != other.parts.len() {
@@ -146,7 +146,7 @@ fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
-/// A byte of a written name. Only a plain one can be punctuation.
+/// A byte of a name in text form. Only an unescaped byte can be punctuation.
 #[derive(Clone, Copy, PartialEq)]
 enum Symbol {
     Plain(u8),
@@ -174,8 +174,8 @@ fn symbols(name: &str) -> Option<Vec<Symbol>> {
     }
 }
 
-/// The text without the plain spaces around it. `None` if it is not UTF-8, since it could then
-/// match no certificate.
+/// Returns the text without the unescaped spaces around it. `None` if it is not UTF-8, since it
+/// could then match no certificate.
 fn trimmed(mut symbols: &[Symbol]) -> Option<String> {
     while let [Symbol::Plain(b' '), rest @ ..] | [rest @ .., Symbol::Plain(b' ')] = symbols {
         symbols = rest;
@@ -197,7 +197,8 @@ pub(super) fn decode(tag: u32, bytes: &[u8]) -> Option<String> {
     };
     match Tag(tag) {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        // Authorities use two characters that the standard does not allow.
+        // Certificate authorities use two characters that the standard does not allow, so accept
+        // these characters too.
         Tag::PrintableString => latin1(|byte| is_printable(*byte) || b"*&".contains(byte)),
         Tag::Ia5String => latin1(u8::is_ascii),
         Tag::NumericString => latin1(|byte| matches!(byte, b'0'..=b'9' | b' ')),
@@ -226,8 +227,8 @@ fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> Vec<String> {
 }
 
 /// The standard attributes of a subject, regrouped: `SERIALNUMBER=…,CN=…,OU=…,O=…,…,C=…`. Several
-/// values of one attribute are joined by `+`, except that the last common name and serial number
-/// count alone. Other attributes are left out.
+/// values of one attribute are joined by `+`, except that only the last common name and the last
+/// serial number are used. Other attributes are left out.
 #[must_use]
 pub fn regrouped(subject: &X509Name<'_>) -> String {
     let mut out = String::new();

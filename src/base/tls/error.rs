@@ -25,7 +25,7 @@ pub enum TlsError {
         number: usize,
         /// The length of the list.
         count: usize,
-        /// What is wrong with the pair.
+        /// The reason why the pair is unusable.
         source: KeyPairError,
     },
     /// The `ca_file` cannot be read.

@@ -15,7 +15,8 @@ const STANDARD: [u8; 2] = [0x55, 0x1d];
 /// for example on a negative count. Ignoring the extension would lift its restriction.
 const RESTRICTING: [u8; 9] = [15, 17, 19, 30, 32, 33, 36, 37, 54];
 
-/// What the extensions of a certificate say. The default describes a certificate without any.
+/// The information in a certificate's extensions. The default value describes a certificate without
+/// extensions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extensions {
     /// The subject's alternative names.

@@ -14,7 +14,8 @@ use std::net::SocketAddr;
 pub struct Failure {
     /// The text that follows `TLS handshake error: `.
     pub text: String,
-    /// The peer did not speak TLS at all, or sent nothing. Probes do that, so it is not an error.
+    /// The peer did not speak TLS at all, or sent nothing. Health probes behave like this, so the
+    /// failure is not logged as an error.
     pub probe: bool,
 }
 

@@ -1,9 +1,9 @@
-//! TLS for connections of all kinds: from a `tls {}` block to what a handshake needs, and from a
-//! handshake to what is known of the peer.
+//! TLS for connections of all kinds. This module builds the handshake configuration from a `tls {}`
+//! block, and extracts information about the peer from a completed handshake.
 //!
-//! * [`certificates`]: PEM files to a certificate chain with its key;
-//! * [`client`]: the other side: connecting to servers;
-//! * [`server`]: a block to the configuration of a listener, and its replacement while it is used;
+//! * [`certificates`]: loads a certificate chain and its key from PEM files;
+//! * [`client`]: the configuration for connecting to servers;
+//! * [`server`]: the configuration of a listener, which can be replaced while it is in use;
 //! * [`cert_resolver`]: which of several certificates a peer gets;
 //! * [`syntax`]: whether every part of a certificate is readable;
 //! * [`trust`]: whether a peer's certificate is valid, by its [`extensions`], [`names`] and
@@ -11,15 +11,15 @@
 //! * [`handshake_signature`]: whether the peer has the certificate's key;
 //! * [`verifier`], [`server_verifier`]: these checks and OCSP in the handshakes of accepted and of
 //!   dialed connections;
-//! * [`resumption`]: clients that come back with a ticket instead of a certificate;
-//! * [`peer`]: what the other side presented: names, fingerprints, pins;
-//! * [`dn`]: distinguished names as certificates have them and as users are configured;
+//! * [`resumption`]: clients that resume a session with a ticket instead of a certificate;
+//! * [`peer`]: the names and fingerprints in the peer's certificates, and key pinning;
+//! * [`dn`]: distinguished names in certificates and in the configuration of users;
 //! * [`p521`]: a curve for the exchange of keys;
-//! * [`failure`]: what a failed handshake is called in the log;
+//! * [`failure`]: the log texts for failed handshakes;
 //! * [`rate`]: the limit of handshakes per second.
 //!
-//! The records themselves are the event loop's work. Nothing here opens a file or a socket, apart
-//! from the system's authorities, which are read where no `ca_file` is configured.
+//! The event loop encrypts and decrypts the records. This module opens no file and no socket,
+//! except that it reads the system's certificate authorities if no `ca_file` is configured.
 
 pub(crate) mod cert_resolver;
 pub mod certificates;

@@ -81,7 +81,7 @@ impl Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // A peer chooses the text, and must not break a line of the log.
+            // A peer chooses the text, and must not be able to insert a line break into the log.
             Name::Dns(text) | Name::Email(text) | Name::Uri(text) => text.escape_debug().fmt(f),
             Name::Ip(bytes) => match address(bytes) {
                 Some(address) => address.fmt(f),

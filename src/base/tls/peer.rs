@@ -79,7 +79,7 @@ impl Peer {
         emails.chain(dns).chain(uris).chain(name).chain(longer).chain(subject)
     }
 
-    /// The names that a subject gives.
+    /// Returns the names that are derived from a certificate's subject.
     pub fn of_subject(subject: &X509Name<'_>) -> Peer {
         Peer {
             name: DistinguishedName::from_subject(subject),

@@ -1,6 +1,6 @@
 //! Recognises HTTP without TLS on a port for HTTPS, so that the peer gets a useful answer.
 
-/// Bytes that tell a plain request from a TLS record.
+/// The number of bytes that are needed to distinguish a plain HTTP request from a TLS record.
 pub const HTTP_VERB_BYTES: usize = 5;
 
 /// The prefixes of plain HTTP requests.

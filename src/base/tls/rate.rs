@@ -13,8 +13,8 @@ struct RateWindow {
     rejected: u64,
 }
 
-/// Counts handshakes in windows of a second; a window begins with the first connection after the
-/// one before has ended.
+/// Counts handshakes in windows of one second. A window begins with the first connection after the
+/// previous window has ended.
 #[derive(Debug)]
 pub struct RateLimit {
     limit: u64,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-/// What a certificate begins with: the tag of a sequence.
+/// The first byte of a certificate, which is the tag of a sequence.
 const SEQUENCE: u8 = 0x30;
 /// The size of the length prefix that precedes the next certificate.
 const LENGTH_BYTES: usize = 3;

@@ -1,7 +1,7 @@
 //! Builds a listener's TLS configuration from a `tls {}` block.
 //!
-//! A [`ServerTls`] is immutable. A reload builds a new one and swaps it in, so handshakes in
-//! progress and open connections keep the configuration that they started with.
+//! A [`ServerTls`] is immutable. A reload builds a new `ServerTls` and swaps it in, so handshakes
+//! in progress and open connections keep the configuration that they started with.
 //!
 //! A difference from the Go server: suites with CBC, RC4, 3DES or without forward secrecy are not
 //! offered, because the TLS library deliberately omits them. A configuration that names them is
@@ -34,7 +34,8 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 // The cipher suites come from ring, which uses wide instructions on processors without AVX-512. On
-// those, aws-lc takes 50% longer for a message of 1 KiB. Everything else comes from aws-lc.
+// such processors, aws-lc takes 50% longer for a message of 1 KiB. Everything else comes from
+// aws-lc.
 
 /// The suites of TLS 1.3; a configuration cannot restrict them.
 const SUITES_13: [SupportedCipherSuite; 3] = [
@@ -88,7 +89,7 @@ pub struct Session {
 }
 
 impl ServerTls {
-    /// Builds what the handshakes of clients need.
+    /// Builds the configuration for the handshakes of clients.
     ///
     /// # Errors
     /// The certificates are unusable, or the options contradict each other.
@@ -139,8 +140,8 @@ impl ServerTls {
             let builder = if verify {
                 let trust = TrustStore::new(options.ca.as_deref())?;
                 // Like the Go server, do not list the system's authorities to clients. A Go client
-                // would withhold a certificate from another issuer, and the log would not say what
-                // is wrong with it.
+                // would withhold a certificate from another issuer, and the log could then not
+                // report what is wrong with that certificate.
                 let hints = if options.ca.is_some() { trust.subjects() } else { Vec::new() };
                 let verifier = Arc::new(ClientVerifier {
                     trust,
@@ -197,8 +198,8 @@ impl ServerTls {
         session(&self.config, self.verifies_status)
     }
 
-    /// A session for a monitoring connection. It asks for a client certificate only if `ocsp_peer`
-    /// checks those.
+    /// A session for a monitoring connection. The session requests a client certificate only if
+    /// `ocsp_peer` checks client certificates.
     ///
     /// # Errors
     /// See [`ServerTls::session`].

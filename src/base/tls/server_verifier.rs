@@ -1,5 +1,5 @@
-//! Checking the certificate of a server that this one connects to: its chain, and its status where
-//! OCSP is configured.
+//! Verifies the certificate of a server to which this server connects: the certificate's chain and,
+//! if OCSP is configured, its status.
 
 use super::TrustError;
 use super::handshake_signature;
@@ -23,7 +23,7 @@ const CLOCK_SKEW: i64 = 30;
 /// The validity in seconds of a status that has no `nextUpdate`.
 const DEFAULT_VALIDITY: i64 = 3600;
 
-/// Verifies the certificate chain and the OCSP status of a server that this one connects to.
+/// Verifies the certificate chain and the OCSP status of a server to which this server connects.
 #[derive(Clone, Debug)]
 pub struct ServerVerifier {
     /// The authorities of the block. With `insecure` there are none, and any certificate passes.
@@ -36,11 +36,11 @@ pub struct ServerVerifier {
 
 #[derive(Clone, Debug)]
 struct LinkChecks {
-    /// The server must staple a good status; this is the kind of link, for the log.
+    /// Set if the server must staple a good status. Holds the kind of link, for the log.
     needs_staple: Option<&'static str>,
     /// Asks responders.
     ocsp: Arc<Ocsp>,
-    /// The rules of `ocsp_peer`, if responders are to be asked. The handshake may wait then.
+    /// The rules of `ocsp_peer`, if responders must be queried. The handshake may then block.
     peer: Option<OcspPeerOptions>,
 }
 
@@ -89,7 +89,7 @@ impl ServerVerifier {
             return Err(format!("{kind} peer missing OCSP Staple"));
         }
 
-        // A certificate that is trusted itself has to sign its own status.
+        // A directly trusted certificate must sign its own status.
         let Some([own, issuer, ..] | [own @ issuer]) = chains.first().map(Vec::as_slice) else {
             return Err(format!("{kind} peer missing TLS verified chains"));
         };

@@ -2,7 +2,7 @@
 //!
 //! The X.509 library is lenient: it ignores many tags, and ends a list at the first element that it
 //! cannot read. A subject would then name another user, or a certificate would lose its OCSP
-//! responder. The server therefore checks the syntax before it trusts what the library has read.
+//! responder. The server therefore checks the syntax before it trusts the library's result.
 
 use super::dn;
 use Syntax::{Any, Fields, OneOf, Optional, Repeated, Text, Value};

@@ -1,4 +1,4 @@
-//! The one verifier of certificates, for peers that connect to this server and for servers that
+//! The single verifier of certificates, for peers that connect to this server and for servers that
 //! this server dials. OCSP and auth callouts use the chains that the verifier returns.
 //!
 //! The rules are those of RFC 5280 as the Go server applies them. The TLS library's own verifier
@@ -17,27 +17,30 @@ use eventloop::rustls::pki_types::CertificateDer;
 use jiff::Timestamp;
 use std::sync::{Arc, OnceLock};
 
-/// Signatures that are checked with keys that the peer has sent. A reactor does this work before
-/// any login, and a peer can make authorities that all issue each other.
+/// The maximum number of signatures that are checked with keys that the peer has sent. The limit is
+/// needed because a reactor does this work before any login, and a peer can create authorities that
+/// all issue each other.
 const MAX_PRESENTED_SIGNATURES: usize = 16;
-/// Signatures that are checked with trusted keys. Several trusted authorities may have one name.
+/// The maximum number of signatures that are checked with trusted keys. Several trusted authorities
+/// may have the same name.
 const MAX_TRUSTED_SIGNATURES: usize = 100;
-/// The names in a chain, multiplied by its name constraints.
+/// The limit on the number of names in a chain multiplied by the number of the chain's name
+/// constraints.
 const MAX_NAME_COMPARISONS: usize = 250_000;
-/// The names of a certificate that an error shows.
+/// The maximum number of a certificate's names that an error shows.
 const MAX_SHOWN_NAMES: usize = 10;
 
 /// A verified chain: the peer's certificate first, a trusted certificate last.
 pub(crate) type Chain<'a> = Vec<&'a Certificate>;
 
-/// What a certificate has to be valid for.
+/// The purpose for which a certificate must be valid.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose<'a> {
     /// The side that has dialed.
     Client,
     /// The side that was dialed, under any of these host names or IP addresses.
     Server(&'a [&'a str]),
-    /// Only the issuers are of interest.
+    /// Any purpose; only the issuers are checked.
     Any,
 }
 
@@ -235,10 +238,12 @@ fn could_extend(chain: &[&Certificate], issuer: &Certificate) -> bool {
     chain.last().is_some_and(|last| last.issuer == issuer.subject) && !chain.iter().any(is_same)
 }
 
-/// Checks that the chain's last certificate has issued the certificate before, and was allowed to.
+/// Checks that the chain's last certificate has issued the preceding certificate, and was allowed
+/// to do so.
 fn check_last_issuer(chain: &[&Certificate], is_trusted: bool) -> Result<(), Rejection> {
     let [below @ .., issued, issuer] = chain else { return Err(Rejection::UnknownAuthority) };
-    // A certificate before version 3 cannot say that it is an authority; only the operator can.
+    // A certificate before version 3 cannot declare that it is an authority. It counts as an
+    // authority only if the operator trusts it.
     let is_authority = issuer.is_ca || (is_trusted && issuer.is_before_version_3);
     if !is_authority || issuer.extensions.forbids_issuing {
         return Err(Rejection::WrongAuthority("the issuer may not sign certificates"));

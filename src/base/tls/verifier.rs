@@ -1,4 +1,4 @@
-//! Verifies clients' certificates, and records which ones were refused, because the log names them
+//! Verifies clients' certificates, and records the refused certificates, because the log names them
 //! and the session's error does not.
 //!
 //! A handshake step and the report of its failure run on one thread, with no other handshake in
@@ -80,7 +80,7 @@ pub(crate) struct ClientVerifier {
     pub is_mandatory: bool,
     /// The server's OCSP state, which asks the responders.
     pub ocsp: Arc<Ocsp>,
-    /// The rules of `ocsp_peer`, if responders are to be asked. The handshake may wait then.
+    /// The rules of `ocsp_peer`, if responders must be queried. The handshake may then block.
     pub status: Option<OcspPeerOptions>,
 }
 

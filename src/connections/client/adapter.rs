@@ -73,8 +73,8 @@ impl Client {
         }
     }
 
-    /// The user name as presented. Empty for an OIDC user, because a reload removes the retained
-    /// messages of names that the configuration does not know.
+    /// Returns the user name that the client presented. The name is empty for an OIDC user, because
+    /// a reload removes the retained messages of all users who are not in the configuration.
     pub(crate) fn user_name(&self) -> &str {
         if self.login.user().is_some_and(|user| user.is_oidc) {
             ""
@@ -117,8 +117,9 @@ impl Client {
         allowed
     }
 
-    /// Adds a subscription. `is_own` means that the client asked for the subject; other subjects
-    /// are refused only by a deny rule.
+    /// Adds a subscription. If `is_own` is set, the client requested the subject and needs
+    /// permission for it. Otherwise the server chose the subject, and only a deny rule can forbid
+    /// it.
     ///
     /// # Errors
     /// A permission or a limit forbids the subscription, or its subject is invalid.

@@ -1,5 +1,5 @@
-//! CONNECT: records the client's options and applies the result of its login. The
-//! connection's [`Login`] authenticates it.
+//! Handles CONNECT: records the client's options and applies the result of the login. The
+//! connection's [`Login`] authenticates the client.
 
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
 use eventloop::Io;
@@ -23,8 +23,8 @@ impl Client {
         let server = self.shared.server.clone();
         let settings = server.settings();
         self.shared.set_rtt(self.accepted.elapsed());
-        // Between 100 and 120 percent, so that connections that were opened together are not all
-        // pinged together.
+        // Use a random 100 to 120 percent of the interval, so that connections that were opened
+        // together are not all pinged together.
         let base = settings.ping_interval_of(self.shared.kind).min(FIRST_PING_MS);
         self.arm_ping(io, base + server.random_below(base / 5 + 1));
 
@@ -45,7 +45,8 @@ impl Client {
             self.drop_subscriptions();
             // Drop the response permissions that the connection gained as the previous user.
             self.shared.set_permissions(None, false);
-            // As when the connection was accepted, a full account is not an error here.
+            // A full account is not an error here, just as it is not when the connection is
+            // accepted.
             let _ = self.enter_account(server.global_account().clone());
         }
 
@@ -105,13 +106,13 @@ impl Client {
         }
     }
 
-    /// Handles a client that hangs up during its login. `left` is the start of what it sent after
-    /// CONNECT, and `gone` means that it has stopped reading too.
+    /// Handles a client that hangs up during its login. `left` is the beginning of the input that
+    /// followed CONNECT, and `gone` means that the client has also stopped reading.
     pub(crate) fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
         if !self.login.waits() || self.reason.is_some() {
             return;
         }
-        // Commands that it sent before it hung up must still be executed.
+        // The commands that the client sent before it hung up must still be executed.
         let expects_nothing = left.is_empty() || left == encode::PING;
         if expects_nothing && gone {
             return self.close(io, ClosedState::ClientClosed);
@@ -121,8 +122,8 @@ impl Client {
             self.shared.server.hash_pool.defer(&self.shared);
         }
         if expects_nothing && !gone {
-            // Probe the socket: a fully closed one answers with a reset, a half-closed one does
-            // not.
+            // Probe the socket: a fully closed peer responds with a reset, but a half-closed peer
+            // does not.
             io.reply().extend_from_slice(encode::PING);
         }
     }
@@ -285,8 +286,8 @@ impl Client {
         self.refuse(io, denial, &account);
     }
 
-    /// Closes a connection that failed authentication. `account` is the one it tried to enter, if
-    /// known.
+    /// Closes a connection that failed authentication. `account` is the account that the client
+    /// tried to log in to, if known.
     #[cold]
     fn refuse(&mut self, io: &mut Io<'_>, denial: &Denial, account: &Arc<Account>) {
         // The server may have filled in default credentials.

@@ -69,7 +69,7 @@ const FIRST_PING_MS: u64 = 2_000;
 /// A round-trip time older than this is measured again.
 const RTT_REFRESH: Duration = Duration::from_secs(3600);
 
-/// A connection that was stalled this long in total during one read is logged.
+/// A stall is logged if the connection was stalled for this long in total during one read.
 const STALL_REPORTED: Duration = Duration::from_millis(5);
 
 /// The reason why a publish was refused. The client has already been sent the error.
@@ -112,7 +112,7 @@ pub struct Client {
     accepted: Instant,
     /// The last subject published to, with its matches: most publishers stay on one subject.
     memo: Option<Arc<CachedMatch>>,
-    /// `None` if the user may do everything.
+    /// The user's permissions, or `None` if the user is unrestricted.
     permissions: Option<Box<PublishCheck>>,
     /// `None` if no rate limit applies.
     throttle: Option<Box<Throttle>>,
@@ -148,8 +148,8 @@ impl PublishCheck {
 }
 
 impl Client {
-    /// Creates a client for an accepted connection. If `room` is `false`, the connection limit is
-    /// reached and the client is refused.
+    /// Creates a client for an accepted connection. If `room` is `false`, the connection limit has
+    /// been reached and the client is refused.
     pub fn accepted(
         server: Arc<ServerConnections>,
         shared: Arc<ClientShared>,
@@ -161,7 +161,8 @@ impl Client {
         let account = server.core().global_account().clone();
         log_debug!(shared, "Client connection created");
         shared.update_details(|d| d.account.clone_from(&account.name));
-        // At this point a full account is not an error: authentication decides.
+        // A full account is not an error yet, because authentication determines the client's
+        // account.
         let _ = account.add_client(shared.cid);
 
         let authenticator = server.core().authenticator();
@@ -240,8 +241,8 @@ impl Client {
         &self.shared
     }
 
-    /// Whether the client gets asynchronous INFO: its CONNECT asked for that, and it has been sent
-    /// its first PONG.
+    /// Returns whether the client receives asynchronous INFO messages. It does if its CONNECT
+    /// requested them and the server has sent the first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
@@ -313,7 +314,8 @@ impl Client {
         loop {
             let before = self.throttle.is_some().then(|| (self.parser.clone(), pos));
             match self.parser.next(bytes, &mut pos, &self.limits) {
-                // By reference: a copy of what the parser has just written stalls the processor.
+                // Pass the message by reference: copying data that the parser has just written
+                // stalls the processor.
                 Ok(Some(Op::Pub(ref publication))) => {
                     if let Some(before) = before
                         && !self.within_rate(io, publication.subject, publication.payload.len())
@@ -607,7 +609,7 @@ impl Client {
         true
     }
 
-    /// Subscribes in the accounts whose streams this one imports.
+    /// Adds shadow subscriptions in the accounts from which the client's account imports streams.
     #[cold]
     fn add_shadows(&self, sub: &Arc<Subscription>, imports: &[Arc<StreamImport>]) {
         for (exporter, shadow) in shadows(&self.account, sub, imports) {
@@ -629,8 +631,8 @@ impl Client {
         }
     }
 
-    /// Updates shadow subscriptions after the account's stream imports changed. Those of unchanged
-    /// imports stay in place.
+    /// Updates shadow subscriptions after the account's stream imports changed. The shadow
+    /// subscriptions of unchanged imports are kept.
     pub(super) fn renew_shadows(&self) {
         let imports = self.account.stream_imports();
         for sub in self.shared.subscriptions() {
@@ -723,7 +725,8 @@ impl Client {
 
     // ---- PUB ----
 
-    /// Publishes under the subject that the account's mappings give.
+    /// Applies the account's subject mappings to a message, and publishes it under the resulting
+    /// subject.
     #[expect(clippy::too_many_arguments)] // The arguments of `publish`, plus the mappings.
     #[cold]
     fn publish_mapped(
@@ -773,7 +776,7 @@ impl Client {
         self.publish_untraced(fanout, own, io, input, p, trace);
     }
 
-    /// Counts a publication, and checks whether it may go out.
+    /// Counts a published message, and checks whether it may be delivered.
     #[inline(always)]
     fn admit(
         &mut self,
@@ -853,8 +856,8 @@ impl Client {
         {
             return;
         }
-        // With no match, only a reply subject or a reply that is routed back over a link needs more
-        // work.
+        // If no subscription matches, the message needs further work only if it has a reply
+        // subject, or is a reply that must be routed back over a link.
         if memo.as_ref().is_some_and(|memo| memo.matches().is_empty())
             && p.reply.is_empty()
             && !self.account.gateway_replies.any()
@@ -1110,7 +1113,8 @@ impl Client {
         io.hand_over_now();
         self.server.reactors.release(self.shared.reactor);
         server.client_closed(&self.shared, reason, &subscriptions, self.has_connect);
-        // Delivery caches may keep `ClientShared` alive for long, and permissions can be large.
+        // Delivery caches may keep `ClientShared` alive for a long time, so free the permissions,
+        // which can be large.
         self.shared.forget_permissions();
     }
 }

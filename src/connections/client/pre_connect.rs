@@ -4,9 +4,9 @@
 //! Each [`PreConnectPhase`] ends with input from the peer or at its deadline. No commands are
 //! handled until the last stage ends; input beyond one stage is left for the next.
 //!
-//! Difference from the Go server: it waits for six bytes to distinguish a plain client from a TLS
-//! one, so a plain client that sends fewer is delayed by the whole TLS timeout. Here the first byte
-//! decides at once.
+//! Difference from the Go server: the Go server waits for six bytes to distinguish a plain client
+//! from a TLS client, so a plain client that sends fewer bytes is delayed by the whole TLS timeout.
+//! This server decides after the first byte.
 
 use super::{Client, TIMER_OPENING};
 use eventloop::rustls::CommonState;
@@ -23,14 +23,15 @@ use std::time::{Duration, Instant};
 
 /// Timeout for a PROXY protocol header to begin, and again for it to end.
 pub(crate) const PROXY_TIMEOUT_MS: u64 = 5_000;
-/// How long an in-process client has to begin TLS first, before it gets INFO in the clear.
+/// How long the server waits for an in-process client to start a TLS handshake before it sends INFO
+/// unencrypted.
 const IN_PROCESS_FALLBACK: Duration = Duration::from_millis(50);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a connection waits for.
+/// The input that a connection waits for before its first command.
 enum PreConnectPhase {
-    /// A byte of a TLS handshake; INFO is sent if none arrives in time.
+    /// The first byte of a TLS handshake. INFO is sent if that byte does not arrive in time.
     FirstByte,
     /// The PROXY protocol header.
     Proxy {
@@ -59,7 +60,7 @@ pub(super) struct PreConnect {
 
 /// Converts a timeout to reactor ticks, which are milliseconds.
 pub(crate) fn ticks(time: Duration) -> u64 {
-    // At least one tick, because a stage with a zero timeout would never see its input.
+    // Wait at least one tick, because a stage with a zero timeout would never see its input.
     millis(time).max(1)
 }
 
@@ -68,7 +69,7 @@ impl Client {
     /// connection limit is reached and the client is refused without TLS.
     pub(super) fn open(&mut self, settings: &Settings, room: bool, io: &mut Io<'_>) {
         if self.shared.is_websocket() {
-            // PROXY protocol and TLS came before the upgrade.
+            // The PROXY header and the TLS handshake were handled before the WebSocket upgrade.
             self.send_first_info(io, false, false);
             return if room { self.opened(settings, io) } else { self.refuse_over_limit(io) };
         }
@@ -227,7 +228,7 @@ impl Client {
                         Err(e) => self.proxy_failed(io, &e.to_string()),
                     }
                 }
-                // Only decrypted data arrives here, and none before the handshake ends.
+                // Only decrypted data arrives here, so nothing arrives before the handshake ends.
                 (PreConnectPhase::Handshake, _) => return false,
             }
         }
@@ -273,7 +274,7 @@ impl Client {
     }
 
     fn warn_proxy(&self, error: &str) {
-        // No connection label: the client's real address is not known yet.
+        // Log without the connection's label, because the client's real address is not known yet.
         log_warn!(
             self.shared.server.log,
             "Error reading PROXY protocol header from {}: {error}",

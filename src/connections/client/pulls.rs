@@ -22,8 +22,8 @@ use parser::encode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of subscriptions that one timer event serves, if its turn lasts that long.
-/// The remaining subscriptions are served in the next tick.
+/// The maximum number of subscriptions that one timer event serves. The event serves fewer if its
+/// turn on the reactor ends first. The remaining subscriptions are served in the next tick.
 const MAX_SERVED: usize = 1_024;
 /// The maximum number of [steps](::sublist::steps) for one lookup of a request's receivers; an
 /// ordinary lookup takes a few dozen. Lookups are repeated while the client is idle, so a costly

@@ -27,7 +27,7 @@ impl Client {
         })
     }
 
-    /// Publishes a request with the body that [`read_permissions::confine_to_bucket`] gave it.
+    /// Publishes a request with the replacement body from [`read_permissions::confine_to_bucket`].
     #[cold]
     pub(super) fn publish_confined(
         &mut self,

@@ -2,9 +2,10 @@
 //! permissions.
 //!
 //! Where this differs from the Go server:
-//! * Clients that presented a user name stay connected while it is valid, even if a single user or
-//!   none is configured; the Go server closes all of those at every reload, changed or not.
-//! * A connection that has not sent CONNECT yet is not refused for it; it logs in by the new rules.
+//! * A client that presented a user name stays connected while the name is valid, even if the
+//!   configuration has a single user or no user. The Go server closes all such clients at every
+//!   reload, whether or not the user has changed.
+//! * A connection that has not sent CONNECT yet stays open, and logs in under the new rules.
 //! * A password whose hash has not changed is not hashed again.
 //! * Clients admitted by an auth callout stay connected; the Go server closes them if the
 //!   configuration has no user of their name, which is the usual case.
@@ -95,7 +96,7 @@ impl Client {
         let server = self.shared.server.clone();
         let account = user.map_or_else(|| server.global_account().id, |user| user.account.id);
         if account != self.account.id {
-            // The client reconnects and lands in the right account.
+            // The client will reconnect, and then join the right account.
             return self.close(io, ClosedState::ClientClosed);
         }
 

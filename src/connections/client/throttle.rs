@@ -1,9 +1,9 @@
-//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection
-//! is not read until the limit allows the message (docs/extensions.md).
+//! Rate limits on a connection. A message that exceeds a limit stays in the input, and the
+//! connection is not read until the limit allows the message (docs/extensions.md).
 //!
-//! A message reserves budget from the user's, account's and stream's limiters in turn, and from
-//! each only after waiting for the previous one. A user who waits for its own limit thus takes
-//! nothing from the budget of others.
+//! A message reserves budget from the limiters of the user, the account and the stream, in that
+//! order. It reserves from a limiter only after it has waited for the previous limiter. A user who
+//! is waiting for the user limit therefore takes nothing from the budget of other users.
 
 use super::{Client, TIMER_THROTTLE};
 use eventloop::Io;
@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Shorter pauses would cost more wake-ups; the budget that accrues meanwhile is not lost.
+/// The minimum length of a pause. Shorter pauses would cause more wake-ups, and the budget that
+/// accrues during a pause is not lost.
 const MIN_PAUSE_MS: u64 = 5;
 /// A paused connection checks this often whether the limits have changed.
 const MAX_PAUSE_MS: u64 = 1_000;
@@ -25,7 +26,8 @@ const MAX_PAUSE_MS: u64 = 1_000;
 pub(super) struct Throttle {
     user: Option<Arc<Limiter>>,
     account: Option<Arc<Limiter>>,
-    /// With limits on streams: the subject published to last, and the limiter of its stream.
+    /// The most recently published subject and the limiter of its stream, if streams have rate
+    /// limits.
     stream: Option<(Vec<u8>, Option<Arc<Limiter>>)>,
     /// The time of the read that is being processed.
     now: Instant,
@@ -180,7 +182,8 @@ impl Client {
         }
     }
 
-    /// Pauses the connection if its publish window is still full, and returns whether it is.
+    /// Pauses the connection if its publish window is still full, and returns whether the window is
+    /// full.
     fn awaits_credit(&mut self, io: &mut Io<'_>) -> bool {
         self.full_window.take_if(|window| !window.is_full(Instant::now()));
         if self.full_window.is_some() {
@@ -200,7 +203,8 @@ impl Client {
 
     /// Resumes the connection after a rate limit pause.
     pub(super) fn throttle_timer(&mut self, io: &mut Io<'_>) {
-        // After a reload, a login may have paused the connection too; then the login resumes it.
+        // After a reload, a login may also have paused the connection. In that case the login
+        // resumes the connection.
         if !self.awaits_credit(io) && !self.login.waits() {
             io.resume();
         }

@@ -1,4 +1,4 @@
-//! Publishing a message that asks to be traced.
+//! Publishes messages that request a message trace.
 
 use super::{Client, PublishRefusal};
 use eventloop::{Input, Io};

@@ -1,9 +1,9 @@
 //! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands,
 //! response.
 //!
-//! The [`Client`] may pause the connection, for a login or a rate limit. The reactor returns to a
-//! paused connection only if it has input left, so the last byte of a request stays in the input
-//! during the pause.
+//! The [`Client`] may pause the connection, for a login or a rate limit. The reactor calls a paused
+//! connection again only if the connection has unread input, so the last byte of a request stays in
+//! the input during the pause.
 
 use super::request::{Action, Credentials, Failure, Head, is_trusted_host};
 use super::responder::{AwaitedEvent, Encoder, Responder};
@@ -49,7 +49,7 @@ enum RequestPhase {
     /// Waiting for the request head. Holds the number of bytes that were already searched for the
     /// end of the head.
     Head(usize),
-    /// The client logs in, and the body is read.
+    /// The client is logging in, and the request body is being read.
     Body(Box<Head>, Vec<u8>),
     /// Commands that the `Client` has not consumed yet, and the reply timeout in milliseconds.
     Commands(Bytes, u64),
@@ -77,8 +77,8 @@ pub struct Connection {
     requests: u64,
     keep_alive: bool,
     wants_events: bool,
-    /// The first byte of the input was already consumed; it was left there so that the reactor
-    /// calls again.
+    /// The first byte of the input has been consumed already. The byte was left in the input so
+    /// that the reactor calls the connection again.
     holds_byte: bool,
 }
 
@@ -92,7 +92,7 @@ impl Connection {
         io: &mut Io<'_>,
     ) -> Connection {
         let responder = Arc::<Mutex<Responder>>::default();
-        // With TLS the layer has to wait for the handshake.
+        // With TLS, the layer can be added only after the handshake.
         let has_layer = server.tls_for(shared.kind).is_none();
         if has_layer {
             io.add_layer(Box::new(Encoder(responder.clone())));
@@ -123,7 +123,8 @@ impl Connection {
         &mut self.client
     }
 
-    /// Runs `act` on the client, and closes an event stream whose subscription it removed.
+    /// Runs `act` on the client. If `act` removes the subscription of an event stream, the stream
+    /// is closed.
     pub(crate) fn with_client(
         &mut self,
         io: &mut Io<'_>,
@@ -169,8 +170,8 @@ impl Connection {
         let has_commands = matches!(self.stage, RequestPhase::Commands(..));
         self.holds_byte = used > 0 && (has_commands || is_logging_in);
         let used = used - usize::from(self.holds_byte);
-        // Commands may also remain because the turn's budget ran out, and then only `more` gets
-        // them handled.
+        // Commands may also remain because the turn's budget ran out. The reactor then calls again
+        // only if `more` is set.
         Taken { used, wanted: 0, more: has_commands, secure: false }
     }
 
@@ -243,8 +244,8 @@ impl Connection {
         self.requests += 1;
         server.stats.http_gateway_requests.fetch_add(1, Ordering::Relaxed);
 
-        // Without this, any web page could publish through the browser of somebody who reaches the
-        // port.
+        // Without this check, any web page could publish through the browser of a user who can
+        // reach the port.
         let options = server.options();
         let gateway = &options.http_gateway;
         if let Some(origin) = &head.origin
@@ -252,9 +253,9 @@ impl Connection {
         {
             return Err(Failure::new(403, "origin not allowed"));
         }
-        // A page that points its own name at this server (DNS rebinding) sends no origin with a
-        // GET. Such a page has no valid credentials, and no certificate of this server contains its
-        // host name.
+        // A page that points its own host name at this server (DNS rebinding) sends no origin with
+        // a GET. Such a page has no valid credentials, and no certificate of this server contains
+        // the page's host name.
         let has_login = head.credentials != Credentials::default()
             && server.authenticator().needs_login(ConnectionType::Http);
         if !has_login
@@ -266,8 +267,8 @@ impl Connection {
                 "host not allowed: log in, or list it in allowed_origins",
             ));
         }
-        // Browsers send no credentials with a preflight request, so it must not hold memory or a
-        // connection.
+        // Browsers send no credentials with a preflight request, so such a request must not be able
+        // to occupy memory or a connection.
         let is_preflight = matches!(head.action, Action::Preflight(_));
         if is_preflight && head.body != Body::Length(0) {
             return Err(Failure::new(400, "OPTIONS takes no body"));

@@ -15,7 +15,7 @@ use nats_base::http::query::{Query, percent_decode};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The longest head; it has room for a large token.
+/// The maximum size of a request head, which leaves room for a large token.
 pub const MAX_HEAD_BYTES: usize = 48 * 1024;
 const MAX_HEADERS: usize = 100;
 /// Top-level domains that cannot be registered. Kubernetes uses `.svc` and `.local`.
@@ -37,7 +37,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// An error with that status.
+    /// Creates an error with the given HTTP status.
     pub fn new(status: u16, text: impl Into<String>) -> Failure {
         Failure { status, text: text.into() }
     }
@@ -56,7 +56,7 @@ fn bad<T>(text: &str) -> Result<T, Failure> {
     Err(Failure::new(400, text))
 }
 
-/// What a request asks for.
+/// The operation that an HTTP request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// `POST /pub/SUBJECT`.

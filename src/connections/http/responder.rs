@@ -1,9 +1,9 @@
 //! Translates the server's NATS output for a client into HTTP responses.
 //!
-//! The [`Responder`] is an engine: its connection tells it which request is being served, and its
-//! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends
-//! each request's commands with a PING. The PONG confirms that the server has sent all errors about
-//! those commands.
+//! The [`Responder`] is an engine. The connection tells the responder which request is being
+//! served, and the [`Encoder`] layer passes the connection's NATS protocol output to the responder.
+//! The connection ends each request's commands with a PING. The PONG confirms that the server has
+//! sent all errors about those commands.
 
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 const NOT_JETSTREAM: &str = "not a reply of JetStream";
 
-/// What a request waits for.
+/// The event that completes a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AwaitedEvent {
     /// Nothing has been published yet, so only an error can arrive.
@@ -41,18 +41,18 @@ pub enum AwaitedEvent {
 /// The engine that writes the HTTP responses of one connection.
 #[derive(Default)]
 pub struct Responder {
-    /// `None` once the request is answered.
+    /// The event that the current request waits for, or `None` once the request is answered.
     awaited: Option<AwaitedEvent>,
     awaits_pong: bool,
     /// The subscription id of this request. Subscriptions of earlier requests may still get late
     /// messages.
     sid: u64,
     keep_alive: bool,
-    /// The web page that may read the response.
+    /// The origin of the web page that may read the response.
     origin: Option<String>,
     /// Buffered NATS output that is not a complete operation yet.
     input: Vec<u8>,
-    /// HTTP that the layer has not taken yet.
+    /// HTTP output that the layer has not taken yet.
     output: Vec<u8>,
 }
 
@@ -64,7 +64,8 @@ impl Responder {
         self.origin = origin;
     }
 
-    /// Sets what the request waits for, as its commands are handed to the client.
+    /// Sets the event that the request waits for. Called when the request's commands are passed to
+    /// the client.
     pub fn expect(&mut self, awaited: AwaitedEvent, sid: u64) {
         self.awaited = Some(awaited);
         self.awaits_pong = true;
@@ -115,7 +116,7 @@ impl Responder {
     }
 
     /// Responds to a request whose reply has timed out. A plain publish expects no reply and does
-    /// not time out: its PONG confirms it, however late.
+    /// not time out: the PONG confirms the publish, however late the PONG arrives.
     pub(crate) fn time_out(&mut self) {
         if matches!(
             self.awaited,
@@ -359,7 +360,7 @@ impl Serialize for Event<'_> {
         let mut fields: Vec<Field<'_>> = headers::fields(self.header)
             .map(|(name, value)| (String::from_utf8_lossy(name), value))
             .collect();
-        // Stable, so that the values of a name keep their order.
+        // The sort is stable, so that the values of a name keep their order.
         fields.sort_by(|(one, _), (other, _)| one.cmp(other));
 
         let mut event = serializer.serialize_map(None)?;

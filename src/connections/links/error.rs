@@ -16,7 +16,7 @@ pub enum SetupError {
         option: &'static str,
         /// The configured value.
         advertise: String,
-        /// What is wrong with the value.
+        /// The reason why the value is invalid.
         source: HostPortError,
     },
 }

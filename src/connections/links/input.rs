@@ -11,7 +11,7 @@ use parser::link::{Message, Op};
 
 /// The command handlers of each kind of link.
 pub(super) trait LinkInput {
-    /// The state that the loop keeps up to date.
+    /// Returns the state that the read loop updates.
     fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic);
 
     /// Delivers a message that is located in `input`.
@@ -95,7 +95,7 @@ pub(super) fn read(
 }
 
 /// Prepares a message that is located in `input` for delivery. `split_reply` returns the reply
-/// subject that subscribers see, and the one for other servers if that differs.
+/// subject that subscribers see, and the reply subject for other servers if the two differ.
 #[inline(always)]
 pub(super) fn for_delivery<'a>(
     input: &'a [u8],
@@ -137,8 +137,8 @@ pub(super) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     (!shown.is_empty()).then_some((before, shown))
 }
 
-/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent
-/// them.
+/// Returns reply, sizes and payload as one slice, if the input contains them in exactly the form
+/// that is sent to clients.
 fn tail_of<'a>(input: &'a [u8], message: &Message<'_>) -> Option<&'a [u8]> {
     let start = message.payload_start;
     parser::line::tail(

@@ -1,9 +1,10 @@
 //! Sending local interest to a peer.
 //!
-//! A connection follows the accounts whose interest it sends. The first change wakes the
-//! connection; further changes cause no wake-up until the connection has read them. The connection
-//! sends a bounded number of changes at a time and continues when the output has drained, so
-//! hundreds of thousands of subscriptions neither fill the output queue nor block the reactor.
+//! A connection watches ("follows") each account whose interest the connection sends. The first
+//! change wakes the connection; further changes cause no wake-up until the connection has read
+//! them. The connection sends a bounded number of changes at a time and continues when the output
+//! has drained, so hundreds of thousands of subscriptions neither fill the output queue nor block
+//! the reactor.
 //!
 //! A message must not overtake earlier subscriptions, or the reply to a request would find no
 //! interest. Publishers write to the link directly, so waking the connection also raises a fence in
@@ -41,7 +42,7 @@ const RESEND_MS: u64 = 5;
 /// churn or a slow peer would delay messages indefinitely.
 const MAX_HELD_ROUNDS: u32 = 32;
 
-/// A subscription as the engines see it.
+/// Converts a subscription to the form that the link engines use.
 pub(crate) fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
     let (subject, queue) = (subscription.subject(), subscription.queue());
     InterestKey { subject, queue, origin: subscription.origin() }
@@ -49,9 +50,9 @@ pub(crate) fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
 
 /// Whether a change announces a queue group that has several local members already.
 ///
-/// A Go server that has the subject in its cache counts a new group as one member until the next
-/// update of the weight. Go peers send such an update for each member; this server merges a burst,
-/// so it sends the line twice.
+/// If a Go server has the subject in its cache, it counts a new queue group as one member until the
+/// next weight update. Go peers send an update for each member. This server merges a burst of
+/// updates into one line, so it sends that line twice.
 fn is_new_group(change: &Change<'_, Arc<Subscription>>) -> bool {
     !change.known && change.counts.own > 1 && change.like.queue().is_some()
 }
@@ -68,7 +69,8 @@ impl ChangedAccounts {
     fn add(&self, account: u32) {
         let first = {
             let mut accounts = self.accounts.lock();
-            // Raised under the lock, so that the reader who takes this entry also lowers the fence.
+            // Raise the fence under the lock, so that the reader that takes this entry also lowers
+            // the fence.
             self.egress.raise_fence();
             accounts.push(account);
             accounts.len() == 1
@@ -93,7 +95,7 @@ pub(crate) struct InterestSender {
     /// Gateways are sent no weights.
     sends_weights: bool,
     followed: HashMap<u32, (Arc<Account>, Follower)>,
-    /// Accounts that were not read to the end.
+    /// The accounts whose interest changes have not all been read yet.
     unread: Vec<u32>,
     /// Accounts whose whole interest is being resent.
     repeated: HashSet<u32>,
@@ -126,7 +128,7 @@ impl InterestSender {
     /// Starts sending the interest of an account. Returns `false` if it is already followed.
     pub(crate) fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
-            // The first request must not overtake the interest in its reply.
+            // The first request must not overtake the subscription to its reply subject.
             account.responses(self.changed.server.core().random_below(u64::MAX));
         }
         if self.followed.contains_key(&account.id) {
@@ -232,7 +234,7 @@ impl InterestSender {
                 };
                 more = account.read_interest(follower, AT_A_TIME, encode);
                 if more {
-                    // Other connections have their turn first, and then the other accounts.
+                    // Let other connections run first, and then continue with the other accounts.
                     self.unread.rotate_right(1);
                     break;
                 }
@@ -244,7 +246,7 @@ impl InterestSender {
         self.log.sent(&out);
 
         if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
-            // The connection's own output is not fenced.
+            // The connection's own output is not held back by the fence.
             self.held_rounds += 1;
             io.reply().append(&mut out);
             io.hand_over_now();

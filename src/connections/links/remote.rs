@@ -113,8 +113,8 @@ impl RemoteInterest {
             return at;
         }
         let name = std::str::from_utf8(name).unwrap_or_default();
-        // Peers subscribe only in accounts that exist on some server, so the cluster's accounts
-        // bound this table.
+        // Peers subscribe only in accounts that exist on some server, so the number of accounts in
+        // the cluster limits the size of this table.
         let next = self.accounts.len() as AccountAt;
         *self.by_name.entry(name.into()).or_insert_with(|| {
             let account = server.account(name);
@@ -159,7 +159,7 @@ impl RemoteInterest {
             .any(|(of, subscription, _)| Some(*of) == at && subscription.queue().is_some())
     }
 
-    /// How many subscriptions there are.
+    /// Returns the number of subscriptions.
     pub(crate) fn count(&self) -> usize {
         self.table.len()
     }

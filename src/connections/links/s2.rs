@@ -184,9 +184,9 @@ impl Layer for Compression {
         chunks.push(Chunk::Owned(out));
     }
 
-    /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream
-    /// identifier, each such block is self-contained, so a request need not wake the link's
-    /// reactor.
+    /// By default, a leafnode with a short round-trip time to its hub sends uncompressed blocks.
+    /// After the stream identifier, each such block is self-contained, so a request need not wake
+    /// the link's reactor.
     fn framer(&self) -> Option<Framer> {
         let frame: Framer = |chunks, _| {
             std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));

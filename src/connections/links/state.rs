@@ -59,8 +59,8 @@ pub(crate) struct AccountTraffic {
 }
 
 impl AccountTraffic {
-    /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that
-    /// account too.
+    /// Counts a message of `bytes` bytes. Call it before the delivery, because the delivery is
+    /// counted for the same account.
     #[inline]
     pub(crate) fn add(
         &mut self,
@@ -97,8 +97,8 @@ impl AccountTraffic {
     }
 }
 
-/// Returns the login timeout for a configured value. The Go server's defaults are replaced: they
-/// are too short when all peers reconnect at once.
+/// Returns the login timeout for a configured value. The Go server's default values are replaced,
+/// because they are too short when all peers reconnect at once.
 pub(crate) fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
         [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
@@ -124,7 +124,8 @@ pub struct LinkState {
     /// The host and port that were dialed, as the configuration or a peer names them.
     pub host: Option<String>,
     heartbeat: Heartbeat,
-    /// `None` if the operator has configured how long the peer may be silent.
+    /// Detects a silent peer early. `None` if the operator has configured how long the peer may be
+    /// silent.
     watchdog: Option<Watchdog>,
     /// The reactor's tick of the latest input that the watchdog knows of.
     input_at: u64,
@@ -351,7 +352,7 @@ impl LinkState {
     // ---- the handshake ----
 
     /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an
-    /// accepted peer; a dialed peer becomes stale like any peer that does not respond.
+    /// accepted peer; a dialed peer times out like any other peer that does not respond.
     pub(crate) fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.stale_after.min(HANDSHAKE), login_time)));
     }
@@ -397,7 +398,8 @@ impl LinkState {
 
     /// Registers the link with the server and starts pinging.
     pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
-        // The handshake took about one round trip, which is all that is known until the first PONG.
+        // The handshake took about one round trip, which is the only estimate available until the
+        // first PONG.
         link.shown.set_round_trip(self.heartbeat.round_trip().unwrap_or(self.started.elapsed()));
         self.server.core().links.add(link.clone());
         self.server.core().synchronise_claims(link);
@@ -442,7 +444,7 @@ impl LinkState {
         self.level = Some(level);
     }
 
-    /// Changes the compression level. With `thresholds`, it follows the round-trip time.
+    /// Changes the compression level. With `thresholds`, the level depends on the round-trip time.
     pub(crate) fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
         let mode = self.choose_level(mode, thresholds);
         if let Some(level) = &self.level {

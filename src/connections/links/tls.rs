@@ -27,7 +27,7 @@ pub struct LinkTls {
     /// The server name to verify for a discovered server that is known only by IP address: a
     /// configured host name.
     name: Option<String>,
-    /// Pinned keys, one of which the peer must have; empty allows any.
+    /// The pinned keys. The peer must have one of these keys, unless the set is empty.
     pinned: BTreeSet<String>,
     /// The configured handshake timeout.
     pub timeout: Duration,
@@ -53,7 +53,7 @@ pub(crate) fn certificate_decides(
     Some(!user.is_empty() && peer.candidates().any(|candidate| names_user(candidate, user)))
 }
 
-/// Whether a name in a certificate is that of the user.
+/// Returns whether a name in a certificate identifies the user.
 pub(crate) fn names_user(candidate: Candidate<'_>, user: &str) -> bool {
     match candidate {
         Candidate::Email(name)
@@ -66,7 +66,8 @@ pub(crate) fn names_user(candidate: Candidate<'_>, user: &str) -> bool {
     }
 }
 
-/// Whether a DNS name of a certificate matches a host. Only its first label may be `*`.
+/// Whether a DNS name of a certificate matches a host. Only the first label of the DNS name may be
+/// `*`.
 fn covers(name: &str, host: &str) -> bool {
     let (name, host) = (name.to_lowercase(), host.to_lowercase());
     let (mut names, mut hosts) = (name.split('.'), host.split('.'));
@@ -90,9 +91,9 @@ impl LinkTls {
     /// Builds the configuration for both sides from a TLS block. `urls` are the configured servers,
     /// and `kind` names the link in errors.
     ///
-    /// If this server staples its OCSP status, peers need a good status too. A dialed peer must
-    /// staple it. The TLS library accepts no staple from a TLS client, so for an accepted peer its
-    /// responder is asked instead.
+    /// If this server staples its OCSP status, its peers must also have a good status. A dialed
+    /// peer must staple its status. The TLS library accepts no staple from a TLS client, so the
+    /// server queries the OCSP responder for an accepted peer.
     ///
     /// # Errors
     /// TLS cannot be used as configured.
@@ -120,8 +121,8 @@ impl LinkTls {
         Ok(LinkTls { server: accepting.server, ..connecting })
     }
 
-    /// Keeps the host name of an earlier configuration if this one has none, so that discovered
-    /// servers can still be verified.
+    /// Keeps the host name of an earlier configuration if the new configuration has no host name,
+    /// so that discovered servers can still be verified.
     #[must_use]
     pub fn following(self, earlier: Option<Arc<LinkTls>>) -> LinkTls {
         LinkTls { name: self.name.or_else(|| earlier?.name.clone()), ..self }
@@ -168,8 +169,8 @@ impl LinkTls {
         Ok(LinkTls { server, pinned, timeout: tls.timeout, ..LinkTls::default() })
     }
 
-    /// Builds the configuration for dialing `urls`. With `needs_staple`, which names the kind of
-    /// link, the servers must staple a good status.
+    /// Builds the configuration for dialing `urls`. If `needs_staple` is set, the dialed servers
+    /// must staple a good OCSP status. Its value names the kind of link.
     ///
     /// # Errors
     /// TLS cannot be used as configured.

@@ -1,4 +1,5 @@
-//! Tracing of messages received from other servers: each server reports what it does with them.
+//! Tracing of messages received from other servers: each server reports how it handles such a
+//! message.
 
 use super::state::LinkState;
 use eventloop::Io;
@@ -48,8 +49,9 @@ impl LinkState {
             system: server.system_account_name(),
             error: &|text| self.account_error(account, text),
         };
-        // A request of another account must not choose a subject in the system account, even if the
-        // server that relayed it has left the header in. An import that allows traces uses `_R_.`.
+        // A request from another account must not choose a trace destination in the system account,
+        // even if the relaying server has not removed the header. An import that allows traces uses
+        // `_R_.`.
         let is_relayed = server.is_system_account(account)
             && memchr::memmem::find(header, jetstream_api::headers::REQUEST_INFO.as_bytes())
                 .is_some();

@@ -20,14 +20,14 @@ pub(crate) mod code {
     pub(crate) const TOO_MANY_REQUESTS: u16 = 10167;
     /// There is no such consumer.
     pub(crate) const CONSUMER_NOT_FOUND: u16 = 10014;
-    /// There is no message of that subject.
+    /// The stream has no message on the requested subject.
     pub(crate) const NO_MESSAGE: u16 = 10037;
-    /// There is no message of that sequence.
+    /// The stream has no message with the requested sequence.
     pub(crate) const SEQUENCE_NOT_FOUND: u16 = 10043;
     /// The message could not be deleted. Only the description says whether the message was already
     /// gone.
     pub(super) const DELETE_FAILED: u16 = 10057;
-    /// There is another stream of that name.
+    /// Another stream already has the requested name.
     pub(crate) const STREAM_NAME_IN_USE: u16 = 10058;
     /// There is no such stream.
     pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
@@ -137,7 +137,7 @@ pub(crate) fn load_last(stream: &str, subject: &str) -> Request {
     request("ML", format!("STREAM.MSG.GET.{stream}"), json(&json!({"last_by_subj": subject})))
 }
 
-/// Loads the first message of a subject from that sequence on.
+/// Loads the first message on a subject at or after the given sequence.
 pub(crate) fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
@@ -254,7 +254,7 @@ pub(crate) fn is_stored(response: &[u8]) -> bool {
     has(b"\"seq\":") && !has(b"\"error\":")
 }
 
-/// A stored message, as the API gives it.
+/// A stored message, as the JetStream API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct StoredMessage {

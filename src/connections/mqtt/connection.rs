@@ -1,9 +1,10 @@
 //! A connection that speaks MQTT: the state machine between packets and the delivery path.
 //!
-//! One reactor owns the connection. It owns a [`Client`] for everything it shares with other
-//! clients: TLS, login, account, permissions and monitoring. When it needs JetStream (for its
-//! session after CONNECT, for SUBSCRIBE and for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an
-//! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
+//! One reactor owns the connection. The connection owns a [`Client`] for the features that all
+//! clients share: TLS, login, account, permissions and monitoring. The connection needs JetStream
+//! to load its session after CONNECT, and for SUBSCRIBE and UNSUBSCRIBE. It then pauses
+//! ([`Io::pause`]) until an [`Event`] arrives. [Publishing](super::publish) pauses the connection
+//! while a stream has no leader.
 
 use super::held_requests::HeldRequests;
 use super::id_writer::IdWriter;
@@ -70,7 +71,8 @@ pub enum Event {
     Outcome(Outcome),
     /// A message of a shared subscription waits for room in the window.
     SharedQueued,
-    /// A PUBREL waits for the confirmation of an acknowledgement on this subject, if there is one.
+    /// A PUBREL has been queued. If a subject is given, the PUBREL waits until JetStream confirms
+    /// the acknowledgement on that subject.
     PubrelQueued(PacketId, Option<Box<[u8]>>),
     /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
     AckConfirmed,
@@ -114,9 +116,10 @@ enum MqttPhase {
     AwaitsSession,
     /// Connected and accepting packets.
     Open,
-    /// Closing: the client has been sent the reason, or must not be sent one.
+    /// The connection is closing. The client has been sent the reason, or must not be sent a
+    /// reason.
     Closing,
-    /// Closing because the client has sent DISCONNECT.
+    /// The connection is closing because the client has sent DISCONNECT.
     Disconnected,
 }
 
@@ -184,12 +187,13 @@ pub struct Connection {
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
-    /// Live messages of finished SUBSCRIBEs are held back behind retained messages that wait for
-    /// the window.
+    /// Live messages for completed SUBSCRIBEs are held back, because retained messages are still
+    /// waiting for room in the window.
     pub(super) holds_live: bool,
-    /// A snapshot of retained messages is loaded, and its end is not reported yet.
+    /// A snapshot of retained messages has been loaded, and its completion has not been reported to
+    /// the session engine yet.
     pub(super) has_snapshots: bool,
-    /// Stores the held packet ids; `None` unless the connection has the session.
+    /// Stores the held packet ids. `None` unless the connection owns the session.
     pub(super) id_writer: Option<IdWriter>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
@@ -249,7 +253,7 @@ impl Connection {
         self.peer.as_ref().map_or(Version::V311, |peer| peer.version)
     }
 
-    /// Runs `act` on the client, then applies the consequences for MQTT.
+    /// Runs `act` on the client, and then updates the MQTT state to match the client's new state.
     pub(crate) fn with_client(
         &mut self,
         io: &mut Io<'_>,
@@ -270,7 +274,7 @@ impl Connection {
         self.follow(io);
     }
 
-    /// Reacts if the client has just logged in or begun to close.
+    /// Advances the MQTT phase if the client has just logged in or has begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
         match (self.client.login_state(), self.phase) {
             (LoginState::Closing(reason), _) => self.send_close_reason(io, reason_of(reason)),
@@ -544,7 +548,7 @@ impl Connection {
 
     #[cold]
     fn refuse_connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>, error: &PacketError) {
-        // The protocol level follows the protocol name.
+        // In the packet, the protocol level comes directly after the protocol name.
         let speaks_v5 = frame.body.get(..7) == Some(b"\0\x04MQTT\x05");
         match error.connack {
             _ if speaks_v5 => encode::connack(io.reply(), false, error.reason as u8, &[]),
@@ -768,7 +772,7 @@ impl Connection {
         io.arm(TIMER_SHARED, check_interval_ms(self.service.ack_wait_ms()));
     }
 
-    /// Returns messages that have waited too long for the window to their groups.
+    /// Returns messages to their groups if they have waited too long for room in the window.
     fn shared_timer(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         let Some(session) = &self.session else { return };
         let ack_wait_ms = self.service.ack_wait_ms();
@@ -806,8 +810,8 @@ impl Connection {
 
         log_debug!(self.shared(), "Keep alive: nothing received for {idle} ms");
         self.send_close_reason(io, Reason::KeepAliveTimeout);
-        // The Go server records a read timeout. That state skips the flush, but an MQTT 5 client
-        // must get its DISCONNECT.
+        // The Go server records a read timeout. That close reason skips the final flush, but an
+        // MQTT 5 client must get its DISCONNECT.
         let state = match self.version() {
             Version::V311 => ClosedState::ReadError,
             Version::V5 => ClosedState::StaleConnection,

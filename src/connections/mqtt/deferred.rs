@@ -24,7 +24,7 @@ pub(super) struct DeferredPackets {
 }
 
 impl DeferredPackets {
-    /// An empty queue whose bytes count for this account.
+    /// Creates an empty queue whose bytes count towards the given account's total.
     pub(super) fn within(account: AccountQueues) -> DeferredPackets {
         DeferredPackets { bytes: QueuedBytes::within(account), ..DeferredPackets::default() }
     }

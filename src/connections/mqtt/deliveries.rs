@@ -32,9 +32,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it
 /// after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
-/// The size limit of one connection's queued packets once the queues of all the account's
-/// connections hold [`MAX_ACCOUNT_BYTES`]. Each connection has its own copy of a message, and keeps
-/// that copy for as long as the client acknowledges nothing.
+/// The size limit of one connection's queued packets while the queues of the whole account hold
+/// [`MAX_ACCOUNT_BYTES`] or more. Each connection has its own copy of a message, and keeps that
+/// copy for as long as the client acknowledges nothing.
 const ASSURED_WAITING_BYTES: usize = 256 * 1024;
 const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
 /// The approximate memory overhead of a queued packet: its table entries and its ack subject.
@@ -124,8 +124,8 @@ impl QueuedPublish {
         source.or(self.retained.map(DeliveryId::of_retained))
     }
 
-    /// Appends the packet with its id, and with what is left of its expiry interval. Returns its
-    /// grant.
+    /// Appends the packet with its id and the remainder of its expiry interval. Returns the
+    /// packet's grant.
     fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) -> Option<Box<[u8]>> {
         let mut set = |at: usize, bytes: &[u8]| {
             if let Some(place) = self.packet.get_mut(at..at + bytes.len()) {
@@ -218,7 +218,7 @@ pub struct Deliveries {
     waiting_acks: BTreeMap<DeliveryId, Box<[u8]>>,
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
-    /// The grants of the packets that have just left the queues.
+    /// The `allow_responses` grants of the packets that have just left the queues.
     grants: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
     pub(super) shared: SharedQueue,
@@ -292,7 +292,7 @@ impl Deliveries {
         (self.is_resumable && qos == QoS::ExactlyOnce) || !self.deferred.is_empty()
     }
 
-    /// The id to send a message with, or `None` if it must wait for one.
+    /// Returns the packet id for a message, or `None` if the message must wait for a free id.
     fn id_for(&self, message: Option<DeliveryId>) -> Option<PacketId> {
         let Some(message) = message else {
             return self.used.next_free(self.last_own.wrapping_add(1));
@@ -316,8 +316,9 @@ impl Deliveries {
             .or_else(|| self.releasing.get(&id).and_then(|it| it.source))
     }
 
-    /// The QoS to send a message with. A SUBSCRIBE may have changed `granted` since an earlier
-    /// attempt, but a packet may have QoS 2 only with a stored id, and only a PUBREL frees that id.
+    /// Returns the QoS with which to send a message. A SUBSCRIBE may have changed `granted` since
+    /// an earlier attempt. However, a QoS 2 packet needs a stored id, and only a PUBREL frees that
+    /// id.
     pub(super) fn qos_for(&self, message: DeliveryId, granted: QoS) -> QoS {
         let has_it = |id: &PacketId| self.sent.get(id).is_some_and(|it| it.source == Some(message));
         if self.held.id_of(message).is_some() {
@@ -340,7 +341,7 @@ impl Deliveries {
         }
     }
 
-    /// Undoes [`Deliveries::index`], as far as the id and its message are no longer in use.
+    /// Undoes [`Deliveries::index`] for the id and for the message, unless they are still in use.
     fn unindex(&mut self, id: PacketId, source: Option<DeliveryId>) {
         let sent = self.sent.get(&id).map(|it| it.source);
         let releasing = self.releasing.get(&id).map(|it| it.source);
@@ -446,13 +447,14 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Returns the id for a message that has to wait only until the held ids are stored.
+    /// Returns the packet id for a message whose only reason to wait is that the held ids are not
+    /// stored yet.
     fn id_to_defer(&self, source: DeliveryId, qos: QoS) -> Option<PacketId> {
         if self.must_defer(qos) && self.has_room() { self.id_for(Some(source)) } else { None }
     }
 
     /// Queues a packet after [`Offer::Wait`]. No acknowledgement may be handled between the two
-    /// calls, because it could be the last one, and nothing would then send the queued packet.
+    /// calls, because only a later acknowledgement sends the queued packet, and none might follow.
     /// Returns the packet's id if the packet waits only for the held ids to be stored.
     pub fn wait(
         &mut self,
@@ -507,8 +509,8 @@ impl Deliveries {
         true
     }
 
-    /// Records that all retained messages of a snapshot are queued. Returns the ids to send a
-    /// PUBREL for, because their messages are gone.
+    /// Records that all retained messages of a snapshot are queued. Returns the ids that need a
+    /// PUBREL because their messages no longer exist.
     pub(super) fn snapshot_loaded(&mut self, snapshot: u64) -> Vec<PacketId> {
         let mut gone: Vec<(DeliveryId, PacketId)> = self.held.of(snapshot).collect();
         gone.retain(|(it, id)| {
@@ -655,7 +657,8 @@ impl Deliveries {
         Some(id)
     }
 
-    /// Removes a packet from `sent`. The caller must free its id, or begin to release it.
+    /// Removes a packet from `sent`. The caller must free its id, or begin the PUBREL exchange for
+    /// the id.
     fn take_sent(&mut self, id: PacketId) -> Option<SentPublish> {
         let sent = self.sent.remove(&id)?;
         self.retained.answered(id);
@@ -713,8 +716,8 @@ impl Deliveries {
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let message = self.message_of(id);
         let ack = self.take_sent(id).map(|sent| sent.ack);
-        // An unknown id may be from the client's previous connection, which had at most one window
-        // of ids.
+        // An unknown id may come from the client's previous connection, which used at most as many
+        // ids as fit in one window.
         if ack.is_some() || self.releasing.len() < self.limit {
             self.begin_release(id, message);
         }
@@ -723,7 +726,7 @@ impl Deliveries {
 
     /// Handles a stored PUBREL that JetStream delivers with the ack subject `ack`. `message` is the
     /// message that the PUBREL names. Returns `false` if the PUBREL must be acknowledged and not
-    /// sent, because its PUBCOMP has already arrived and it would release a later delivery.
+    /// sent, because its PUBCOMP has already arrived and the PUBREL would release a later delivery.
     pub(super) fn offer_pubrel(
         &mut self,
         id: PacketId,
@@ -747,7 +750,7 @@ impl Deliveries {
     }
 
     /// Records that the client has received a message under this id, perhaps on an earlier
-    /// connection. A redelivery must not reach it under another id, or after the PUBREL.
+    /// connection. A redelivery must not reach the client under another id, or after the PUBREL.
     fn was_received(&mut self, id: PacketId, message: DeliveryId) {
         self.take_sent(id);
         let is_retained = self.retained.is_open(message.as_retained());
@@ -769,8 +772,7 @@ impl Deliveries {
             return None;
         }
         let releasing = self.releasing.remove(&id)?;
-        // A PUBREL that names no message may have been for a message other than the one that the
-        // held id belongs to.
+        // If a PUBREL names no message, it may belong to a different message than the held id does.
         if releasing.source.is_some() {
             self.has_freed |= self.held.remove(id);
         }

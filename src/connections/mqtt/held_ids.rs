@@ -51,12 +51,12 @@ impl HeldIds {
         self.messages.get(&id).copied()
     }
 
-    /// All pairs, by consumer and sequence.
+    /// Returns all pairs of message and packet id, ordered by consumer and sequence.
     pub(super) fn iter(&self) -> impl Iterator<Item = (DeliveryId, PacketId)> {
         self.ids.iter().map(|(message, id)| (*message, *id))
     }
 
-    /// The pairs of one consumer, by sequence.
+    /// Returns the pairs of one consumer, ordered by sequence.
     pub(super) fn of(&self, consumer: u64) -> impl Iterator<Item = (DeliveryId, PacketId)> {
         self.ids.range(DeliveryId::all_of(consumer)).map(|(message, id)| (*message, *id))
     }
@@ -98,7 +98,7 @@ impl HeldIds {
         out
     }
 
-    /// Decodes stored ids. Returns `None` for bytes that no server would have written.
+    /// Decodes stored ids. Returns `None` if the bytes are not a valid encoding.
     pub(super) fn decode(bytes: &[u8]) -> Option<HeldIds> {
         let mut rest: &[u8] = bytes.strip_prefix(&[VERSION])?;
         let mut held = HeldIds::default();

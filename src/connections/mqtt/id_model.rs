@@ -51,7 +51,7 @@ struct StoredState {
     /// The unacknowledged messages of the consumers.
     pending: BTreeSet<usize>,
     ids: Vec<u8>,
-    /// The PUBRELs on their way to the stream.
+    /// The PUBRELs that have been sent to the stream but are not stored yet.
     arriving: VecDeque<(PacketId, usize)>,
     /// The PUBRELs, by ack subject.
     pubrels: BTreeMap<Vec<u8>, (PacketId, usize)>,
@@ -360,7 +360,7 @@ impl World {
         self.connection.deliveries.check_invariants();
     }
 
-    /// Takes each kind of step, without faults. Returns whether nothing is left to do.
+    /// Runs each kind of step once, without faults. Returns whether all work is finished.
     fn calm_round(&mut self) -> bool {
         for at in 0..self.messages.len() {
             self.deliver(at);

@@ -17,8 +17,8 @@ use eventloop::Io;
 use parser::mqtt::packet_type;
 use std::collections::BTreeSet;
 
-/// Up to this many unclaimed ids are not worth a request. A server crash leaves one such id in each
-/// idle session, and thousands of those sessions resume at once.
+/// The connection sends no request while it has at most this many unclaimed ids. A server crash
+/// leaves one such id in each idle session, and thousands of those sessions resume at once.
 const TOLERATED_UNCLAIMED: usize = 32;
 /// The time for redeliveries and stored PUBRELs to claim their ids.
 const FIRST_CHECK_MS: u64 = 2_000;

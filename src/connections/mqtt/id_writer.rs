@@ -6,8 +6,9 @@
 //! change. After a wrong-sequence error the stored ids are loaded, because they may come from an
 //! attempt whose response was lost, or may have been purged.
 //!
-//! Invariants: no write replaces ids that this connection does not know; only an acknowledgement
-//! ends a write, because a loaded message need not be durable.
+//! Invariants: a write never replaces ids that this connection does not know. Only an
+//! acknowledgement completes a write, because a message that can be loaded is not necessarily
+//! durable.
 
 use super::api::{ApiResponse, Failure, code};
 use super::publish::RETRY_MS;
@@ -38,7 +39,7 @@ struct Write {
 /// A request to the stream of sessions.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum IdRequest<'a> {
-    /// Store these ids if the stored ones have the `expected` sequence.
+    /// Store these ids, provided that the currently stored ids have the `expected` sequence.
     Store { expected: u64, ids: &'a [u8] },
     /// Load the stored ids.
     Load,
@@ -130,7 +131,7 @@ impl IdWriter {
             (_, Err(failure)) => return WriteStep::Failed(failure.to_string()),
         };
 
-        // With the same sequence, the write would be refused again and again.
+        // A retry with the same expected sequence would be refused forever.
         if found == Some(self.sequence) {
             return WriteStep::Failed("wrong last sequence".to_owned());
         }
@@ -174,7 +175,8 @@ mod tests {
         writer.replied(number, ApiResponse::read(response.to_string().as_bytes()))
     }
 
-    /// Runs one write to its end. Each digit of `faults` in base 4 is the fate of one request.
+    /// Runs one write to its end. Each digit of `faults` in base 4 selects the fault of one
+    /// request.
     fn run(writer: &mut IdWriter, stored: &mut StoredIds, mut faults: u64) -> WriteStep {
         let mut now = 0;
         let mut step = WriteStep::Send;

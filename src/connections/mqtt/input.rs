@@ -45,8 +45,8 @@ impl MessageKind {
             };
         }
 
-        // Other servers cannot sign these subjects. That is safe, because their messages have no
-        // more effect than a CONNECT with that client id.
+        // Other servers cannot sign these subjects. Unsigned messages are safe here, because they
+        // can do no more than a CONNECT with the same client id.
         let mut tokens = std::str::from_utf8(subject).ok()?.split('.').skip(2);
         let (server, kind, session) = (tokens.next()?, tokens.next()?, tokens.next()?);
         let session = IdHash::parse(session.as_bytes())?;

@@ -6,8 +6,8 @@
 //!
 //! Invariant: a PUBREC confirms only a copy that this connection has staged.
 //!
-//! * A PUBLISH with the DUP flag waits until the copy under its packet id is removed. The client has
-//!   had no PUBREC, so nobody releases that copy.
+//! * A PUBLISH with the DUP flag waits until the copy under its packet id is removed. The client
+//!   has received no PUBREC, so no PUBREL will release that copy.
 //! * Any other PUBLISH is staged at once. If its packet id is taken, the copy is removed and the
 //!   connection closes, so that the client sends the message again.
 //!

@@ -11,9 +11,10 @@
 //! CR LF
 //! ```
 //!
-//! A user property becomes a header of its own, as NATS applications expect. One that is not a
-//! valid header, or has a name reserved for servers, is encoded in `Nmqtt-User-Property`. Another
-//! property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
+//! A user property becomes a header of its own, as NATS applications expect. A user property that
+//! is not a valid header, or whose name is reserved for servers, is encoded in
+//! `Nmqtt-User-Property`. Any other property whose value is not valid in a header becomes
+//! `Nmqtt-Encoded:<header name>.<base64>`.
 
 pub(crate) use nats_core::peers::mqtt::{PublishFlags, published};
 
@@ -41,7 +42,7 @@ const ENCODED: &[u8] = b"Nmqtt-Encoded";
 const PUBLISHER: &[u8] = b"Nmqtt-Publisher";
 /// Prefixes of header names that are reserved for servers.
 const RESERVED: [&[u8]; 2] = [b"Nmqtt-", b"Nats-"];
-/// Bytes of the header of a message that has nothing but its QoS.
+/// The size of a header that contains only the QoS, in bytes.
 const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 
 /// The header contents other than QoS and flags.
@@ -91,7 +92,7 @@ pub(crate) fn put_header(
 }
 
 /// Appends the header of a message that waits for its PUBREL. `original` is the subject before a
-/// mapping, and `domain` that of the session; either may be empty.
+/// mapping, and `domain` is the session's domain; either may be empty.
 pub(crate) fn put_staged_header(
     out: &mut Vec<u8>,
     published: PublishFlags,
@@ -161,7 +162,7 @@ pub(crate) fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
     }
 }
 
-/// Whether a reader of a header gets this value back unchanged.
+/// Returns whether the value can be written to a header and read back unchanged.
 fn is_header_value(text: &str) -> bool {
     !text.is_empty() && !text.contains(['\r', '\n']) && text.trim() == text
 }
@@ -195,7 +196,7 @@ fn text_fields(header: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)> {
     })
 }
 
-/// Whether there is no header, or one with nothing but the QoS.
+/// Returns whether the header is absent or contains only the QoS.
 pub(crate) fn is_plain(header: &[u8]) -> bool {
     header.is_empty() || (header.len() <= PLAIN_HEADER_BYTES && header.starts_with(START))
 }
@@ -237,8 +238,9 @@ pub(crate) fn is_published_by(header: &[u8], client: &[u8]) -> bool {
     header.len() > PLAIN_HEADER_BYTES && headers::get(header, PUBLISHER) == Some(client)
 }
 
-/// The header of a PUBREL that waits for its PUBCOMP. `domain` is that of the session, or empty.
-/// `ack` is the ack subject of its message. If that is empty, the header names `message` instead.
+/// Builds the header of a PUBREL that waits for its PUBCOMP. `domain` is the session's domain, or
+/// empty. `ack` is the ack subject of the released message. If `ack` is empty, the header names
+/// `message` instead.
 pub(crate) fn release_header(
     id: u16,
     domain: &str,
@@ -257,12 +259,14 @@ pub(crate) fn release_header(
     header
 }
 
-/// Returns the ack subject in a PUBREL header, unchecked. The Go server writes none.
+/// Returns the ack subject in a PUBREL header, without validating it. The Go server does not write
+/// this field.
 pub(crate) fn released_ack(header: &[u8]) -> Option<&[u8]> {
     headers::get(header, RELEASED_ACK)
 }
 
-/// Returns the message that a PUBREL header without an ack subject names.
+/// Returns the message that a PUBREL header names. Only a header without an ack subject names a
+/// message.
 pub(crate) fn released_message(header: &[u8]) -> Option<DeliveryId> {
     let value = std::str::from_utf8(headers::get(header, RELEASED_MESSAGE)?).ok()?;
     let (consumer, sequence) = value.split_once('.')?;
@@ -303,7 +307,8 @@ pub(crate) fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
 
 /// Calls `give` with each MQTT 5 property in the header, except expiry and response topic.
 pub(crate) fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
-    // A device's own properties with reserved names are encoded, so such headers are the server's.
+    // A device's properties with reserved names are encoded, so only the server can have written a
+    // header with such a name.
     let is_from_device = published(header).is_some() || super::retained::is_retained(header);
     for (name, text) in text_fields(header) {
         match name {

@@ -103,8 +103,9 @@ impl fmt::Debug for IdHash {
 
 /// The subject under which a message with QoS 2 waits for its PUBREL, without the packet id.
 ///
-/// The Go server uses the client id verbatim and rejects ids that are not valid tokens. We accept
-/// them and use their hash plus an extra token, so that no other id maps to the same subject.
+/// The Go server uses the client id verbatim and rejects ids that are not valid tokens. This server
+/// accepts such ids and uses their hash plus an extra token, so that no other id maps to the same
+/// subject.
 pub(crate) fn staging_prefix(client_id: &str) -> String {
     let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
         && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
@@ -128,7 +129,8 @@ pub(super) fn subject_of_sid(sid: &str) -> &str {
     sid.strip_suffix(" fwc").unwrap_or(sid)
 }
 
-/// Whether a filter must not match subjects that begin with `$`: it begins with a wildcard.
+/// Returns whether a filter begins with a wildcard, and so must not match subjects that begin with
+/// `$`.
 pub(crate) fn begins_with_wildcard(filter: &str) -> bool {
     matches!(filter, ">" | "*") || filter.starts_with("*.")
 }

@@ -1,4 +1,5 @@
-//! The PUBACKs that a client still owes for messages that it has acknowledged.
+//! Tracks the additional PUBACKs that a client will send for resent copies of messages that it has
+//! already acknowledged.
 //!
 //! In MQTT 3.1.1 a packet is resent on the same connection, and a client acknowledges each copy.
 //! The id must not go to another message before the last of those PUBACKs, which would otherwise
@@ -33,7 +34,7 @@ impl OwedPubacks {
         std::mem::replace(&mut self.older, full).into_keys().collect()
     }
 
-    /// Counts a PUBACK. Returns whether it was owed.
+    /// Counts a PUBACK. Returns whether the PUBACK was expected for a resent copy.
     pub(super) fn settle(&mut self, id: PacketId) -> bool {
         for generation in [&mut self.newer, &mut self.older] {
             if let Some(count) = generation.remove(&id) {

@@ -24,7 +24,8 @@ pub type MessageId = (u64, u64);
 pub struct Snapshot {
     /// A random number, from which the packet ids are derived.
     pub id: u64,
-    /// The last stream sequence. The subscription's consumers deliver later messages.
+    /// The last stream sequence in the snapshot. The subscription's consumers deliver the later
+    /// messages.
     pub last: u64,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Update {
 }
 
 impl PendingRetained {
-    /// Drops the state that no server would have stored for a session with these subscriptions.
+    /// Drops the state that is impossible for a session with these subscriptions.
     pub(super) fn limit_to(&mut self, subscriptions: &BTreeMap<String, u8>) {
         self.snapshots.retain(|filter, _| subscriptions.contains_key(filter));
         self.progress.acked.truncate(MAX_ACKED);
@@ -74,7 +75,7 @@ impl PendingRetained {
     }
 }
 
-/// Follows the messages of snapshots through one connection's window.
+/// Tracks the delivery and acknowledgement of snapshot messages on one connection.
 #[derive(Default)]
 pub(super) struct Tracker {
     /// The messages that are queued or sent.
@@ -103,7 +104,8 @@ impl Tracker {
         (progress != Progress::default()).then_some(progress)
     }
 
-    /// Whether the client has a message already, or is about to get it.
+    /// Returns whether a message has been delivered to the client already, or is queued for
+    /// delivery.
     pub(super) fn knows(&self, message: MessageId) -> bool {
         self.acked.contains(&message) || self.open.contains(&message)
     }

@@ -202,8 +202,8 @@ pub(super) struct StagedMessages {
     /// The packet ids under which this connection has staged a message, until their PUBCOMP.
     pub own_ids: BTreeSet<PacketId>,
     pub removals: Removals,
-    /// The staged messages that have used a grant of `allow_responses`, with the hashes of their
-    /// subjects: an earlier message may be staged under the same id.
+    /// The staged messages that have used an `allow_responses` grant, with the hashes of their
+    /// subjects. The hash is needed because an earlier message may be staged under the same id.
     responses: BTreeMap<PacketId, u64>,
     /// The packet id of each PUBREL that awaits its PUBCOMP, repetitions included.
     pubrels: Vec<PacketId>,
@@ -642,7 +642,7 @@ impl Connection {
         if waits && let Some(session) = &self.session {
             session.await_both(packet);
         }
-        // A will requests no response, since its connection is gone.
+        // The write of a will requests no response, because the will's connection is closed.
         let wants_reply =
             self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce);
         let reply = if wants_reply { self.reply(io, what, packet) } else { ReplySubject::new() };
@@ -666,7 +666,7 @@ impl Connection {
         self.peer.as_ref().map_or("", |peer| &peer.names.domain)
     }
 
-    /// A hash of the target's subject, with keys that the client does not know.
+    /// Hashes the target's subject with keys that the client does not know.
     fn subject_hash(&self) -> u64 {
         self.client.account().sublist().subject_hash(&self.target.subject).bits()
     }
@@ -708,8 +708,8 @@ impl Connection {
         let body = packet.payload;
         let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !in_turn(io, || self.client.may_send(checked)) {
-            // An earlier attempt may be staged. Only a PUBREL removes it, and the client sends no
-            // PUBREL after a refusal.
+            // An earlier attempt may still be staged. Only a PUBREL removes that copy, and the
+            // client sends no PUBREL after a refusal.
             let reason = if packet.dup { 0 } else { Reason::NotAuthorized as u8 };
             return self.acknowledge(io, packet_type::PUBREC, id, reason);
         }
@@ -1020,8 +1020,8 @@ impl Connection {
         for (id, ack) in acks {
             let reply = self.reply_subject(ACKED, 0, id.get());
             if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {
-                // The consumer was deleted: during a leader election, the acknowledgement would
-                // have been held instead.
+                // The consumer must have been deleted, because during a leader election the
+                // acknowledgement would have been held for a retry.
                 session.deliveries().pubrels.confirm(id);
             }
         }

@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The interval of [`PubrelQueue::overdue`].
 pub(super) const CHECK_MS: u64 = 500;
-/// The maximum number of checks, which spans several elections. A deleted consumer never confirms,
-/// and a client may withhold the message from its application until the PUBREL.
+/// The maximum number of checks, enough to outlast several elections. The limit is needed because a
+/// deleted consumer never confirms, and a client may withhold the message from its application
+/// until the PUBREL.
 const MAX_CHECKS: u8 = 30;
 
 struct UnconfirmedPubrel {
@@ -48,7 +49,8 @@ impl PubrelQueue {
         is_new
     }
 
-    /// Ends a packet's wait for JetStream. Returns whether it waited.
+    /// Records JetStream's confirmation for a packet. Returns whether the packet was waiting for
+    /// the confirmation.
     pub(super) fn confirm(&mut self, id: PacketId) -> bool {
         self.by_id.get_mut(&id).and_then(Option::take).is_some()
     }

@@ -1,7 +1,8 @@
 //! The destinations of an MQTT client's subscriptions, which turn NATS messages into MQTT packets.
 //!
-//! All of this runs on the thread that delivers, which writes the packet into the client's stage: a
-//! reactor for messages with QoS 0, JetStream's thread for the others and for acknowledgements.
+//! This code runs on the delivering thread, which writes the packet to the client's staging buffer.
+//! That thread is a reactor for QoS 0 messages, and a JetStream thread for other messages and for
+//! acknowledgements.
 
 use super::api;
 use super::connection::Event;
@@ -97,7 +98,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// Creates the options of a new subscription. `reserved` says that its filter begins with a
+    /// Creates the options of a new subscription. `reserved` is set if the filter begins with a
     /// wildcard.
     pub(crate) fn new(reserved: bool) -> Filter {
         Filter { reserved, ..Filter::default() }
@@ -216,7 +217,8 @@ impl OutgoingPublish<'_> {
         Some((out.len() - start).saturating_sub(behind + 2))
     }
 
-    /// Encodes the whole packet for the queue; `None` as for [`OutgoingPublish::put`].
+    /// Encodes the whole packet for the queue. Returns `None` in the same cases as
+    /// [`OutgoingPublish::put`].
     fn to_waiting(
         &self,
         session: &Session,
@@ -410,8 +412,8 @@ pub(super) fn notify(session: &Session, event: Event) {
     session.reactors.send_to(client.reactor, message);
 }
 
-/// Returns whether the account's sessions are known never to get a stored copy of another account's
-/// message, either from a stream source or through a stream import.
+/// Returns whether it is certain that the account's sessions never receive a stored copy of another
+/// account's message, either from a stream source or through a stream import.
 fn stores_only_own_messages(account: &Account) -> bool {
     let imports_copies = |import: &Arc<StreamImport>| subjects_overlap(&import.to, b"$MQTT.msgs.>");
     account.stream_facts.mqtt_has_no_sources()
@@ -559,8 +561,8 @@ pub(super) fn put_retained(
         }
     }
 
-    // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message
-    // again.
+    // If the queue is full, send the message with QoS 0 instead of dropping it, because no consumer
+    // would redeliver it.
     let packet = OutgoingPublish { qos: QoS::AtMostOnce, dup: false, id: None, ..packet };
     if packet.put(session, out, payload.len()).is_some() {
         out.extend_from_slice(payload);
@@ -759,9 +761,9 @@ fn report_marker(
     fanout.deliver(stager, account, &origin, &message, &mut || payload_crlf.clone());
 }
 
-/// Handles JetStream's response to a client's request. The subject's last token holds the request
-/// kind, then its number and the packet id as one integer; the token before it is the connection
-/// id.
+/// Handles JetStream's response to a client's request. The last token of the subject holds the
+/// request kind, followed by one integer that combines the request number and the packet id. The
+/// preceding token is the connection id.
 fn respond(
     replies: &Replies,
     retained_writes: &RetainedWrites,

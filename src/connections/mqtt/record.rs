@@ -1,11 +1,11 @@
 //! The record of a session, in the Go server's JSON.
 //!
-//! A Go server can read and rewrite the record. MQTT 5 state has a field of its own, which
-//! such a server drops; it does not serve MQTT 5 clients.
+//! A Go server can read and rewrite the record. MQTT 5 state is in a separate field. A Go server
+//! drops that field, and does not serve MQTT 5 clients.
 //!
-//! Any client that may publish to `$MQTT.sess.>` can write a record, and the server acts on it with
-//! its own rights. Invariant: a decoded record names only consumers of its own session, with the
-//! configurations that a SUBSCRIBE gives them.
+//! Any client that may publish to `$MQTT.sess.>` can write a record, and the server acts on the
+//! record with the server's own permissions. Invariant: a decoded record names only consumers of
+//! its own session, with the configurations that a SUBSCRIBE gives them.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, PREFIX, level_above, subject_of_sid};
 use super::pending_retained::PendingRetained;
@@ -58,8 +58,8 @@ pub struct Record {
     /// Whether the session ends with its connection.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub clean: bool,
-    /// Other servers may consider the connection lost once the origin has been unreachable for a
-    /// long time, because the origin then closes the connection. A Go server would not close it,
+    /// The origin server closes the connection when it has been cut off for a long time, so other
+    /// servers may then consider the connection lost. A Go server would not close the connection,
     /// and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub watched: bool,
@@ -204,7 +204,7 @@ impl ConsumerSettings {
     /// Returns the consumers of a shared subscription. Their names are the same on every server and
     /// for every session, and lack the domain.
     ///
-    /// A sweep lets them expire when the group has no members.
+    /// A sweep lets these consumers expire when the group has no members.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
         let above = level_above(filter).map(|(_, subject)| subject);
         let make = |subject: &str| {
@@ -225,8 +225,8 @@ impl ConsumerSettings {
     }
 }
 
-/// Builds the consumer of the subscription `sid` again from its unique ids and its settings.
-/// Returns `None` if no server would have given a consumer of this session these names.
+/// Rebuilds the consumer configuration of the subscription `sid` from its unique ids and its
+/// settings. Returns `None` if the stored names are not valid for a consumer of this session.
 fn rebuild(session: IdHash, sid: &str, stored: &ConsumerConfig) -> Option<ConsumerConfig> {
     let ids = [
         session.consumer_id(&stored.durable_name)?,
@@ -319,8 +319,8 @@ impl Record {
             return Err(RecordError::TooManyConsumers);
         }
 
-        // A filter whose only fault is its length may have been stored by a Go server, and still
-        // works within this server.
+        // A filter that is merely too long is accepted: a Go server may have stored it, and it
+        // still works on this server.
         let shared =
             self.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
         let names = self.subs.keys().map(String::as_str).chain(shared);

@@ -49,21 +49,21 @@ impl Replies {
         subject
     }
 
-    /// Returns a subject for the removal of a retained message. The response on it triggers the
-    /// deletion of the stored removal marker.
+    /// Returns a subject for the removal of a retained message. The response on that subject
+    /// triggers the deletion of the stored removal marker.
     pub(super) fn removal(&self) -> ReplySubject {
         let number = self.removals.fetch_add(1, Ordering::Relaxed);
         self.subject(&[format!("RM.{number}").as_bytes()])
     }
 
-    /// Returns the joined parts of a subject, if [`Replies::subject`] has made it.
+    /// Returns the joined parts of a subject, if [`Replies::subject`] created the subject.
     pub(super) fn verify<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
         let signed = subject.strip_prefix(self.prefix.as_bytes())?;
         let (parts, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
         (*signature == self.signature(parts)).then_some(parts)
     }
 
-    /// One letter for every four bits of the keyed hash.
+    /// Returns the signature, which has one letter for every four bits of the keyed hash.
     fn signature(&self, parts: &[u8]) -> [u8; SIGNATURE_BYTES] {
         let hash = self.key.hash_one(parts);
         std::array::from_fn(|at| b'A' + ((hash >> (4 * at)) & 0xf) as u8)

@@ -78,7 +78,7 @@ pub struct RetainedMessage {
     pub source: String,
     /// The stored header.
     pub header: Vec<u8>,
-    /// The payload; empty if it was removed.
+    /// The payload; empty if the retained message was removed.
     pub payload: Vec<u8>,
     /// When the message expires, in milliseconds since the epoch.
     pub expires_at: Option<u64>,

@@ -17,7 +17,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 /// the later writes, which are queued behind it.
 const MAX_WRITES: usize = 16_384;
 
-/// A place in the order of an account's writes.
+/// The position of a write in the order of an account's writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WriteId(u64);
 

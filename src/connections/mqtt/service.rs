@@ -54,8 +54,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(5);
 /// between later searches.
 const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// The delay before the first search if a restart loses the consumers. It is short, because a
-/// leafnode may publish before any client connects.
+/// The delay before the first search if a restart loses the consumers. The delay is short, because
+/// a leafnode may publish before any client connects.
 const URGENT_SEARCH_MS: u64 = 100;
 
 /// How long the thread serves accounts before it looks for new messages, commands and timers.
@@ -165,7 +165,7 @@ impl MqttService {
         Ok(())
     }
 
-    /// Returns whether the thread has spent too long on one piece of work.
+    /// Returns whether the thread has spent too long on one task.
     pub fn is_stuck(&self, now: Instant) -> bool {
         self.progress.is_stuck(now)
     }
@@ -180,13 +180,15 @@ impl MqttService {
         *self.tls.write() = tls;
         let consumers = consumers(o);
         *self.consumers.lock() = consumers;
-        // This fails only if the thread has stopped, and then it creates no more consumers.
+        // Sending fails only if the thread has stopped, and a stopped thread creates no more
+        // consumers.
         let _ = self.mail.send(Task::Consumers(consumers));
     }
 
     /// Asks the thread to recheck retained messages after user permissions have changed.
     pub fn review(&self) {
-        // This fails only if the thread has stopped, and then it sends no more retained messages.
+        // Sending fails only if the thread has stopped, and a stopped thread sends no more retained
+        // messages.
         let _ = self.mail.send(Task::Review);
     }
 
@@ -228,8 +230,8 @@ impl MqttService {
         names.entry(account.id).or_insert_with(make).clone()
     }
 
-    /// Returns the counter of the bytes that an account's connections have queued behind their
-    /// windows.
+    /// Returns the counter of the bytes that an account's connections have queued while their
+    /// windows are full.
     pub(crate) fn queues(&self, account: &Account) -> AccountQueues {
         self.queues.lock().entry(account.id).or_default().clone()
     }
@@ -247,7 +249,8 @@ fn domain(o: &Options, account: &str) -> Option<String> {
     (!domain.is_empty()).then(|| domain.clone())
 }
 
-/// The domain that an account's sessions are in, configured or this server's own; empty for none.
+/// Returns the domain of an account's sessions: the configured domain, otherwise this server's
+/// domain, otherwise an empty string.
 fn session_domain(o: &Options, account: &str) -> String {
     let own = (!o.default_js_domain.contains_key(account)).then(|| o.jetstream.domain.clone());
     domain(o, account).or(own).unwrap_or_default()

@@ -19,8 +19,8 @@ const MAX_HELD_BYTES: usize = 1024 * 1024;
 #[derive(Default)]
 struct HeldMessages {
     packets: Vec<u8>,
-    /// The subjects of held messages that are also retained, whose retained copy must not be sent
-    /// as well.
+    /// The subjects of held messages that have the retain flag. The stored retained copy of such a
+    /// message must not be sent in addition.
     retained: BTreeSet<Box<[u8]>>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct Session {
     limit: AtomicU16,
     /// The unacknowledged packets. Allocated on first use: most sessions are idle or use QoS 0.
     deliveries: Mutex<Option<Box<Deliveries>>>,
-    /// The bytes that the account's connections have queued behind their windows.
+    /// The bytes that the account's connections have queued while their windows are full.
     queues: AccountQueues,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<HeldMessages>>>,
@@ -143,8 +143,8 @@ impl Session {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
                 let before = held.packets.len();
                 put(&mut held.packets);
-                // The number of subjects is bounded only through the size of the packets, and an
-                // oversized packet is not written.
+                // Only the total size of the packets limits the number of subjects, and an
+                // oversized packet adds nothing to that size.
                 if held.packets.len() > before {
                     held.retained.extend(retained.map(Box::<[u8]>::from));
                 }
@@ -154,7 +154,8 @@ impl Session {
         }
     }
 
-    /// Whether the retained message of that subject, or a newer one, is held back.
+    /// Returns whether the retained message of the subject, or a newer retained message, is held
+    /// back.
     pub(crate) fn holds_retained(&self, subject: &[u8]) -> bool {
         let held = self.held.lock();
         held.as_ref().is_some_and(|held| held.retained.contains(subject))

@@ -1,8 +1,9 @@
 //! Messages of shared subscriptions that wait for room in one member's window.
 //!
-//! The group's consumer may be on any server, and knows nothing of windows. While a message waits
-//! here, its `ack_wait` runs and it counts towards the group's `max_ack_pending`. So the queued
-//! messages are soon returned with NAKs, and the consumer distributes them again.
+//! The group's consumer may be on any server, and does not know the members' windows. While a
+//! message waits in this queue, its `ack_wait` timer runs and the message counts towards the
+//! group's `max_ack_pending`. Queued messages are therefore soon returned with NAKs, and the
+//! consumer distributes them again.
 //!
 //! Invariants: a message is sent or returned within a quarter of `ack_wait`, and never both; the
 //! oldest message is sent first, so that a returned message keeps its position.
@@ -42,7 +43,7 @@ pub(super) struct SharedQueue {
 }
 
 impl SharedQueue {
-    /// An empty queue whose bytes count for this account.
+    /// Creates an empty queue whose bytes count towards the given account's total.
     pub(super) fn within(account: AccountQueues) -> SharedQueue {
         SharedQueue { bytes: QueuedBytes::within(account), ..SharedQueue::default() }
     }
@@ -51,9 +52,9 @@ impl SharedQueue {
         self.entries.is_empty()
     }
 
-    /// Queues a message, in place of an earlier delivery of it. If the queue is full, the message
-    /// is dropped and redelivered after `ack_wait`. No NAK is sent, because it would cause an
-    /// immediate redelivery.
+    /// Queues a message, replacing any earlier delivery of the same message. If the queue is full,
+    /// the message is dropped and redelivered after `ack_wait`. No NAK is sent, because it would
+    /// cause an immediate redelivery.
     pub(super) fn push(&mut self, source: DeliveryId, ack: &[u8], packet: QueuedPublish) {
         self.remove(source);
         if self.is_empty() || self.bytes.has_room_for(packet.bytes()) {

@@ -1,9 +1,9 @@
 //! Decides which JetStream deliveries a session accepts.
 //!
 //! The server publishes on the reply subject of a delivery with its own permissions, and other
-//! publishers can send to a deliver subject too. Invariant: a session acknowledges only to its own
-//! consumers, and gets only what its filters match, whichever consumer has the name that its record
-//! contains.
+//! publishers can send to a deliver subject too. Invariant: a session sends acknowledgements only
+//! to its own consumers, and receives only messages that match its filters, even if the consumer
+//! named in its record has another filter.
 
 use super::deliveries::DeliveryId;
 use super::names::{IdHash, MESSAGES, RELEASES};
@@ -23,7 +23,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The consumer of this name, which must have this filter subject.
+    /// Describes the consumer with this name, which must have this filter subject.
     pub(super) fn new(name: &str, filter: &str) -> Source {
         Source { name: name.into(), filter: filter.into(), hash: hash(name) }
     }

@@ -8,7 +8,7 @@ pub(crate) enum Certificate {
     Birth,
     /// NDEATH or DDEATH.
     Death,
-    /// A birth under the topics where the server keeps them.
+    /// A birth message on the topics under which the server retains births.
     KeptBirth,
 }
 

@@ -1,10 +1,11 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 //!
 //! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The
-//! live subscription starts at once, but its messages are held back until the retained ones are
-//! sent, so that an old state never follows a new one. The consumers' deliver subjects are
-//! subscribed last; until then they keep their messages. A resumed session goes through the same
-//! steps for the filters whose retained messages it has not acknowledged.
+//! live subscription starts at once, but its messages are held back until the retained messages are
+//! sent, so that an old state never follows a new state. The connection subscribes to the
+//! consumers' deliver subjects last, and the consumers keep their messages until then. A resumed
+//! session goes through the same steps for the filters whose retained messages it has not
+//! acknowledged.
 
 use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
 use super::names::{begins_with_wildcard, level_above};
@@ -71,13 +72,15 @@ pub(super) struct SubscriptionChange {
     requested: Vec<PendingRequest>,
     /// SUBACK was sent; retained messages are still coming.
     has_reply: bool,
-    /// There is no packet: the session has subscribed on an earlier connection.
+    /// The subscriptions are being restored from an earlier connection, so there is no SUBSCRIBE
+    /// packet.
     is_resumed: bool,
-    /// Another SUBSCRIBE or UNSUBSCRIBE waits for this one to finish.
+    /// Another SUBSCRIBE or UNSUBSCRIBE waits for this request to finish.
     is_awaited: bool,
     /// Batches of retained messages that are not yet confirmed to the session engine.
     batches: usize,
-    /// The request to the session engine, while it waits for this write of a retained message.
+    /// The request to the session engine, which is not sent until the given write of a retained
+    /// message is confirmed.
     unsent: Option<(SubscribeRequest, WriteId)>,
 }
 
@@ -87,7 +90,8 @@ impl SubscriptionChange {
         !self.has_reply || self.is_awaited
     }
 
-    /// Whether a packet with this first byte must wait for the one in progress.
+    /// Returns whether a packet with this first byte must wait for the SUBSCRIBE or UNSUBSCRIBE in
+    /// progress.
     pub(super) fn has_to_wait(first: u8) -> bool {
         matches!(type_of(first), packet_type::SUBSCRIBE | packet_type::UNSUBSCRIBE)
     }
@@ -195,12 +199,12 @@ impl Connection {
                 account.intervene(Intervention::MqttWildcard, filter.topic.as_bytes());
             }
             if parsed.group.is_some() {
-                // A message goes to another member when the first one leaves without acknowledging
-                // it, which QoS 2 forbids [MQTT-4.8.2-5].
+                // If a member leaves without acknowledging a message, the message goes to another
+                // member. QoS 2 forbids such a redelivery [MQTT-4.8.2-5].
                 qos = qos.min(QoS::AtLeastOnce);
             }
 
-            // An operator may keep consumers from delivering to a user.
+            // An operator may forbid deliveries from consumers to a user.
             let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
             if is_internal(&parsed.subject) || undeliverable {
                 codes.push(refusal(Reason::NotAuthorized));
@@ -530,8 +534,8 @@ impl Connection {
         io.resume();
     }
 
-    /// Releases the live messages that were held back beyond their SUBSCRIBE, once all retained
-    /// ones are sent.
+    /// Releases the live messages that were still held back after their SUBSCRIBE had finished,
+    /// once all retained messages are sent.
     pub(super) fn release_live(&mut self, io: &mut Io<'_>) {
         let Some(session) = &self.session else { return };
         if !self.holds_live || self.subscribing.is_some() || session.has_waiting_retained() {
@@ -548,8 +552,8 @@ impl Connection {
         }
     }
 
-    /// Subscribes to the stored PUBREL packets if a filter has QoS 2. Its retained messages need
-    /// them too.
+    /// Subscribes to the stored PUBREL packets if a filter has QoS 2. The filter's retained
+    /// messages also need stored PUBREL packets.
     fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
         if self.has_releases || consumers.is_empty() || filter.qos() != QoS::ExactlyOnce {
             return;
@@ -560,7 +564,7 @@ impl Connection {
         self.has_releases = self.add_own(&subject, None, to);
     }
 
-    /// Subscribes to what the consumers of a filter deliver.
+    /// Subscribes to the deliver subjects of a filter's consumers.
     fn subscribe_consumers(
         &mut self,
         filter: &Arc<Filter>,

@@ -1,4 +1,4 @@
-//! Protocol traces of MQTT, worded as the Go server does.
+//! Protocol traces of MQTT, with the same wording as in the Go server.
 
 use nats_base::logging::trace::Direction;
 use nats_core::peers::ClientShared;

@@ -26,7 +26,7 @@ struct File {
     body: &'static [u8],
 }
 
-/// The output of `console/build`. Every browser accepts gzip, so there is no second copy.
+/// The output of `console/build`. Every browser accepts gzip, so no uncompressed copy is included.
 pub struct Bundle {
     /// `index.html`.
     pub page: &'static [u8],

@@ -18,7 +18,7 @@ thread_local! {
     static INFLATERS: RefCell<Vec<Decompress>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Compresses the pieces of a message into `out`, which may hold something already.
+/// Compresses the pieces of a message into `out`, which may already contain bytes.
 pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     COMPRESSOR.with_borrow_mut(|kept| {
         let compressor = kept.get_or_insert_with(|| Compress::new(Compression::fast(), false));
@@ -64,7 +64,7 @@ pub(crate) enum InflateError {
 pub(crate) struct CompressedMessage {
     message: Vec<u8>,
     used: usize,
-    /// Always `Some` until the drop returns it to the thread's cache.
+    /// Always `Some`, until `drop` returns the inflater to the thread's cache.
     inflater: Option<Decompress>,
     /// The number of bytes that the message may still inflate to.
     room: u64,

@@ -15,7 +15,7 @@ use parser::websocket::{
 };
 use std::ops::Range;
 
-/// Largest payload of a frame that browsers are sent.
+/// The maximum payload of a frame that is sent to a browser.
 const BROWSER_FRAME_BYTES: usize = 4096;
 /// A flush of at most this many bytes is not worth compressing.
 const PLAIN_BYTES: usize = 64;
@@ -35,9 +35,9 @@ const DEFAULT_PAYLOAD_BYTES: u64 = 1024 * 1024;
 /// The framing that the upgrade negotiated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Framing {
-    /// The peer masks what it sends.
+    /// The peer masks the frames that it sends.
     pub masked: bool,
-    /// This side masks what it sends, because it is the client.
+    /// This side masks the frames that it sends, because this side is the client.
     pub masks: bool,
     /// Messages may be compressed.
     pub deflate: bool,
@@ -185,8 +185,8 @@ impl Frames {
         }
     }
 
-    /// Handles a protocol error of the peer. It is deferred if `filled` bytes before it must still
-    /// be passed on.
+    /// Handles a protocol error of the peer. If `filled` bytes from before the error must still be
+    /// passed on, the error is reported by the next call.
     fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, LayerError> {
         let code = match fault {
             Fault::Frame(_) => close_code::PROTOCOL_ERROR,

@@ -4,7 +4,7 @@
 //! * [`origin`]: which pages may connect;
 //! * [`pre_connect`]: a connection from accept to the upgrade response;
 //! * [`console`]: the files of the console;
-//! * [`frames`]: the layer between the socket and the protocol from then on;
+//! * [`frames`]: the layer between the socket and the protocol after the upgrade;
 //! * [`deflate`]: compression of messages;
 //! * [`dial`]: the client side, for leafnodes that connect to a hub.
 //!
@@ -49,7 +49,7 @@ pub struct WebsocketPort {
     listening: OnceLock<PortAddresses>,
     rules: Rules,
     serves_console: bool,
-    /// `--console` has opened the port, so the clients of other servers are not told of it.
+    /// The port was opened by `--console`, so it is not advertised to the clients of other servers.
     is_local: bool,
     handshake_timeout: Duration,
     tls: RwLock<Option<Arc<ServerTls>>>,

@@ -39,7 +39,7 @@ pub(crate) struct Origins {
     same: bool,
     /// The page must also come from one of [`LOCAL_HOSTS`].
     local: bool,
-    /// `None` allows all.
+    /// The allowed origins; `None` allows all origins.
     allowed: Option<Vec<WebOrigin>>,
 }
 

@@ -28,7 +28,7 @@ enum UpgradePhase {
     Handshake,
     /// Reading the request; this many bytes were already searched for the end of its head.
     Request(usize),
-    /// Answered and to be closed.
+    /// The request has been answered, and the connection will be closed.
     Closing,
 }
 
@@ -232,8 +232,8 @@ impl PreConnect {
 
         let acceptor = self.server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
-            // As the Go server does, accept the upgrade and only then close for lack of a leafnode
-            // port.
+            // As in the Go server, accept the upgrade first, and then close the connection if there
+            // is no leafnode port.
             io.reply().extend_from_slice(&upgrade.response);
             log_error!(self.server.core().log, "Not configured to accept leaf node connections");
             self.stage = UpgradePhase::Closing;

@@ -135,7 +135,7 @@ pub(crate) struct Rules {
     /// `--console` has opened the port. The port has no TLS, so leafnodes and MQTT clients could
     /// use it to bypass the certificates that their own ports require.
     only_nats: bool,
-    /// Names of cookies: of the user JWT, the user, the password, the token.
+    /// The names of the cookies for the user JWT, the user, the password and the token.
     cookies: [String; 4],
     authorization_header: bool,
     /// The configured response headers, each with its line end.

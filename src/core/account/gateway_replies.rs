@@ -2,9 +2,9 @@
 //!
 //! A request that arrives through a gateway may have a routed reply subject, whose prefix names the
 //! requesting server. The responder sees only the plain reply subject; the account remembers the
-//! routed one briefly. Conversely, outgoing requests get the prefix while the other cluster may not
-//! yet know the subscription for the reply. `delivery::routed_replies` decides which messages take
-//! a remembered route.
+//! routed subject for a short time. Conversely, outgoing requests get the prefix while the other
+//! cluster may not yet know the subscription for the reply. `delivery::routed_replies` decides
+//! which messages take a remembered route.
 
 use super::Account;
 use crate::delivery::Kind;
@@ -21,8 +21,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The time within which interest is assumed to reach other clusters.
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
-/// The maximum number of routed replies remembered per account; further replies depend on interest
-/// alone.
+/// The maximum number of routed replies remembered per account; further replies are delivered only
+/// if their interest is already known.
 const MAX_REPLIES: usize = 1 << 16;
 /// The length of the longest routed reply subject, and request subject, that is remembered.
 const MAX_REPLY_BYTES: usize = 512;
@@ -37,8 +37,8 @@ pub struct GatewayReply {
     pub subject: Arc<[u8]>,
     /// The connection to the cluster.
     pub link: Arc<Link>,
-    /// The subject of the request, whose subscribers are the responders. If `None`, no publisher's
-    /// messages may take this route without known interest.
+    /// The subject of the request, whose subscribers are the responders. If the subject is `None`,
+    /// a message takes this route only if there is known interest in the message.
     pub request: Option<Arc<[u8]>>,
     until: Instant,
     /// The requester has unsubscribed. The route is kept, because the unsubscribe arrives on
@@ -67,8 +67,8 @@ fn milliseconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Drops the expired entries of a table that is full, so that its size follows the rate of
-/// requests and not their total.
+/// Drops the expired entries of a full table, so that the table's size depends on the rate of
+/// requests and not on their total number.
 fn expire_before_growth<T>(table: &mut HashMap<Box<[u8]>, T>, until: impl Fn(&T) -> Instant) {
     if table.len() < table.capacity() {
         return;
@@ -106,14 +106,15 @@ impl GatewayReplyMap {
         None
     }
 
-    /// Whether the interest in a recent request's reply subject may still be on its way.
+    /// Returns whether the subscription to a recent request's reply subject may not have reached
+    /// this server yet.
     pub fn expects_interest(&self, subject: &[u8]) -> bool {
         self.any()
             && self.get(subject).is_some_and(|it| !it.has_left && !it.link.egress.is_closed())
     }
 
-    /// Records the end of a subscription. If it belonged to a requester, the requester's interest
-    /// must have arrived earlier.
+    /// Records the end of a subscription. If the subscription belonged to a requester, its end
+    /// proves that the requester's interest had reached this server.
     pub(super) fn unsubscribed(&self, subscription: &Subscription) {
         let Some(link) = subscription.link() else { return };
         if !self.any() {
@@ -149,7 +150,8 @@ impl GatewayReplyMap {
         table.until = table.until.max(Some(reply.until));
         let replies = &mut table.replies;
         if replies.len() >= MAX_REPLIES {
-            // Most replies take milliseconds. Freeing half of the table keeps this scan rare.
+            // Most replies arrive within milliseconds, so old entries can be dropped. Freeing half
+            // of the table keeps this scan rare.
             let recent = Instant::now() + CROSSES_WITHIN * 7 / 8;
             replies.retain(|_, reply| reply.until > recent);
             if replies.len() > MAX_REPLIES / 2 {

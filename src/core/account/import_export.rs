@@ -62,7 +62,7 @@ impl ExportAuth {
     }
 }
 
-/// A stream that others may import.
+/// A stream that other accounts may import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamExport {
     /// The subject exported.
@@ -71,7 +71,7 @@ pub struct StreamExport {
     pub terms: ExportAuth,
 }
 
-/// A service that others may use.
+/// A service that other accounts may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceExport {
     /// The subject exported.

@@ -3,8 +3,8 @@
 //! A *stream import* has no subscription of its own: every subscription in the importing account
 //! that could match it gets a shadow in the exporting account, see
 //! [`StreamImport::shadow_subject`]. A *service import* is a subscription in the importing account
-//! whose messages are forwarded to the exporting account. Which imports an account has is decided
-//! in [`super::resolve_imports`].
+//! whose messages are forwarded to the exporting account. The module [`super::resolve_imports`]
+//! decides which imports an account has.
 
 use super::Account;
 use super::import_export::ServiceExport;
@@ -75,7 +75,7 @@ impl ServiceImport {
     /// Creates an import that `export` allows.
     ///
     /// # Errors
-    /// A subject is invalid, or no transform maps one to the other.
+    /// A subject is invalid, or no transform can map one subject to the other.
     pub(super) fn new(
         importer: &Arc<Account>,
         exporter: &Arc<Account>,
@@ -205,7 +205,8 @@ impl StreamImport {
     ///
     /// An import of `>` or `$JS.>` also matches the commands that the exporter sends to its own
     /// JetStream. Clients and streams may observe those commands, but the importer's JetStream must
-    /// not execute them. An import that names commands, such as `$JS.ACK.>`, is meant to carry them.
+    /// not execute them. An import that names commands, such as `$JS.ACK.>`, is intended to carry
+    /// the commands.
     pub(crate) fn withholds(&self, subject: &[u8], receiver: &Subscription) -> bool {
         let may_execute = match &receiver.to {
             Destination::Internal(endpoint) => !endpoint.stores(),
@@ -254,7 +255,8 @@ pub fn shadows<'a>(
 ) -> impl Iterator<Item = (&'a Arc<Account>, Arc<Subscription>)> + 'a {
     imports.iter().filter_map(move |import| {
         let there = import.shadow_subject(subscription.subject())?;
-        // Other servers would choose this queue member for direct gets that it never receives.
+        // Other servers would choose this queue member for direct gets, although the member never
+        // receives them.
         if subscription.queue().is_some() && import.withholds(subscription.subject(), subscription)
         {
             return None;
@@ -291,7 +293,8 @@ impl ShadowedSubscriptions {
         if self.subscriptions.len() == self.subscriptions.capacity() {
             // Drop ended subscriptions before growing the vector.
             self.subscriptions.retain(|known| known.strong_count() > 0);
-            // Leave room to double; otherwise every new subscription could scan all the others.
+            // Leave room for the vector to double; otherwise every new subscription could cause a
+            // scan of all subscriptions.
             self.subscriptions.reserve(self.subscriptions.len());
         }
         self.subscriptions.push(Arc::downgrade(subscription));
@@ -345,8 +348,8 @@ impl ShadowedSubscriptions {
         let shadows = self.shadows.get(&(Arc::as_ptr(subscription) as usize));
         for shadow in shadows.into_iter().flatten() {
             if let Destination::Shadow(of) = &shadow.to {
-                // Not `Account::weight_changed`, which takes this lock; a shadow has no shadows
-                // anyway.
+                // Do not call `Account::weight_changed`, which takes this lock. A shadow has no
+                // shadows of its own anyway.
                 of.import.exporter.recount(shadow);
             }
         }
@@ -369,8 +372,8 @@ pub(crate) fn remove_shadows(shadows: impl IntoIterator<Item = Arc<Subscription>
     }
 }
 
-/// Returns the intersection of two wildcard subjects, as far as the first can be narrowed to the
-/// second token by token.
+/// Narrows the first wildcard subject token by token with the second subject, and returns the
+/// resulting intersection.
 fn overlap(subject: &[u8], other: &[u8]) -> Vec<u8> {
     let mut tokens: Vec<&[u8]> = ::sublist::subject::tokens(subject).collect();
     let others: Vec<&[u8]> = ::sublist::subject::tokens(other).collect();

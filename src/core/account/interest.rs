@@ -1,10 +1,10 @@
 //! The single entry point for adding and removing an account's subscriptions.
 //!
-//! Links to other servers follow an account's interest. Once the first link does
-//! ([`Account::follow`]), subscriptions are counted in a [`Tally`], which each link reads at its
-//! own pace. An account without followers pays only for one flag check. The subscriptions from
-//! before the first follower are counted in steps, as the followers read, so that no turn of a
-//! reactor depends on the size of the account.
+//! Links to other servers follow an account's interest, which means that they read its changes.
+//! After the first link has called [`Account::follow`], subscriptions are counted in a [`Tally`],
+//! which each link reads at its own pace. An account without followers pays only for one flag
+//! check. Subscriptions that predate the first follower are counted in steps while the followers
+//! read, so that the length of a reactor's turn does not depend on the size of the account.
 
 use super::Account;
 use crate::delivery::Kind;
@@ -23,7 +23,7 @@ const COUNT_STEP: usize = 4096;
 /// subscriptions in a full table.
 const SCAN_STEPS: usize = 8;
 
-/// Wakes a link. It must not block or use the account.
+/// A callback that wakes a link. The callback must not block or use the account.
 pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// A handle for one follower of an account's interest.
@@ -47,7 +47,8 @@ struct InterestState {
     followers: Slab<(Reader, Wake)>,
     /// The followers that have read everything and must be woken by the next change.
     idle: Vec<usize>,
-    /// The scan for subscriptions from before the first follower, until it has finished.
+    /// The scan for subscriptions that predate the first follower; `None` once the scan has
+    /// finished.
     scan: Option<ScanCursor>,
     /// Subscriptions that the scan has found and that are not counted yet.
     uncounted: Vec<Arc<Subscription>>,
@@ -110,7 +111,8 @@ fn part(subscription: &Subscription) -> Option<Part> {
     match &subscription.to {
         // Not sent to routes, but still sent to leafnodes.
         Destination::Internal(endpoint) if endpoint.is_everywhere() => Some(Part::Above),
-        // The interest of a leafnode in an imported stream counts like its interest here.
+        // A leafnode's interest in an imported stream is counted like the leafnode's interest in
+        // this account.
         Destination::Shadow(shadow) if shadow.link().is_some() => part(&shadow.parent),
         Destination::Client(_)
         | Destination::Mqtt(_)
@@ -121,8 +123,8 @@ fn part(subscription: &Subscription) -> Option<Part> {
         Destination::Link(remote) => match remote.link.kind {
             Kind::Router => Some(Part::Routed),
             Kind::Leaf if remote.link.hub => Some(Part::Leafs),
-            // Sent only to leafnodes: other clusters have gateways of their own, but a leafnode has
-            // only its hub.
+            // This interest is sent only to leafnodes: other clusters have gateways of their own,
+            // but a leafnode is connected only to its hub.
             _ => Some(Part::Above),
         },
     }
@@ -152,7 +154,7 @@ impl Interest {
         }
         if news {
             // Wake while holding the lock: the next subscriber will find no idle follower, and
-            // relies on this call.
+            // relies on the followers having been woken already.
             state.wake_idle();
         }
     }
@@ -187,7 +189,7 @@ impl Account {
     /// Adds a subscription.
     ///
     /// # Errors
-    /// Its subject is invalid, or the sublist is full.
+    /// The subscription's subject is invalid, or the sublist is full.
     pub fn subscribe(&self, subscription: &Arc<Subscription>) -> Result<(), SublistError> {
         self.sublist.insert(subscription.clone())?;
         if self.interest.is_followed.load(Ordering::Relaxed) {
@@ -286,7 +288,8 @@ impl Account {
     pub fn follow(&self, wake: Wake) -> Follower {
         let mut state = self.interest.state.lock();
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
-            // From now on, subscribers count their own changes, so the scan may miss those.
+            // From now on, subscribers count their own changes, so it does not matter if the scan
+            // misses these changes.
             state.scan = Some(ScanCursor::default());
             state.tally.reserve(usize::try_from(self.sublist.count()).unwrap_or(0));
         }
@@ -327,8 +330,8 @@ impl Account {
         more
     }
 
-    /// Makes the follower read all interest again, after the rules for what its peer is sent have
-    /// changed.
+    /// Makes the follower read all interest again. Used after a change of the rules that select the
+    /// interest for the follower's peer.
     pub fn read_interest_again(&self, follower: &Follower) {
         let mut state = self.interest.state.lock();
         let InterestState { tally, followers, idle, .. } = &mut *state;
@@ -388,8 +391,8 @@ mod tests {
         assert_eq!(woken.load(Ordering::Relaxed), 2);
     }
 
-    /// The first follower used to count all subscriptions in one turn: seconds for a million of
-    /// them.
+    /// Regression test: the first follower counted all subscriptions in one turn, which took
+    /// seconds for a million subscriptions.
     #[test]
     #[ignore = "long"]
     fn existing_subscriptions_are_counted_in_steps_while_the_sublist_changes() {
@@ -430,7 +433,8 @@ mod tests {
         assert!(known == all.iter().map(|s| s.subject().to_vec()).collect());
     }
 
-    /// A batch used to be 4,096 subscriptions of any length, which could overflow a route.
+    /// Regression test: a batch held 4,096 subscriptions of any length, which could overflow a
+    /// route.
     #[test]
     fn long_subjects_are_counted_and_read_in_smaller_batches() {
         let account = account();

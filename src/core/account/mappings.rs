@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 pub use ::sublist::transform::Mapped;
 
-/// Mappings as one server applies them.
+/// An account's subject mappings, in the form in which this server applies them.
 #[derive(Clone, Debug)]
 pub struct Mappings {
     list: SubjectMappings,
@@ -47,8 +47,8 @@ impl Mappings {
         self.list.iter()
     }
 
-    /// Returns the mappings plus a new one, unless that source is already mapped; `None` if the new
-    /// mapping is invalid.
+    /// Returns the existing mappings plus a new mapping, which is omitted if its source is already
+    /// mapped. Returns `None` if the new mapping is invalid.
     pub fn with(existing: Option<&Mappings>, source: &str, destination: &str) -> Option<Mappings> {
         let mut mappings = existing.cloned().unwrap_or_else(|| Mappings {
             list: SubjectMappings::default(),
@@ -88,8 +88,8 @@ struct AddedMappings {
     to_others: Pairs,
 }
 
-/// The mappings that JetStream's domain adds to every account.
-/// They stay when the configured ones change.
+/// The mappings that JetStream's domain adds to every account. These mappings are kept when the
+/// configured mappings change.
 #[derive(Debug, Default)]
 pub(super) struct DomainMappings {
     added: RwLock<Option<AddedMappings>>,

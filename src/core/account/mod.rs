@@ -1,4 +1,5 @@
-//! Accounts: the routing domains. Each has its own subscriptions, limits and counters.
+//! Accounts, which are isolated subject namespaces. Each account has its own subscriptions, limits
+//! and counters.
 
 pub(crate) mod expiry;
 mod fallbacks;
@@ -163,7 +164,7 @@ impl LinkTraffic {
 pub struct Account {
     /// The account's name.
     pub name: String,
-    /// A small number that is never given to another account: the key of match caches.
+    /// A small number that is never reused for another account. Match caches use it as their key.
     pub id: u32,
     /// The account's subscriptions. Changed only by the methods of [`interest`].
     sublist: Sublist<Arc<Subscription>>,
@@ -179,13 +180,13 @@ pub struct Account {
     pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
-    /// The publish rate limits of its clients.
+    /// The publish rate limits of the account's clients.
     pub rate_limits: RateLimits,
-    /// What delivery needs to know about the account's streams.
+    /// The information about the account's streams that message delivery needs.
     pub stream_facts: StreamFacts,
     /// The meter of the account's working memory. JetStream sets the limit, if JetStream runs here.
     pub working_memory: Arc<WorkingMemory>,
-    /// The steps that one lookup of the receivers of all owned pull requests takes.
+    /// The number of steps needed to look up the receivers of all owned pull requests once.
     pub(crate) pull_lookup_steps: Meter,
     /// The subscriptions that receive the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
@@ -212,20 +213,21 @@ pub struct Account {
     has_stream_imports: AtomicBool,
     /// The streams imported from other accounts.
     stream_imports: RwLock<Arc<[Arc<StreamImport>]>>,
-    /// The subscriptions that implement its service imports.
+    /// The subscriptions that implement the account's service imports.
     service_imports: RwLock<Arc<[Arc<Subscription>]>>,
     /// The pending responses from this account's services to other accounts; created on first use.
     responses: OnceLock<Arc<Responses>>,
     /// The responses that this account awaits from services of other accounts.
     reply_index: ReplyIndex,
     expiry: Arc<Expiry>,
-    /// The sink for latency measurements of its services.
+    /// The sink for latency measurements of the account's services.
     results: Arc<Results>,
     /// See [`Account::intervene`].
     pub(crate) interventions: Arc<Interventions>,
     log_deadlines: LogDeadlines,
     domain: Arc<DomainMappings>,
-    /// Subscriptions of internal clients and leafnodes, whose shadows change with its imports.
+    /// Subscriptions of internal clients and leafnodes, whose shadows change with the account's
+    /// imports.
     shadowed: Mutex<ShadowedSubscriptions>,
     has_mappings: AtomicBool,
     mappings: RwLock<Option<Arc<Mappings>>>,
@@ -341,7 +343,7 @@ impl Account {
         self.expired.store(expired, Ordering::Relaxed);
     }
 
-    /// Whether all imports of its definition are in effect.
+    /// Returns whether all imports in the account's definition are in effect.
     pub fn is_complete(&self) -> bool {
         !self.has_unlinked_imports.load(Ordering::Relaxed)
     }
@@ -383,7 +385,7 @@ impl Account {
         self.trace_destination.lock().clone()
     }
 
-    /// Replaces its trace destination.
+    /// Replaces the account's trace destination.
     pub fn set_trace_destination(&self, destination: AccountDestination) {
         *self.trace_destination.lock() = destination;
     }
@@ -393,7 +395,7 @@ impl Account {
         *self.updated.lock()
     }
 
-    /// Records the current time as its last update.
+    /// Records the current time as the time of the account's last update.
     pub fn touch(&self) {
         *self.updated.lock() = SystemTime::now();
     }
@@ -450,12 +452,13 @@ impl Account {
         self.unsubscribe(subscription);
     }
 
-    /// Updates the shadows of internal clients and leafnodes after its imports changed.
+    /// Updates the shadows of internal clients and leafnodes after the account's imports have
+    /// changed.
     pub fn renew_shadows(self: &Arc<Self>) {
         self.shadowed.lock().renew_all(self);
     }
 
-    /// The subscriptions that implement its service imports.
+    /// Returns the subscriptions that implement the account's service imports.
     pub fn service_imports(&self) -> Arc<[Arc<Subscription>]> {
         self.service_imports.read().clone()
     }
@@ -472,7 +475,7 @@ impl Account {
         *self.service_imports.write() = imports.into();
     }
 
-    /// Ids of its client connections.
+    /// Returns the ids of the account's client connections.
     pub fn client_ids(&self) -> Vec<u64> {
         let mut ids: Vec<u64> = self.clients.lock().iter().copied().collect();
         ids.sort_unstable();
@@ -498,7 +501,7 @@ impl Account {
         self.responses.get().map(|responses| &**responses)
     }
 
-    /// The sink for latency measurements of its services.
+    /// Returns the sink for latency measurements of the account's services.
     pub fn results(&self) -> &Results {
         &self.results
     }

@@ -1,9 +1,9 @@
 //! The rate limits of an account, its users and its streams on this server (docs/extensions.md).
 //!
-//! A [`Limiter`] is shared by all connections that it limits. It implements the generic cell rate
-//! algorithm: one atomic time for messages and one for bytes mark how far ahead the budget is
-//! spent. A publisher reserves its share and learns how long to wait, so waiting publishers are
-//! served in order.
+//! A [`Limiter`] is shared by all connections that it limits. The limiter implements the generic
+//! cell rate algorithm (GCRA): two atomic timestamps, for messages and for bytes, record the time
+//! up to which the budget has been spent. A publisher reserves its share and learns how long to
+//! wait, so waiting publishers are served in order.
 
 use super::publish_window::PublishWindow;
 use super::stream_table::StreamTable;
@@ -24,7 +24,7 @@ const BURST_NANOS: u64 = NANOS_PER_SECOND;
 pub struct Limiter {
     limit: RateLimit,
     created: Instant,
-    /// Nanoseconds after `created` until which the budget is spent.
+    /// The time up to which the message budget is spent, in nanoseconds after `created`.
     messages_spent_until: AtomicU64,
     bytes_spent_until: AtomicU64,
 }
@@ -154,7 +154,7 @@ impl RateLimits {
         self.streams.of_subject(subject)
     }
 
-    /// Sets or removes the limit of a stream with these subjects; a removed stream has none.
+    /// Sets or removes the limit of a stream with these subjects; a removed stream has no limit.
     pub fn set_stream_limit(&self, name: &str, subjects: &Arc<[String]>, limit: RateLimit) {
         if self.windows.get(name).is_some_and(|(_, known)| known != *subjects) {
             self.windows.remove(name);

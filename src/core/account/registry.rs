@@ -1,7 +1,7 @@
 //! The accounts of a server by name, built from its configuration.
 //!
-//! The global account always exists. The system account is the configured one, else the one named
-//! `$SYS`, which is created unless that is disabled.
+//! The global account always exists. If no system account is configured, an account named `$SYS` is
+//! created for that purpose, unless the configuration disables the system account.
 
 use super::expiry::Expiry;
 use super::interventions::Interventions;
@@ -33,8 +33,8 @@ pub struct Accounts {
     interventions: Arc<Interventions>,
     domain: Arc<DomainMappings>,
     cache: bool,
-    /// This server has no JetStream, and others in its cluster or domain may have. The flag changes
-    /// only under `changing`.
+    /// This server has no JetStream, but other servers in its cluster or domain may have JetStream.
+    /// The flag changes only while the `changing` lock is held.
     forwards_jetstream: AtomicBool,
     /// Held while accounts are changed and linked. This is the only lock under which other locks
     /// are taken.
@@ -114,8 +114,8 @@ impl Accounts {
             Some(name) => {
                 let account = by_name.get(name).cloned();
                 let account = account.ok_or(AccountsError::MissingSystemAccount)?;
-                // With nothing but a system account configured, clients must still be able to
-                // connect without credentials.
+                // If only a system account is configured, clients must still be able to connect
+                // without credentials.
                 let alone = by_name.len() == 2;
                 if alone && o.no_auth_user.is_empty() && !o.authorization_defined {
                     let letters = std::iter::repeat_with(|| {
@@ -161,7 +161,7 @@ impl Accounts {
     /// are not configured, nothing is removed.
     ///
     /// # Errors
-    /// Mappings are invalid; nothing is changed then.
+    /// The mappings are invalid. In that case nothing is changed.
     pub fn configure(&self, o: &Options) -> Result<Changes, AccountsError> {
         let _changing = self.changing.lock();
 
@@ -190,7 +190,8 @@ impl Accounts {
             made.touch();
         }
 
-        // Reset the accounts that the configuration does not name; remove all but permanent ones.
+        // Reset the accounts that the configuration does not name, and remove them unless they are
+        // permanent.
         let with_operators = !o.trusted_keys.is_empty() || !o.operators.is_empty();
         for account in self.all() {
             if names.contains(account.name.as_str()) || account.trust().is_some() {
@@ -253,8 +254,8 @@ impl Accounts {
         definition
     }
 
-    /// Changes one account under the `changing` lock. `edit` returns its new definition; then its
-    /// imports, and those of the accounts that import from it, are rebuilt.
+    /// Changes one account under the `changing` lock. `edit` returns the account's new definition.
+    /// The imports of this account, and of all accounts that import from it, are then rebuilt.
     pub fn change(
         &self,
         account: &Arc<Account>,
@@ -293,8 +294,8 @@ impl Accounts {
         changes
     }
 
-    /// Rebuilds the imports of an account after an activation expired or an exporter's terms
-    /// changed. Returns whether its connections must be notified.
+    /// Rebuilds the imports of an account after an activation expired or an exporter's conditions
+    /// for importing changed. Returns whether the account's connections must be notified.
     pub fn relink(&self, account: &Arc<Account>, activations: &dyn Activations) -> bool {
         let _changing = self.changing.lock();
         self.link(account, activations, &Paths::default()).streams_changed
@@ -329,7 +330,8 @@ impl Accounts {
         made
     }
 
-    /// Sets the callback for accounts being added or removed. It only observes the change.
+    /// Sets the callback for accounts being added or removed. The callback can only observe the
+    /// change.
     pub fn on_change(&self, call: Box<dyn Fn() + Send + Sync>) {
         // There is only one listener.
         let _ = self.on_change.set(call);
@@ -356,8 +358,8 @@ impl Accounts {
         &self.results
     }
 
-    /// Sets whether all accounts pass their requests for JetStream to the servers that have it.
-    /// Returns the accounts whose connections must be notified.
+    /// Sets whether all accounts forward their JetStream requests to the servers that have
+    /// JetStream. Returns the accounts whose connections must be notified.
     pub fn set_forwards_jetstream(
         &self,
         forwards: bool,

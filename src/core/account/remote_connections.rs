@@ -14,7 +14,7 @@ pub struct Connections {
 }
 
 /// An account's connection counts by server. Each server reports absolute counts, so the next
-/// report makes up for a lost one.
+/// report corrects the effect of a lost report.
 #[derive(Default)]
 pub struct RemoteConnections {
     servers: Mutex<HashMap<Box<str>, Connections>>,

@@ -1,8 +1,8 @@
 //! The responses that an account's connections await from services of other accounts, indexed by
 //! reply subject. A response is dropped when its reply subject has no interest left.
 //!
-//! Entries are added and removed together with those in the responding account's table, see
-//! [`super::responses`]. Neither lock is taken under the other.
+//! Entries are added and removed together with the corresponding entries in the responding
+//! account's table; see [`super::responses`]. The two locks are never held at the same time.
 
 use super::Account;
 use super::responses::{REPLY_PREFIX, Response};
@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// The maximum number of responses checked inline when a subscription ends. With more, the expiry
-/// thread checks them, so that no connection is delayed.
+/// The maximum number of responses checked inline when a subscription ends. If there are more
+/// responses, the expiry thread checks them, so that no connection is delayed.
 const MAX_EXAMINED_PER_TURN: usize = 256;
 /// The expiry thread also takes over after this much time, because each check is a sublist match,
 /// and a closing connection ends all its subscriptions at once.
@@ -152,8 +152,8 @@ impl Account {
         }
     }
 
-    /// Like `interest_ended`, for any number of responses. Those that are not checked by `deadline`
-    /// are left to their timeout.
+    /// Like `interest_ended`, for any number of responses. Responses that have not been checked by
+    /// `deadline` remain until they time out.
     pub(super) fn prune_all_awaited(&self, subject: &[u8], deadline: Instant) {
         let mut last = None;
         while Instant::now() < deadline {

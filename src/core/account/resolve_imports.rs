@@ -4,7 +4,7 @@
 //! that connections unaffected by a change lose no messages. An import that cannot be resolved, or
 //! has become invalid, is left out and reported.
 //!
-//! Only one thread links at a time: see `Accounts::changing`.
+//! Only one thread at a time resolves imports; see `Accounts::changing`.
 
 use super::Account;
 use super::import_export::{ExportAuth, RequestedImport};
@@ -83,7 +83,7 @@ pub trait Activations {
     fn accept(&self, import: &ActivationRequest<'_>) -> bool;
 }
 
-/// Without operators there are no activations.
+/// Accepts no activations, because activations exist only in operator mode.
 pub(crate) struct NoActivations;
 
 impl Activations for NoActivations {
@@ -268,7 +268,7 @@ fn resolve_stream(
 }
 
 /// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`.
-/// `made` holds the imports of `importer` that are not installed yet.
+/// `made` holds the imports of `importer` that have been resolved but not installed yet.
 fn next_stream_hops(
     importer: &Account,
     made: &ResolvedImports<StreamImport>,

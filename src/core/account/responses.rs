@@ -1,10 +1,10 @@
 //! The pending responses from an account's services to other accounts.
 //!
 //! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is
-//! fixed per account, so one subscription receives all responses; this table maps each to its
-//! destination. All reactors use the table, and no other lock is taken under its lock. Each entry
-//! is also indexed in the requesting account ([`super::reply_index`]), so that it can be dropped
-//! when its reply subject loses interest.
+//! fixed per account, so one subscription receives all responses; this table maps each response to
+//! its destination. All reactors use the table, and no other lock is taken under its lock. Each
+//! entry is also indexed in the requesting account ([`super::reply_index`]), so that it can be
+//! dropped when its reply subject loses interest.
 
 use super::Account;
 use super::expiry::Expiry;
@@ -25,10 +25,10 @@ pub const REPLY_PREFIX: &[u8] = b"_R_.";
 /// The longest chain of service imports or responses. Each hop is a nested delivery, so tenants
 /// must not control the recursion depth.
 pub(crate) const MAX_HOPS: usize = 64;
-/// The maximum number of responses that one exporting account may owe; otherwise unanswered
-/// requests would pile up until they expire. A request is not delivered if the requesting account
-/// already awaits more responses than the table has free entries, so that some room always remains
-/// for other accounts.
+/// The maximum number of responses that may be pending for one exporting account; otherwise
+/// unanswered requests would pile up until they expire. A request is not delivered if the
+/// requesting account already awaits more responses than the table has free entries, so that some
+/// room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
 /// The maximum total [bytes](Response::bytes) of the responses that one account awaits. With
 /// typical inboxes, [`MAX_RESPONSES`] is reached first.
@@ -42,10 +42,10 @@ const MAX_SHOWN: usize = 1 << 16;
 pub enum PublishRight {
     /// No right is known.
     Unknown,
-    /// The sender may publish to its reply subject, but perhaps not to the subject that a mapping
-    /// turns it into.
+    /// The sender may publish to its reply subject, but not necessarily to the result of mapping
+    /// that subject.
     ReplySubject,
-    /// The sender has no publish permissions that restrict it.
+    /// The sender's publish permissions are unrestricted.
     AnySubject,
 }
 
@@ -60,8 +60,8 @@ pub struct Response {
     pub reply: Arc<[u8]>,
     /// The service.
     pub export: Arc<ServiceExport>,
-    /// The subject of the request's import, in the responder's account. Traces and the replies to a
-    /// response have none.
+    /// The subject of the request's import, in the responder's account. Traces and replies to a
+    /// response have no import subject.
     pub imported: Option<Arc<[u8]>>,
     /// The service receives full details of the requestor.
     pub share: bool,
@@ -69,7 +69,7 @@ pub struct Response {
     pub right: PublishRight,
     /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<TrackedRequest>>,
-    /// The entry receives message traces, one from each server, instead of a response.
+    /// This entry receives message traces instead of a response; each server may send one trace.
     of_traces: bool,
     since: Instant,
 }
@@ -198,7 +198,7 @@ impl Responses {
         };
         match recorded {
             Ok(None) => {}
-            // The random part collided; the later request takes the subject over.
+            // The random part has collided, so the later request replaces the earlier request.
             Ok(Some(earlier)) if earlier.reply != reply || earlier.requestor.id != requestor.id => {
                 earlier.requestor.reply_index.remove(&earlier, subject.as_slice().into());
             }
@@ -304,14 +304,14 @@ impl Responses {
 
 impl Account {
     /// Whether any subscription would receive a message on that subject. For a service response,
-    /// the interest in the requesting account decides.
+    /// the result depends on the interest in the requesting account.
     pub fn has_interest(&self, subject: &[u8]) -> bool {
         let Some(responses) = self.responses_on(subject) else {
             return self.sublist().has_interest(subject);
         };
 
-        // A leafnode can use one response's subject as the reply subject of the next, and so build
-        // an unbounded chain.
+        // A leafnode can use one response's subject as the reply subject of the next request, and
+        // so build an unbounded chain.
         let mut next = responses.destination(subject);
         for _ in 0..MAX_HOPS {
             let Some((requestor, reply)) = next else { return false };

@@ -40,8 +40,8 @@ impl StreamFacts {
     }
 
     /// Returns whether the stream that listens on `subject` also stores messages under subjects
-    /// that it does not listen on: the subjects of its sources, or the results of a transform that
-    /// other subjects bypass.
+    /// that it does not listen on. Such subjects come from the stream's sources, or from a
+    /// transform that other subjects bypass.
     pub(crate) fn has_other_subjects(&self, subject: &[u8]) -> bool {
         self.streams.of_subject(subject).is_some_and(|has_others| *has_others)
     }

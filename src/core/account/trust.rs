@@ -28,13 +28,13 @@ pub struct Trust {
     pub revocations: BTreeMap<String, i64>,
     /// Bearer tokens are rejected.
     pub disallow_bearer: bool,
-    /// The permissions of users whose JWTs have none.
+    /// The permissions of users whose JWTs specify no permissions.
     pub default_permissions: Option<Arc<Permissions>>,
     /// The account's JetStream limits; `None` if it may not use JetStream.
     pub jetstream: Option<Tiers>,
-    /// `cluster_traffic: owner`: its streams and consumers replicate in this account.
+    /// `cluster_traffic: owner`: the account's streams and consumers replicate in this account.
     pub owns_cluster_traffic: bool,
-    /// The auth callout settings for its users.
+    /// The auth callout settings for the account's users.
     pub external: Option<ExternalAuthorization>,
 }
 

@@ -26,7 +26,7 @@ pub struct CalloutTarget {
     pub policy: Policy,
     /// The name of the single configured user, if the login is for that user.
     pub single_user: Option<String>,
-    /// What kind of connection it is.
+    /// The type of the connection.
     pub kind: ConnectionType,
     /// The user may connect through a trusted proxy only.
     pub proxy_required: bool,
@@ -77,7 +77,7 @@ impl Policy {
 pub struct LoginDetails {
     /// The connection's CONNECT options.
     pub options: ConnectOptions,
-    /// The nonce in the INFO that the connection was sent.
+    /// The nonce that the server sent to the connection in INFO.
     pub nonce: String,
     /// The user that the connection claims to be.
     pub user: String,
@@ -111,9 +111,9 @@ pub const SUBJECT: &str = jetstream_api::reserved::AUTH_CALLOUT;
 /// The subjects on which the service responds.
 const RESPONSES: &str = "$SYS._INBOX.>";
 
-/// Returns the permissions of a user whom a service admits to the service's own account. They hide
-/// the callout subjects, because the requests carry the credentials of other users, and a forged
-/// response could reject those users' logins.
+/// Returns the permissions of a user whom a service admits to the service's own account. These
+/// permissions hide the callout subjects, because the requests carry the credentials of other
+/// users, and a forged response could reject those users' logins.
 pub fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permissions> {
     let mut own = match permissions {
         Some(permissions) => permissions.clone(),
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn logins_are_delegated_except_for_auth_users_and_accounts_outside_the_allowed_list() {
-        // allowed accounts, user, account, delegated
+        // Columns: the allowed accounts, the user, the account, and whether the login is delegated.
         for (allowed, user, account, delegated) in [
             (&[][..], "u", None, true),
             (&[], "", None, true),

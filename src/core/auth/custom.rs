@@ -14,7 +14,7 @@ pub struct LoginRequest<'a> {
     /// The connection's CONNECT, with user, password, token, nkey and signature. None of these
     /// fields has been verified.
     pub connect: &'a ConnectOptions,
-    /// The nonce in the INFO that the connection was sent.
+    /// The nonce that the server sent to the connection in INFO.
     pub nonce: &'a str,
     /// The connection type.
     pub kind: ConnectionType,

@@ -18,8 +18,8 @@ const PRUNE_DELIVERIES: u32 = 4096;
 /// Reply grants are also pruned after this interval.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of reply subjects tracked for one connection. Requests that are never
-/// answered would otherwise pile up for as long as their grants last; beyond this bound a request
-/// cannot be answered.
+/// answered would otherwise pile up for as long as their grants last; once the limit is reached,
+/// the connection cannot answer further requests.
 const MAX_REPLIES: usize = 1 << 20;
 /// The maximum total bytes of the reply subjects tracked for one connection.
 const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;
@@ -80,7 +80,7 @@ impl DeliveryFilter {
         permissions: Arc<Permissions>,
     ) -> DeliveryFilter {
         let mut delivery_filter = DeliveryFilter::new(permissions);
-        // Other threads deliver while the subscriptions are checked again.
+        // Other threads keep delivering while the subscriptions are rechecked.
         if before.as_ref().is_some_and(|before| before.denied.is_some()) {
             delivery_filter.hold_denied();
         }

@@ -5,7 +5,8 @@ use nats_base::config::text::quote;
 use nats_base::nkey::{self, KeyType};
 use std::fmt;
 
-/// The part of a CONNECT that a login checks. The other parts prove nothing.
+/// The credential in a CONNECT that a login verifies. The other fields of the CONNECT are not
+/// verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// The port requires no authentication.

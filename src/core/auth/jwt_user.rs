@@ -232,7 +232,7 @@ pub fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
     (types, unknown)
 }
 
-/// The permissions in a user's claims exceed a limit. Holds the description of that limit.
+/// The permissions in a user's claims exceed a limit. Holds the limit that is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("User permissions have {0}")]
 pub struct PermissionLimitError(LimitError);

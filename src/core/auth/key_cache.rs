@@ -1,8 +1,8 @@
 //! The keys of an OpenID Connect provider, and the thread that fetches them.
 //!
-//! Logins only read the cache. The thread renews it at the configured interval, and when a login
-//! names an unknown key. The thread ends when the cache is dropped. Keys stay in use while the
-//! provider is unreachable.
+//! Logins only read the cache. The thread refreshes the cache at the configured interval, and when
+//! a login names an unknown key. The thread ends when the cache is dropped. Keys stay in use while
+//! the provider is unreachable.
 
 use nats_base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
 use nats_base::http::client::Request;
@@ -16,8 +16,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The pause after each fetch. Anybody can send tokens with unknown keys, and that must not make
-/// the server flood the provider.
+/// The pause after each fetch. Anybody can send tokens with unknown keys, and such tokens must not
+/// make the server flood the provider.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A failed fetch is retried after at most this time.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ impl KeyCache {
         &self.source
     }
 
-    /// The keys that were fetched last; none before the first fetch has succeeded.
+    /// Returns the most recently fetched keys. The set is empty until the first fetch succeeds.
     pub fn keys(&self) -> Arc<KeySet> {
         self.state.keys.read().clone()
     }
@@ -111,8 +111,9 @@ fn renew(source: &KeySource, state: &KeyCacheState, waiters: &Receiver<Waiter>, 
             }
         }
 
-        // Logins that arrived during the fetch may need a newer key, so they wait for the next one.
-        // The first fetch is the exception: it most likely brought their keys.
+        // Logins that arrived during the fetch may need a newer key, so they wait for the next
+        // fetch. The first fetch is an exception, because it has most likely brought the keys that
+        // these logins need.
         if before.count() == 0 {
             waiting.extend(waiters.try_iter().take(MAX_WAITING));
         }

@@ -47,8 +47,8 @@ enum LoginPhase {
     Hashing(Box<PendingComparison>),
     /// The user's account, or the keys of the token's issuer, are being fetched.
     Fetching(LoginTrigger),
-    /// An authorization service is being asked. The account is the one to which the server itself
-    /// would have admitted the connection.
+    /// An authorization service is being asked. Holds the account to which the server itself would
+    /// have admitted the connection.
     CallingOut(LoginTrigger, Option<Arc<Account>>),
     /// The connection was admitted or refused.
     Decided,
@@ -73,7 +73,7 @@ struct ComparisonResult {
     matches: bool,
 }
 
-/// What the connection must do next.
+/// The action that the connection must take next.
 pub enum LoginStep {
     /// Stop reading the connection until the pending result arrives.
     Waits,
@@ -82,8 +82,8 @@ pub enum LoginStep {
     /// The server refuses the connection. The event is published in the given account, or else in
     /// the connection's own account.
     Refused(Denial, Option<Arc<Account>>),
-    /// An authorization service refuses the connection. The account, if known, is the one that the
-    /// connection tried to join.
+    /// An authorization service refuses the connection. The account, if known, is the account that
+    /// the connection tried to join.
     RefusedByService(Denial, Option<Arc<Account>>),
 }
 
@@ -137,7 +137,7 @@ impl Login {
             || matches!(self.phase, LoginPhase::Fetching(_) | LoginPhase::CallingOut(..))
     }
 
-    /// Whether its password is being compared with a hash.
+    /// Returns whether the connection's password is being compared with a hash.
     pub fn is_hashing(&self) -> bool {
         matches!(self.phase, LoginPhase::Hashing(_) | LoginPhase::Simple { is_hashing: true, .. })
     }
@@ -147,7 +147,7 @@ impl Login {
         self.user.as_ref()
     }
 
-    /// Forgets the user, after its account turned out to be full.
+    /// Discards the user after the user's account turned out to be full.
     pub fn forget_user(&mut self) {
         self.user = None;
         if let Some(identity @ Identity::Jwt(_)) = &mut self.authenticated {
@@ -160,9 +160,10 @@ impl Login {
         self.authenticated.is_some()
     }
 
-    /// The user that requests, events, monitoring and the log report: the identity that the last
-    /// successful login has proven. A connection that was never admitted can send nothing, and is
-    /// reported under the name that it claims, so that an operator can trace a failed login.
+    /// Returns the user that requests, events, monitoring and the log report, which is the identity
+    /// verified by the last successful login. A connection that was never admitted cannot send
+    /// messages. It is reported under the name that it claims, so that an operator can trace a
+    /// failed login.
     pub fn identity(&self) -> Identity {
         self.authenticated.clone().unwrap_or_else(|| Identity::claimed(&self.options))
     }
@@ -238,7 +239,7 @@ impl Login {
         check
     }
 
-    /// Records that the check of [`Login::begin_simple`] has its result.
+    /// Records that the check started by [`Login::begin_simple`] has finished.
     pub fn end_simple(&mut self) {
         if let LoginPhase::Simple { is_hashing, .. } = &mut self.phase {
             *is_hashing = false;
@@ -342,7 +343,7 @@ impl Login {
     }
 
     /// Continues with the result of an account fetch. Returns `None` if the login is not waiting
-    /// for one.
+    /// for an account fetch.
     pub fn account_fetched(
         &mut self,
         client: &Arc<ClientShared>,
@@ -353,7 +354,7 @@ impl Login {
     }
 
     /// Continues with the result of a password check. Returns `None` if the login is not waiting
-    /// for one.
+    /// for a password check.
     pub fn password_checked(
         &mut self,
         client: &Arc<ClientShared>,
@@ -394,8 +395,8 @@ impl Login {
         let requested = callout_target.filter(|callout_target| {
             let account = user.map(|user| user.account.name.as_str());
             let account = account.filter(|name| *name != GLOBAL_ACCOUNT);
-            // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could
-            // name one of the service's own users and so bypass the callout.
+            // Use the authenticated identity. The other fields of the CONNECT are unverified: they
+            // could name one of the service's own users and so bypass the callout.
             let known_as = match (&result, user) {
                 (Ok(_), Some(user)) => user.name.clone(),
                 (Ok(_), None) => callout_target.single_user.clone().unwrap_or_default(),
@@ -454,7 +455,7 @@ impl Login {
     }
 
     /// Continues with the outcome of an auth callout, or its timeout. Returns `None` if the login
-    /// is not waiting for one.
+    /// is not waiting for a callout.
     pub fn callout_replied(
         &mut self,
         client: &Arc<ClientShared>,

@@ -1,8 +1,8 @@
 //! Authentication: decides who may connect, and as which user.
 //!
 //! [`Authenticator`] is built from the options and evaluates one CONNECT at a time, without I/O or
-//! blocking. If a password has to be hashed, the decision says so, and the connection is paused
-//! until the [`pool`] has computed the hash.
+//! blocking. If a password has to be hashed, the decision requests the hash, and the connection is
+//! paused until the [`pool`] has computed the hash.
 //!
 //! The order in which authentication methods are tried is part of the protocol; see
 //! [`Authenticator::decide`].
@@ -122,8 +122,8 @@ struct ListenerAuth {
 }
 
 impl ListenerAuth {
-    /// Returns the settings of a port with its own block, whose credentials override the standard
-    /// ones if it has any.
+    /// Returns the settings of a port that has its own configuration block. If the block has
+    /// credentials, they override the server's credentials.
     fn own(
         standard: &ListenerAuth,
         tls: &Option<TlsOptions>,
@@ -136,7 +136,7 @@ impl ListenerAuth {
         } else {
             standard.clone()
         };
-        // This flag is always that of the port's own block.
+        // This flag always comes from the port's own block.
         let maps_certificates = maps(tls);
         ListenerAuth { maps_certificates, overrides, ..base }
     }
@@ -178,9 +178,9 @@ fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
 pub struct Attempt<'a> {
     /// The connection's CONNECT options; the credentials of `no_auth_user` may be filled in.
     pub options: &'a mut ConnectOptions,
-    /// The nonce in the INFO that the connection was sent, or empty.
+    /// The nonce that the server sent to the connection in INFO, or empty.
     pub nonce: &'a str,
-    /// What kind of connection it is.
+    /// The type of the connection.
     pub kind: ConnectionType,
     /// The names in the connection's certificate, if it presented one.
     pub peer: Option<&'a Peer>,
@@ -234,11 +234,11 @@ pub enum Decision {
 pub struct Denial {
     /// The state in which the connection is closed.
     pub reason: ClosedState,
-    /// What to log at debug level.
+    /// The text to log at debug level.
     pub debug: Option<String>,
-    /// What to log at error level.
+    /// The text to log at error level.
     pub error: Option<String>,
-    /// The account is not one of the pinned ones.
+    /// The account is not among the pinned accounts.
     pub unpinned: bool,
 }
 
@@ -303,8 +303,8 @@ pub struct Authenticator {
 
 impl Authenticator {
     /// Builds an authenticator from options whose defaults are applied. `account` finds accounts by
-    /// name; `None` is the global one. `internal_user` names the user that the server added for
-    /// clients without credentials.
+    /// name; `None` stands for the global account. `internal_user` names the user that the server
+    /// added for clients without credentials.
     pub fn new(
         o: &Options,
         account: impl Fn(Option<&str>) -> Arc<Account>,
@@ -404,7 +404,7 @@ impl Authenticator {
         }
     }
 
-    /// Takes over the cached keys and counters of the authenticator that this one replaces.
+    /// Takes over the cached keys and counters of the authenticator that is being replaced.
     #[must_use]
     pub fn following(mut self, before: &Authenticator) -> Authenticator {
         self.oidc.inherit(&before.oidc);
@@ -579,7 +579,7 @@ impl Authenticator {
     }
 
     /// Refuses a user who has no password and is identified by certificate on another port, because
-    /// an empty password proves nothing. The user for clients without credentials needs no proof.
+    /// anybody can present an empty password. The user for clients without credentials is exempt.
     fn needs_certificate(&self, attempt: &Attempt<'_>) -> Option<Denial> {
         let user = self.users.get(&attempt.options.user)?;
         let types = &user.connection_types;
@@ -693,8 +693,9 @@ impl Authenticator {
         self.decide_user(attempt, trusted)
     }
 
-    /// Finds the user whose name is that distinguished name. An exact match wins; otherwise the
-    /// parts may be in any order, and the first user by name is taken.
+    /// Finds the user whose name is that distinguished name. An exact match takes precedence.
+    /// Otherwise the parts may be in any order, and the matching user whose name sorts first is
+    /// chosen.
     fn user_of_name(&self, name: &DistinguishedName, kind: ConnectionType) -> Option<&Arc<User>> {
         let mut in_any_order: Option<&Arc<User>> = None;
         for user in self.users.values().filter(|user| user.connection_types.allows(kind)) {
@@ -794,7 +795,7 @@ pub fn verify_signature(nkey: &str, nonce: &str, signature: &str) -> Result<(), 
     key.verify(nonce.as_bytes(), &signature).map_err(|_| SignatureError::Mismatch)
 }
 
-/// Compiles permissions, once where several users share them.
+/// Compiles permissions. Permissions that several users share are compiled only once.
 #[derive(Default)]
 struct PermissionsCompiler {
     known: Vec<(Arc<Configured>, Arc<Permissions>)>,

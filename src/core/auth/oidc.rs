@@ -30,8 +30,8 @@ pub struct Providers {
     providers: Vec<Provider>,
     /// `default_permissions` by account, for rules without permissions.
     defaults: HashMap<String, Arc<Configured>>,
-    /// Accounts that can be named only by a rule, not by a claim, because their users control the
-    /// server.
+    /// The accounts that only a configured rule can select, and never a token's claim, because
+    /// their users control the server.
     privileged: HashSet<String>,
     counters: Arc<Counters>,
 }

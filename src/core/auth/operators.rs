@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 pub struct Operators {
     /// Keys that may issue accounts.
     pub trusted: BTreeSet<String>,
-    /// The signing keys of operators with strict signing key usage, under which neither the
-    /// operator's nor an account's identity key may sign.
+    /// The signing keys of operators with strict signing key usage. In strict mode, neither the
+    /// operator's identity key nor an account's identity key may sign.
     pub strict: BTreeSet<String>,
     /// The only accounts whose users may connect; empty for all.
     pub pinned: BTreeSet<String>,

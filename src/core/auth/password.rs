@@ -1,8 +1,8 @@
 //! Comparing presented passwords and tokens with configured ones.
 //!
 //! A configured secret is either plain text, compared in constant time, or a bcrypt hash. Checking
-//! a hash takes tens of milliseconds by design, so it is never done by a reactor: [`Check`] says
-//! whether a hash is needed, and [`super::pool`] computes the hash.
+//! a hash takes tens of milliseconds by design, so a reactor never does it: [`Check`] says whether
+//! a hash is needed, and [`super::pool`] computes the hash.
 
 use nats_base::config::secret::Secret;
 use nats_base::process::banner::is_bcrypt;

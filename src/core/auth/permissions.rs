@@ -67,7 +67,7 @@ impl Entries {
     fn allow(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        // An entry that matches a literal subject covers it.
+        // If an entry matches a literal subject, the entry also covers that subject.
         let filter = subject_has_wildcard(subject).then(|| Tokenized::new(subject));
         let covers = |entry: &Arc<PermissionEntry>| {
             filter.as_ref().is_none_or(|filter| {
@@ -86,7 +86,8 @@ impl Entries {
         groups.peek().is_some() && (plain || groups.any(|group| group.members().iter().any(covers)))
     }
 
-    /// Returns whether a plain entry matches, or an entry with this queue group (empty for none).
+    /// Returns whether the subject matches an entry that has no queue group, or an entry with this
+    /// queue group (empty for none).
     fn deny(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
@@ -149,7 +150,7 @@ impl Permissions {
     }
 
     /// Compiles permissions. Invalid entries are skipped and returned as messages to log;
-    /// permissions that the configuration loader has accepted have none.
+    /// permissions that the configuration loader has accepted contain no invalid entries.
     pub fn compile(configured: &Configured) -> (Permissions, Vec<String>) {
         let mut errors = Vec::new();
         let mut permissions = Permissions {
@@ -199,8 +200,8 @@ impl Permissions {
         Permissions { excess: Some(excess), ..Permissions::compile(&nothing).0 }
     }
 
-    /// Returns the description of the limit that a list in the claims exceeds, if any. Users with
-    /// such claims are refused.
+    /// Returns the limit that a list in the claims exceeds, if any. Users with such claims are
+    /// refused.
     pub fn excess(&self) -> Option<LimitError> {
         self.excess
     }
@@ -321,7 +322,7 @@ impl Permissions {
         } else {
             return true;
         };
-        // A user who is allowed `*.*.orders` must not need the right to `commands` as well.
+        // A user who may read `*.*.orders` must not also need permission for `commands`.
         !self.overlaps_denied(topics) && (!names_mqtt || self.may_subscribe(topics, b""))
     }
 

@@ -17,7 +17,8 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Few threads, so that a flood of logins leaves processors for the reactors.
+/// The number of threads is small, so that a flood of logins leaves processors free for the
+/// reactors.
 const THREADS: usize = 2;
 
 struct AuthJob {
@@ -186,8 +187,8 @@ impl HashPool {
         queue.clients.waiting.values().chain(queue.peers.waiting.values()).map(BTreeMap::len).sum()
     }
 
-    /// Defers the job of a client that has hung up until no other connection waits. Commands that
-    /// it sent may still have to run.
+    /// Defers the job of a client that has hung up until no other connection waits. The job is not
+    /// dropped, because commands that the client sent may still have to run.
     pub fn defer(&self, client: &ClientShared) {
         self.queue.lock().clients.defer(client.peer().ip(), client.cid);
     }

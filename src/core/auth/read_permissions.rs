@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 /// Longer requests are refused without being parsed, because parsing them would stall a reactor.
 const MAX_BODY_BYTES: usize = jetstream_api::limits::MAX_REQUEST_BYTES;
-/// The API's `err_code` for a bad request, the closest one that clients know.
+/// The API's `err_code` for a bad request, which is the most suitable code that clients know.
 const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
 const INTO_THE_API: &str = "no right to send messages on to the JetStream API";
@@ -106,8 +106,9 @@ fn check_schedule(permissions: &Permissions, header: &[u8]) -> Result<(), String
 }
 
 /// Returns a replacement body for a request that gets a key's revision by sequence only. The
-/// replacement is checked and sent instead, and is confined to the subjects of the bucket. The name
-/// `KV_<bucket>` alone proves nothing, because a stream of that name can store any subject.
+/// replacement is checked and sent instead, and is confined to the subjects of the bucket. The
+/// stream name `KV_<bucket>` alone is not a sufficient restriction, because a stream of that name
+/// can store any subject.
 #[inline]
 pub fn confine_to_bucket(permissions: &Permissions, subject: &[u8], body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
@@ -184,7 +185,7 @@ impl<'a> Reads<'a> {
             Call::Stream { call, .. } => match call {
                 StreamCall::Create | StreamCall::Update => Reads::Stream,
                 StreamCall::MessageGet => Reads::Get { is_direct: false },
-                // An archive may bring consumers and sources with it.
+                // An archive may contain consumers and sources.
                 StreamCall::Snapshot | StreamCall::Restore => Reads::Everything,
                 StreamCall::Info
                 | StreamCall::Delete
@@ -380,7 +381,8 @@ impl GetRequest {
             self.seq.unwrap_or(0) != 0 || self.batch.unwrap_or(0) != 0 || self.start_time.is_some();
         let has_multi = self.multi_last.as_ref().is_some_and(|all| !all.is_empty());
         // There are three ways to name subjects, and a server that is given several may pick any.
-        // So the request must use exactly one, which must apply to the request's lookup mode.
+        // The request must therefore use exactly one of these ways, and that way must be valid for
+        // the request's lookup mode.
         match (is_set(&self.last_by_subj), is_set(&self.next_by_subj), has_multi) {
             (true, false, false) if !by_position => Ok(named(self.last_by_subj, None)),
             (false, true, false) => Ok(named(self.next_by_subj, None)),

@@ -150,7 +150,7 @@ fn users_are_found_by_name() {
             (r#"{"user":"a","pass":"2"}"#, FAIL),
             (r#"{"user":"c","pass":"1"}"#, FAIL),
             (r#"{"user":"A","pass":"1"}"#, FAIL),
-            // A user without a password logs in with an empty one.
+            // A user without a password logs in with an empty password.
             (r#"{"user":"empty"}"#, "ok empty"),
             (r#"{"user":"empty","pass":"x"}"#, FAIL),
             // An nkey is ignored if only users are configured.
@@ -416,7 +416,7 @@ fn certificates_identify_users_if_verify_and_map_is_set() {
     let same = named("CN=www,OU=b,OU=a,O=nats");
     let reordered = named("O=nats,OU=a,OU=b,CN=www");
     let unknown = named("CN=other,O=nats");
-    // peer, CONNECT, outcome, warned
+    // Columns: the peer, the CONNECT, the outcome, and whether a warning is logged.
     let table: &[(Option<&Peer>, &str, &str, bool)] = &[
         (Some(&email), "{}", "ok me@example.com", false),
         (Some(&email), r#"{"user":"other"}"#, "ok me@example.com", true),
@@ -523,7 +523,7 @@ fn the_websocket_block_replaces_credentials_for_its_own_clients() {
     assert_eq!(outcomes(&o, single), [FAIL, "ok"]);
     assert_eq!(outcomes(&o, r#"{"auth_token":"secret"}"#), ["ok", FAIL]);
     o.websocket.username.clear();
-    // A password alone replaces nothing.
+    // A password without a user name does not override the server's credentials.
     assert_eq!(outcomes(&o, r#"{"auth_token":"secret"}"#), ["ok", "ok"]);
     let mut o = with_websocket();
     o.users = vec![user("a", "p"), user("b", "q")];

@@ -28,10 +28,10 @@ pub(super) enum AckReply {
 /// Decides where the importer acknowledges `message`. `random` seeds the importer's reply prefix.
 ///
 /// If the importer exports the reply subject as a stream, the subject may be an inbox of the
-/// exporter, or an event of the importer that the exporter wants to forge. So the stream does not
-/// publish there. The replacement is `<prefix of responses><id of the exporter>.<reply subject>`.
-/// The replacement needs no entry in the table of responses; messages that are never acknowledged
-/// would fill that table.
+/// exporter. It may also be an event subject of the importer on which the exporter wants to forge a
+/// message. The stream therefore publishes on a replacement subject: `<prefix of responses><id of
+/// the exporter>.<reply subject>`. The replacement needs no entry in the table of responses, which
+/// messages that are never acknowledged would otherwise fill.
 pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> AckReply {
     let (importer, exporter, reply) = (&shadow.importer, &shadow.import.exporter, message.reply);
     let is_acknowledged =

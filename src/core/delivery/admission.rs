@@ -1,9 +1,10 @@
-//! Applies the [admission table](jetstream_api::admission) to messages, and carries its facts over links.
+//! Applies the [admission table](jetstream_api::admission) to messages, and passes the facts that
+//! the table needs to other servers.
 //!
-//! A link has no field for those facts, so they travel as marks at the end of the message's queue
-//! groups. A mark only lowers a message's rights, so any peer may set a mark. A mark is a queue
-//! group name that occurs twice. A real group is named only once, so no subscriber can cause a
-//! mark.
+//! The link protocols have no field for these facts, so the facts are sent as marks at the end of
+//! the message's list of queue groups. A mark is a queue group name that occurs twice. A real group
+//! is listed only once, so no subscriber can cause a mark. A mark only lowers a message's rights,
+//! so any peer may set a mark.
 
 use super::acknowledgements::imports_service;
 use super::{Kind, Message, Origin};
@@ -19,10 +20,11 @@ use smallvec::SmallVec;
 
 /// Marks a message whose cause is [`Cause::Answer`].
 const ANSWER_MARK: [&[u8]; 2] = [b"$ANSWER", b"$ANSWER"];
-/// Marks a message whose cause is [`Cause::Copy`]. Behind a leafnode connection, an import or a mapping
-/// may turn the message's subject into that of a command.
+/// Marks a message whose cause is [`Cause::Copy`]. Behind a leafnode connection, an import or a
+/// mapping may turn the message's subject into the subject of a command.
 const COPY_MARK: [&[u8]; 2] = [b"$COPY", b"$COPY"];
-/// Marks a delivery that [shows a forbidden subject](Origin::shows_forbidden). It comes last.
+/// Marks a delivery that [shows a forbidden subject](Origin::shows_forbidden). This mark is always
+/// the last mark.
 const FORBIDDEN_MARK: [&[u8]; 2] = [b"$FORBIDDEN", b"$FORBIDDEN"];
 
 impl Origin<'_> {
@@ -101,7 +103,8 @@ pub(crate) fn is_admitted(
     message: &Message<'_>,
 ) -> bool {
     let subject = message.routed_by();
-    // Regardless of its cause, a message in the form of a delivery has an unchecked subject.
+    // Regardless of its cause, the subject of a message that has the form of a delivery has not
+    // been checked.
     let is_admitted = receiver.admits(origin.cause, origin.via, subject)
         && (receiver.reads_shown_subject() || !message.is_delivery());
     if !is_admitted {
@@ -126,7 +129,7 @@ pub(crate) fn may_enter(account: &Account, origin: &Origin<'_>, message: &Messag
 /// Returns the publish right of a request's sender, which the response on `reply` inherits.
 pub(super) fn publish_right(origin: &Origin<'_>, reply: &[u8]) -> PublishRight {
     if is_inbox(reply) {
-        // The right makes no difference for an inbox, and the check takes a lock.
+        // The publish right is irrelevant for an inbox, and determining the right takes a lock.
         return PublishRight::Unknown;
     }
     match origin.client {
@@ -137,16 +140,16 @@ pub(super) fn publish_right(origin: &Origin<'_>, reply: &[u8]) -> PublishRight {
                 Some(_) => PublishRight::Unknown,
             }
         }
-        // The requester behind a link is unknown. But only a server can choose a reserved reply
-        // subject, such as that of flow control.
+        // The requester behind a link is unknown. However, only a server can choose a reserved
+        // reply subject, such as a flow control subject.
         _ if !Sender::Client.may_use_reply(reply) => PublishRight::ReplySubject,
         _ => PublishRight::Unknown,
     }
 }
 
-/// Checks a request that `import` carries to `subject`: a consumer may publish dead letters only where
-/// the requester could publish too. `is_chained` says that the request has come through another import,
-/// so that the imports of `importer` are not those of the requester.
+/// Checks a request that `import` carries to `subject`: a consumer may publish dead letters only
+/// where the requester could publish too. `is_chained` means that the request has come through
+/// another import, so `importer` is not the requester's own account.
 pub(super) fn check_dead_letters(
     import: &ServiceImport,
     importer: &Account,
@@ -160,7 +163,8 @@ pub(super) fn check_dead_letters(
         return Ok(());
     }
     let may_publish = |to: &[u8]| {
-        // An account that may update the exporter's streams could have them republish anywhere.
+        // An account that may update the exporter's streams could configure these streams to
+        // republish to any subject anyway.
         let account_may = importer.id == import.exporter.id
             || is_subset_match(b"$JS.API.STREAM.UPDATE.*", &import.to)
             || (!is_chained && imports_service(importer, &import.exporter, to));

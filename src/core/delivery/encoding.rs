@@ -6,8 +6,8 @@ use crate::peers::{ClientShared, Traits};
 use crate::subscription::Subscription;
 use eventloop::Stager;
 
-/// A request with a longer reply subject triggers a round-trip time measurement for a client that
-/// has none yet, because service latency tracking needs that time.
+/// A request with a longer reply subject triggers a round-trip time measurement for a client whose
+/// round-trip time is not known yet, because service latency tracking needs that time.
 const MEASURED_REPLY_BYTES: usize = 15;
 
 /// Appends the message to the client's stage. Returns the size that the client receives, which

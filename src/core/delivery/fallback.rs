@@ -1,8 +1,8 @@
 //! Handles pull requests and acknowledgements for a consumer that has no leader.
 //!
-//! JetStream holds these messages, and republishes them for the next leader. Only one server may do
-//! so: the client's server, or the server that received the message for a subscription that has
-//! since ended.
+//! JetStream holds these messages, and republishes them for the next leader. Only one server may
+//! hold a message: the client's server, or the server that received the message for a subscription
+//! that has since ended.
 
 use super::{Fanout, Kind, Message, Origin, Share};
 use crate::account::Account;
@@ -13,8 +13,8 @@ use jetstream_api::consumer::subjects::{ANY_ADDRESS, address};
 use std::sync::Arc;
 
 impl Fanout {
-    /// Gives JetStream a message for a consumer that may exist, if the message reaches no leader.
-    /// Returns whether JetStream took it.
+    /// Passes a message to JetStream if the message is for a consumer that may exist, but reaches
+    /// no leader. Returns whether JetStream accepted the message.
     pub(super) fn serve_fallback(
         &mut self,
         stager: &mut Stager,
@@ -50,8 +50,8 @@ impl Fanout {
     }
 }
 
-/// Returns whether a route or gateway (`link` gives the kind) sends this server messages for the
-/// subscription.
+/// Returns whether a route or gateway sends messages for the subscription to this server. `link` is
+/// the kind of link.
 fn is_announced_to(link: Kind, subscription: &Subscription) -> bool {
     match &subscription.to {
         Destination::Internal(endpoint) => !endpoint.is_everywhere(),

@@ -1,8 +1,9 @@
 //! Messages that cross from one account into another.
 //!
-//! This runs on the publisher's thread, as part of the delivery: a subscription that represents an
-//! import is matched like any other, and delivers the message again in the other account. [`Hop`]s
-//! record the services that a message has passed, so that cyclic imports do not loop forever.
+//! This code runs on the publisher's thread, as part of the delivery: a subscription that
+//! represents an import is matched like any other, and delivers the message again in the other
+//! account. [`Hop`]s record the services that a message has passed, so that cyclic imports do not
+//! loop forever.
 
 use super::acknowledgements::{AckReply, acknowledged, destination, reaches_other_consumer};
 use super::admission::{check_dead_letters, may_enter, publish_right};
@@ -53,8 +54,8 @@ pub(super) struct Hop {
 }
 
 impl Fanout {
-    /// Delivers through a subscription that leads into another account. Returns whether anyone got
-    /// the message.
+    /// Delivers through a subscription that leads into another account. Returns whether any
+    /// subscriber received the message.
     #[cold]
     pub(super) fn serve_import(
         &mut self,
@@ -65,8 +66,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // An acknowledgement replaces a stream import, so like a stream import it does not cross
-        // any further import.
+        // An acknowledgement takes the place of a message in a stream import, so it also does not
+        // cross any further import.
         if self.hops.last().is_some_and(|hop| hop.export.is_none()) {
             return false;
         }
@@ -76,7 +77,8 @@ impl Fanout {
                 self.serve_shadow(stager, sub, shadow, origin, message, share)
             }
             Destination::Service(import) => {
-                // A trace that runs here is redirected or ended by `trace_request`.
+                // If this server is tracing the message, `trace_request` redirects or ends the
+                // trace.
                 let is_traced = self.tracer.is_some();
                 confine_trace(&import.exporter, is_traced, message, share, |message, share| {
                     self.serve_request(stager, import, origin, message, share)
@@ -154,8 +156,9 @@ impl Fanout {
                         message.with_reply(&way_back)
                     }
                 };
-                // A stored header would start traces of the message's deliveries. A stream disables the
-                // header of a publish that is traced here, but a mirror or source does not.
+                // If the trace header were stored, every delivery of the message would start a
+                // trace. A stream disables the header of a publish that is traced on this server,
+                // but a mirror or source does not.
                 let is_traced = self.tracer.is_some() && endpoint.stores();
                 confine_trace(importer, is_traced, &message, share, |message, share| {
                     let Some(owned) = with_stream_imports(shadow, message) else {
@@ -182,7 +185,8 @@ impl Fanout {
         taken
     }
 
-    /// Delivers a request to a service of another account. Returns whether anyone got it.
+    /// Delivers a request to a service of another account. Returns whether any subscriber received
+    /// the request.
     fn serve_request(
         &mut self,
         stager: &mut Stager,
@@ -276,7 +280,8 @@ impl Fanout {
         };
 
         let mut info = self.request_info(import, origin);
-        // A stream reads a fast batch's state from the reply subject; a consumer checks its interest.
+        // A stream reads a fast batch's state from the reply subject, and a consumer checks the
+        // interest in the reply subject.
         if self.hops.is_empty() && (message.reply.ends_with(FAST_BATCH_SUFFIX) || is_pull(&subject))
         {
             info.reply = String::from_utf8_lossy(message.reply).into_owned();
@@ -492,7 +497,8 @@ impl Fanout {
         let hop = Hop { export: Some(export.clone()), share: false, info: None, is_stored: false };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
-        // The responder's permissions do not apply in this account, so the requester's do.
+        // The responder's permissions do not apply in this account, so use the requester's
+        // permissions.
         let cause = match response.right {
             // A stream would store a delivery under its shown subject, which the responder chooses.
             _ if message.shown.is_some() => Cause::Answer,
@@ -517,7 +523,7 @@ impl Fanout {
     }
 
     /// Delivers a stream's acknowledgement of an imported message to the publisher's account.
-    /// Returns whether the message was such an acknowledgement, and anyone got it.
+    /// Returns whether the message was such an acknowledgement, and a subscriber received it.
     fn serve_acknowledgement(
         &mut self,
         stager: &mut Stager,
@@ -605,8 +611,8 @@ impl Fanout {
     /// original requestor.
     fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> ClientInfo {
         let Some(client) = origin.client else {
-            // A message that the server sends, even on behalf of an MQTT client, has only an
-            // account to report.
+            // For a message that the server sends, even on behalf of an MQTT client, only the
+            // account can be reported.
             let Some(mut info) = self.hops.last().and_then(|last| last.info.clone()) else {
                 return ClientInfo::in_account(&import.importer_name);
             };
@@ -667,8 +673,9 @@ pub(super) fn through_stream_import<'a, 'o>(
     Some((Origin { cause, via: Via::StreamImport, shows_forbidden, ..*origin }, message))
 }
 
-/// Whether a subject that matches `imported` covers further subjects if JetStream reads it as a
-/// filter. In a publish, `>` is an ordinary token, which `*` matches.
+/// Returns whether a subject that matches `imported` would cover subjects outside `imported` if
+/// JetStream read it as a filter. This is possible because `>` is an ordinary token in a publish,
+/// so `*` matches it.
 pub(super) fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
     subject.contains(&b'>') && !is_subset_match(subject, imported)
 }
@@ -684,7 +691,8 @@ enum TraceEffect {
     Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, responses: Option<Vec<u8>> },
 }
 
-/// The subjects of the exporter that a request's headers may act on, if they have a [`Reach`].
+/// Returns the exporter's subjects that a request's headers may act on, if the headers have a
+/// [`Reach`].
 fn reached_services(
     import: &ServiceImport,
     importer: &Account,
@@ -703,8 +711,8 @@ fn reached_services(
     Some(reach.select(std::iter::once(&*import.to).chain(subjects)))
 }
 
-/// Returns a message for a stream of the importer with the subjects that its headers may act on, if
-/// they have a [`Reach`].
+/// Returns the message for a stream of the importer, extended by the subjects that the message's
+/// headers may act on, if the headers have a [`Reach`].
 fn with_stream_imports(shadow: &Shadow, message: &Message<'_>) -> Option<OwnedMessage> {
     let exporter = &shadow.import.exporter;
     if !shadow.parent.is_of_stream() || shadow.importer.id == exporter.id {

@@ -30,8 +30,8 @@ pub(super) struct LinkTarget<'m> {
 
 pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
 
-/// The maximum number of sums in [`ForwardedTraffic`]. They are searched for each message, and a
-/// thread may serve thousands of accounts between two hand-overs.
+/// The maximum number of sums in [`ForwardedTraffic`]. The limit is needed because the sums are
+/// searched for each message, and a thread may serve thousands of accounts between two hand-overs.
 const MAX_SUMS: usize = 8;
 
 /// The traffic that one thread has sent to other servers and not yet added to the shared counters.
@@ -92,7 +92,8 @@ pub(super) fn add_link<'m>(
     match targets.iter_mut().find(is_same) {
         Some(target) => {
             target.queues.extend(queue);
-            // The link gets one copy, and a literal subscription may be waiting for a delivery.
+            // The link gets only one copy. Prefer a literal subscription, because its subscriber
+            // may be waiting for a delivery.
             if origin.shows_forbidden && !subject_has_wildcard(filter_of(subscription)) {
                 target.subscription = Some(subscription);
             }
@@ -156,8 +157,8 @@ pub(super) fn target(subscription: &Subscription) -> Target<'_> {
 }
 
 impl LinkTarget<'_> {
-    /// See [`Message::concealed_from`]. Our servers get the mark instead, and decide for each of their
-    /// own receivers.
+    /// See [`Message::concealed_from`]. Servers of this implementation get the mark instead, and
+    /// then decide separately for each of their receivers.
     #[inline]
     fn concealed<'a>(
         &self,
@@ -185,7 +186,7 @@ impl Fanout {
         std::mem::take(&mut self.forwarded.total)
     }
 
-    /// Sends the message on these connections. Returns whether any of them took it.
+    /// Sends the message on these connections. Returns whether any connection accepted the message.
     #[inline]
     pub(super) fn forward(
         &mut self,

@@ -1,4 +1,5 @@
-//! A message that owns its payload, for when its headers differ from those it arrived with.
+//! A message that owns its payload. Used when the message's headers must differ from the received
+//! headers.
 
 use super::{Message, Share};
 use crate::account::Account;
@@ -51,8 +52,8 @@ impl OwnedMessage {
 /// Calls `deliver` with a message that enters `account`, with its trace disabled unless
 /// `allow_trace` is set.
 ///
-/// Otherwise the next server would publish a trace to the message's trace destination, in whichever
-/// account the message is by then.
+/// Otherwise the next server would publish a trace to the message's trace destination, in the
+/// account that the message has reached by then.
 pub(super) fn confine_trace<R>(
     account: &Account,
     allow_trace: bool,

@@ -73,8 +73,8 @@ impl<'a> QueueLookups<'a> {
         self.chosen_index.get_or_init(|| self.chosen.iter().copied().collect()).contains(group)
     }
 
-    /// Returns whether the member is a link to which the message must not be forwarded solely for
-    /// its queue groups.
+    /// Returns whether the member is a link to which the message must not be forwarded if queue
+    /// groups are the only reason to forward it.
     pub(super) fn bars_detour(&self, member: &Subscription, detours: Detours) -> bool {
         member.link().is_some_and(|link| {
             detours.is_exhausted() || (!link.takes_detours() && self.has_plain(link.id))

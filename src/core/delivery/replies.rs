@@ -1,13 +1,13 @@
-//! Delivery to reply inboxes from the server's own threads, without writing to anything that those
-//! threads share.
+//! Delivers messages from the server's own threads to reply inboxes, without writing to memory that
+//! these threads share.
 //!
 //! Every publish acknowledgement has a unique subject, so it always misses the match cache, and
 //! matching takes the sublist's read lock. This cache keeps one result for a whole inbox instead
 //! ([`sublist::inbox_of`]), until the account's subscriptions change.
 //!
-//! One client often gets acknowledgements from several shards through one subscription. So its
-//! deliveries are counted here, and added to the subscription before they are handed over
-//! ([`Fanout::count_replies`]).
+//! One client often gets acknowledgements from several shards through one subscription. The
+//! deliveries are therefore counted in this cache, and added to the subscription's count before the
+//! messages are handed over ([`Fanout::count_replies`]).
 
 use super::{CACHE_ENTRIES, DeliveryOutcome, Fanout, Message, Origin, Share, slot_of};
 use crate::account::Account;
@@ -91,7 +91,7 @@ impl ReplyEntry {
 }
 
 impl Fanout {
-    /// Like [`Fanout::deliver`], for a thread that sends mostly replies. It must call
+    /// Like [`Fanout::deliver`], for a thread that sends mostly replies. The thread must call
     /// [`Fanout::count_replies`] before each hand-over.
     pub fn deliver_reply(
         &mut self,
@@ -161,8 +161,8 @@ impl Fanout {
     /// subject has a subscriber on this or another server. Takes no lock; `false` means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.cached_matches(account, subject).is_some_and(|matches| {
-            // For the response of a service, the requester's subscriptions in another account
-            // decide.
+            // For the response of a service, the result depends on the requester's subscriptions in
+            // another account.
             let is_response = |sub: &Arc<Subscription>| matches!(sub.to, Destination::Responses(_));
             steps::add(matches.plain().len());
             !matches.is_empty() && !matches.plain().iter().any(is_response)

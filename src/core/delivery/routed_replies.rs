@@ -2,8 +2,8 @@
 //! cluster.
 //!
 //! The requester's server forwards a message with a routing prefix to all clusters, including this
-//! one. So a message either takes only that route, or is delivered as usual. Doing both would
-//! duplicate the message.
+//! cluster. A message therefore either takes only the remembered route, or is delivered as usual.
+//! Doing both would duplicate the message.
 //!
 //! Invariant: a requester may name any reply subject, so the route must not divert other
 //! publishers' messages from their receivers. For those messages, the route's link is only one more
@@ -54,7 +54,8 @@ impl Fanout {
             && self.any_match(account, request, |sub| is_of_publisher(sub, origin, has_crossed))
     }
 
-    /// Whether a receiver of `subject` could miss a message that another cluster passes back.
+    /// Returns whether a local receiver of `subject` could miss the message if the message only
+    /// took the route, and came back from the other cluster.
     pub fn needs_local_delivery(&mut self, account: &Account, subject: &[u8]) -> bool {
         self.any_match(account, subject, is_part_of_server)
     }
@@ -112,7 +113,7 @@ fn is_part_of_server(sub: &Subscription) -> bool {
     matches!(sub.to, Destination::Internal(_) | Destination::Service(_) | Destination::Responses(_))
 }
 
-/// Whether the subscription leads to the publisher. `has_crossed` says that the publisher is in
+/// Whether the subscription leads to the publisher. `has_crossed` means that the publisher is in
 /// another account.
 fn is_of_publisher(sub: &Subscription, origin: &Origin<'_>, has_crossed: bool) -> bool {
     match &sub.to {
@@ -121,7 +122,7 @@ fn is_of_publisher(sub: &Subscription, origin: &Origin<'_>, has_crossed: bool) -
         // One internal client may respond to a request that another internal client received.
         Destination::Internal(_) => !origin.kind.is_connection(),
         Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => has_crossed,
-        // The responder's own server adds the prefix.
+        // The responder's own server adds the routing prefix.
         Destination::Link(_) => false,
     }
 }

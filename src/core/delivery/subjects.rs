@@ -34,7 +34,8 @@ impl<'a> Message<'a> {
         self.routed.0
     }
 
-    /// The subject that subscribers see: the shown one if there is one, or else the routed one.
+    /// Returns the subject that subscribers see: the shown subject if the message has one,
+    /// otherwise the routed subject.
     #[inline]
     pub fn shown_as(&self) -> &'a [u8] {
         self.shown.map_or(self.routed.0, |shown| shown.0)
@@ -114,8 +115,9 @@ impl<'a> Message<'a> {
         Some(self.as_publish())
     }
 
-    /// Whether this is a delivery whose sender could not have published on the shown subject through a
-    /// service import of `sender` from `exporter`. The routed subject must be that of `exporter`.
+    /// Whether this is a delivery whose sender could not have published on the shown subject
+    /// through a service import of `sender` from `exporter`. The routed subject must be the subject
+    /// in the account `exporter`.
     pub(super) fn exceeds_service_imports(&self, sender: &Account, exporter: &Account) -> bool {
         if sender.id == exporter.id {
             return false;
@@ -148,7 +150,7 @@ fn covers(imported: &[u8], subject: &[u8]) -> bool {
 /// A receiver of a delivery.
 #[derive(Clone, Copy)]
 pub(super) enum Listener<'a> {
-    /// A subscriber with this subject, on this server or on another.
+    /// A subscriber with this subject, on this server or on another server.
     Filter(&'a [u8]),
     /// An internal client.
     Internal(&'a Endpoint),

@@ -1,7 +1,7 @@
-//! The messages that one delivering thread has for one inbox, packed into one buffer.
+//! A batch holds the messages from one delivering thread to one inbox, packed into one buffer.
 //!
 //! Layout of a message in the buffer: subject, reply, header, body, without separators. A large
-//! message keeps header and body in the read block they arrived in.
+//! message keeps header and body in the read block in which they arrived.
 
 use super::client::Endpoint;
 use crate::account::Account;
@@ -63,9 +63,9 @@ pub struct Batch {
 /// A message that was received.
 #[derive(Clone, Copy)]
 pub struct ReceivedMessage<'a> {
-    /// The subscription that matched. It may have ended since.
+    /// The subscription that matched. The subscription may have ended in the meantime.
     pub subscription: &'a Arc<Subscription>,
-    /// The kind of connection or internal client that sent it.
+    /// The kind of connection or internal client that sent the message.
     pub kind: Kind,
     /// The client connection that sent the message, if the client is connected to this server.
     pub client: Option<&'a Arc<ClientShared>>,
@@ -90,7 +90,7 @@ impl<'a> ReceivedMessage<'a> {
         self.endpoint().map_or(0, |endpoint| endpoint.tag)
     }
 
-    /// The account it was delivered in.
+    /// Returns the account in which the message was delivered.
     pub fn account(&self) -> Option<&'a Arc<Account>> {
         self.endpoint().map(|endpoint| endpoint.client.account())
     }
@@ -261,7 +261,8 @@ impl Batch {
         self.items.is_empty()
     }
 
-    /// The id of the account in which all its messages were delivered; `None` if there are several.
+    /// Returns the id of the account in which all messages of the batch were delivered, or `None`
+    /// if the batch covers several accounts.
     pub fn account(&self) -> Option<u32> {
         self.account
     }
@@ -289,7 +290,7 @@ impl Batch {
         }
     }
 
-    /// The messages, in order; none before the batch is sealed.
+    /// Returns the messages in order. The iterator is empty until the batch is sealed.
     pub fn iter(&self) -> impl Iterator<Item = ReceivedMessage<'_>> {
         self.iter_from(0)
     }
@@ -331,7 +332,7 @@ impl Batch {
 
     /// Empties the batch. Returns whether its buffers are small enough to reuse.
     pub(super) fn clear(&mut self) -> bool {
-        // If slices of the buffer are still held, the next batch needs a new one.
+        // If slices of the buffer are still held, the next batch needs a new buffer.
         let frozen = std::mem::take(&mut self.frozen);
         self.data = frozen.try_into_mut().map(Vec::from).unwrap_or_default();
         self.data.clear();

@@ -13,7 +13,8 @@ use jetstream_api::admission::{Cause, Receiver, Via};
 use jetstream_api::reserved::Sender;
 use std::sync::Arc;
 
-/// A server component as publisher and subscriber in one account. It never gets its own messages.
+/// A server component as publisher and subscriber in one account. The client never receives its own
+/// messages.
 pub struct Client {
     id: u64,
     kind: Kind,
@@ -172,12 +173,12 @@ impl Client {
         &self.inbox
     }
 
-    /// The origin of the messages that it publishes.
+    /// Returns the origin of the messages that the client publishes.
     pub fn origin(&self, cause: Cause) -> Origin<'static> {
         Origin::internal(self.kind, self.id, cause)
     }
 
-    /// Subscribes as a [`Receiver::Inbox`], which takes responses and executes nothing.
+    /// Subscribes as a [`Receiver::Inbox`], which receives responses and does not execute commands.
     ///
     /// # Errors
     /// The subject is invalid, or the account's sublist is full.
@@ -233,11 +234,12 @@ impl Endpoint {
         self.options.is_everywhere
     }
 
-    /// Returns whether the subscription belongs to a stream whose shard has fallen behind the
+    /// Returns whether the subscription belongs to a stream whose shard cannot keep up with the
     /// senders that cannot be paused.
     pub(crate) fn is_backed_up(&self) -> bool {
         let Client { inbox, account, .. } = &*self.client;
-        // Another account may keep the inbox full indefinitely.
+        // Require queued bytes of this account, because another account may keep the inbox full
+        // indefinitely.
         self.stores()
             && inbox.unpaused_bytes() > INBOX_HOLD_BYTES
             && inbox.pending_bytes_of(account) > 0
@@ -261,7 +263,8 @@ impl Endpoint {
         }
 
         // Other streams count too, because a consumer could deliver the stored message to them. The
-        // facts may lack streams that were assigned before this server had loaded the account.
+        // stream facts may be missing streams that were assigned before this server had loaded the
+        // account.
         let account = &self.client.account;
         let mut matches = Matches::new();
         account.sublist().match_into(shown, &mut matches);
@@ -305,7 +308,7 @@ impl Endpoint {
         }
         let unanswered;
         let message = if self.stores() && message.is_delivery() {
-            // A stream's acknowledgement means nothing to a consumer.
+            // A consumer has no use for a stream's publish acknowledgement.
             unanswered = message.with_reply(b"");
             &unanswered
         } else {

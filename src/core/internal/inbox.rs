@@ -17,18 +17,21 @@ pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
 /// A shard serves accounts round robin, so a full shard inbox does not pause an account that has at
 /// most this many bytes queued.
 const LIGHT_ACCOUNT_BYTES: usize = 256 * 1024;
-/// Beyond this size the inbox pauses all accounts, because there may be many light accounts.
+/// Beyond this size the inbox pauses all accounts, because many accounts with small queues can
+/// still fill the inbox.
 const INBOX_HOLD_ALL_BYTES: usize = 4 * INBOX_HOLD_BYTES;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
-/// When senders that are not paused have queued this much, an inbox refuses messages for streams
-/// from routes and gateways. The value is the Go server's limit for the queue of a stream, and
-/// leaves room for acknowledgements, requests and the server's own threads during such a flood.
+/// When the senders that cannot be paused have queued this many bytes, an inbox refuses messages
+/// that routes and gateways deliver for streams. The value is the Go server's limit for the queue
+/// of a stream, and leaves room for acknowledgements, requests and the server's own threads during
+/// such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
 /// The corresponding limit for an account that has at most [`INBOX_HOLD_BYTES`] queued, and is
 /// therefore not causing the flood.
 const INBOX_REFUSE_BYSTANDERS_BYTES: usize = 192 * 1024 * 1024;
-/// When senders that are not paused have queued this much, an inbox refuses all their messages.
+/// When the senders that cannot be paused have queued this many bytes, an inbox refuses all their
+/// messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 /// The number of empty batches that an inbox keeps for reuse.
 const FREE_KEPT: usize = 16;
@@ -47,22 +50,22 @@ struct InboxState {
     /// have been processed. A connection resumes then at the latest, because senders that are not
     /// paused may keep the inbox full indefinitely.
     waiters: VecDeque<(u64, Waiter)>,
-    /// Watches whose interest changed; each is here at most once.
+    /// The watches whose interest has changed. Each watch is listed at most once.
     changed: Vec<Arc<Watch>>,
     woken: bool,
     closed: bool,
-    /// One of several owners is working and checks the inbox again before it leaves, so no other
-    /// owner has to be woken.
+    /// One of the owner threads is working, and will check the inbox again before it sleeps, so no
+    /// other owner has to be woken.
     attended: bool,
-    /// The sleeping owners. The last one to fall asleep is woken first, because its stack and data
-    /// are still in the CPU caches.
+    /// The sleeping owners. The owner that fell asleep last is woken first, because its stack and
+    /// data are still in the CPU caches.
     asleep: Vec<Arc<Condvar>>,
     /// An owner was woken and has not run yet. That owner counts as attending, so that no other
     /// owner is woken.
     called: bool,
     /// When to wake the owner that handles deadlines.
     deadline: Option<Instant>,
-    /// The owners cannot take messages for now, so queued batches wake none of them. See
+    /// The owners cannot take messages for now, so queued batches wake no owner. See
     /// [`Inbox::defer`].
     deferred: bool,
 }
@@ -128,7 +131,8 @@ pub struct Inbox {
     /// For a priority inbox: the inbox that its owners wait on.
     main: Weak<Inbox>,
     /// A priority inbox pauses routes and gateways instead of refusing their messages: votes and
-    /// confirmations must not be dropped, and its owners read it however congested they are.
+    /// confirmations must not be dropped, and the owners read the priority inbox even when they are
+    /// overloaded.
     is_priority: bool,
 }
 
@@ -252,8 +256,8 @@ impl Inbox {
         }
     }
 
-    /// For an inbox with several owners: waits until there is work that no other owner attends to,
-    /// for at most `max_idle`, and makes the caller the attending owner.
+    /// For an inbox with several owners: waits up to `max_idle` for work that no other owner is
+    /// handling, and makes the caller the attending owner.
     pub fn wait_for_turn(&self, max_idle: Option<Duration>) -> Turn {
         let wakeup = Arc::new(Condvar::new());
         let mut timed_out = false;
@@ -329,7 +333,8 @@ impl Inbox {
         state.attended = false;
         state.woken |= more;
         if state.closed {
-            // Owners that slept only because another was attending must see the close.
+            // Wake the owners that slept only because another owner was attending, so that they
+            // notice that the inbox is closed.
             Self::wake_all(state);
         } else if state.has_work() {
             self.notify(state);
@@ -435,7 +440,8 @@ impl Inbox {
         }
     }
 
-    /// Stops accepting messages. The owner still gets the queued ones, and then [`Wake::Closed`].
+    /// Stops accepting messages. The owner still gets the queued messages, and then
+    /// [`Wake::Closed`].
     pub fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         if let Some(priority) = &self.priority {
@@ -462,9 +468,9 @@ impl Inbox {
 
     /// Watches the interest in a literal subject of an account: plain subscriptions, or those of
     /// one queue group. Changes are read with [`Inbox::take_changed`]. The current state is
-    /// reported as the first change, and of several changes only the latest is reported. For an
-    /// MQTT deliver subject, a gap in the interest is always reported, because it means that the
-    /// session has a new connection.
+    /// reported as the first change, and several unread changes are reported as the latest state
+    /// only. For an MQTT deliver subject, a gap in the interest is always reported, because it
+    /// means that the session has a new connection.
     ///
     /// # Errors
     /// Returns an error if the subject has wildcards.

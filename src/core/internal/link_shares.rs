@@ -1,9 +1,9 @@
 //! Each account's share of a congested route or gateway, for the deliveries of its consumers.
 //!
-//! A link is one queue for many accounts and their RAFT groups, and a consumer can fill it without
-//! any client's effort. A low limit on the queue itself would let publishers starve all consumers.
-//! So each account may add [`SHARE_BYTES`] while the link writes the bytes that were already
-//! queued.
+//! A link is a single queue for many accounts and their RAFT groups, and a consumer can fill that
+//! queue although no client is sending. A low limit on the queue itself would let publishers starve
+//! all consumers. Instead, each account may add [`SHARE_BYTES`] while the link writes the bytes
+//! that were already queued.
 
 use std::collections::BTreeMap;
 

@@ -4,9 +4,8 @@
 //! Each component is a thread with one [`Inbox`]. It subscribes as an internal [`Client`] in any
 //! number of accounts, with its own tag for each subscription. The delivering thread copies
 //! matching messages into a [`Batch`], which reaches the inbox at the end of the read batch, at the
-//! cost of one lock and at most one wake-up. The component publishes through its [`Publisher`], a
-//! delivery context like a reactor's: messages are staged, and handed over before the thread waits
-//! again.
+//! cost of one lock and at most one wake-up. The component publishes through its [`Publisher`]. As
+//! on a reactor, messages are staged first, and handed over before the thread waits again.
 //!
 //! All queues are bounded. A full inbox pauses the clients and leafnodes that filled it until its
 //! owner has caught up ([`INBOX_HOLD_BYTES`]); a JetStream shard's inbox does not pause accounts

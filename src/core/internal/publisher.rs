@@ -148,7 +148,7 @@ impl Publisher {
         let size = header.len() + body.len();
         self.link_shares.get_mut().charge(account.id, subject.len() + reply.len() + size);
 
-        // Written in place: moving freshly written digits stalls the processor.
+        // Write the digits in place, because moving freshly written bytes stalls the processor.
         let mut of_size = itoa::Buffer::new();
         let mut of_header = itoa::Buffer::new();
         let size_digits = of_size.format(size);
@@ -227,8 +227,8 @@ impl Publisher {
         })
     }
 
-    /// Returns whether sending `bytes` more to `subject` would bring a link close to being closed
-    /// as a slow consumer. If so, this function records a drop, and the caller must drop the
+    /// Returns whether sending another `bytes` bytes to `subject` would put a link at risk of being
+    /// closed as a slow consumer. If so, this function records a drop, and the caller must drop the
     /// message.
     pub fn would_overrun_link(&self, account: &Account, subject: &[u8], bytes: usize) -> bool {
         let limit =
@@ -275,7 +275,7 @@ impl Publisher {
                 && bytes > HOLD_ABOVE_BYTES
                 && !heavy.iter().any(|known| Arc::ptr_eq(known, egress))
             {
-                // Only the shards ever take the list.
+                // Only the JetStream shards ever take this list.
                 heavy.retain(|known| !known.is_closed());
                 heavy.push(egress.clone());
             }

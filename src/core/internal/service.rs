@@ -57,8 +57,8 @@ impl Context {
     }
 }
 
-/// A queue of commands from other threads to a server component. It is bounded because the senders
-/// are few and wait for their results.
+/// A queue of commands from other threads to a server component. The queue needs no explicit limit,
+/// because the senders are few and wait for their results.
 pub struct CommandQueue<T> {
     commands: Mutex<Vec<T>>,
     inbox: Arc<Inbox>,

@@ -2,8 +2,9 @@
 //! `callout`. Tenants control both the amount of work and the cost of each item.
 //!
 //! Each account has a queue and a debt. The debt is the time that the account's work has taken,
-//! plus the time that sending its replies takes at a fixed rate. The account whose debt ends first
-//! is served next, and an account with more than [`MAX_DEBT`] has to wait.
+//! plus the time that sending its replies takes at a fixed rate. The debt decreases as time passes.
+//! The account whose debt ends first is served next, and an account whose debt exceeds [`MAX_DEBT`]
+//! has to wait.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ pub struct TenantQueues<T> {
 }
 
 struct Tenant<T> {
-    /// The work, each piece with its bytes.
+    /// The work items, each with its size in bytes.
     queue: VecDeque<(T, usize)>,
     queued_bytes: usize,
     debt_ends: Instant,
@@ -41,7 +42,8 @@ impl<T> TenantQueues<T> {
         TenantQueues { tenants: HashMap::new(), order: BTreeSet::new(), max_bytes }
     }
 
-    /// Queues work that holds `bytes` of texts. Returns whether the account had room for it.
+    /// Queues a work item whose strings take `bytes` bytes. Returns whether the account's queue had
+    /// room for the item.
     pub fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
         let bytes = bytes + ITEM_BYTES;
         let queued = self.tenants.get(&account).map_or(0, |tenant| tenant.queued_bytes);

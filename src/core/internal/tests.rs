@@ -30,7 +30,8 @@ fn outgoing<'a>(subject: &'a str, body: &'a str) -> OutgoingMessage<'a> {
     }
 }
 
-/// Publishes as an application would, staged with others of its read batch.
+/// Publishes like an application: the message is staged together with the other messages of its
+/// read batch.
 fn publish(fanout: &mut Fanout, stager: &mut Stager, account: &Account, body: &Bytes) -> bool {
     let message = Message {
         routed: RoutedSubject(b"orders.new"),
@@ -469,7 +470,8 @@ fn the_owner_that_handles_deadlines_wakes_at_the_earliest_deadline() {
     assert!(!inbox.wait_for_deadline());
 }
 
-/// Every reply used to take the sublist's read lock, whose cache line all shards then wrote.
+/// Regression test: every reply took the sublist's read lock, so all shards wrote to the lock's
+/// cache line.
 #[test]
 fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
     let server = server();
@@ -524,8 +526,8 @@ fn priority_messages_are_read_while_the_others_are_deferred() {
     assert!(inbox.priority().is_closed());
 }
 
-/// A hit in a thread's cache used to clone the sublist's result, so all threads wrote one reference
-/// count.
+/// Regression test: a hit in a thread's cache cloned the sublist's result, so all threads wrote to
+/// the same reference count.
 #[test]
 fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
     let server = server();

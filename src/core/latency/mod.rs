@@ -1,9 +1,10 @@
 //! Latency tracking for exported services.
 //!
-//! [`sampling`] picks requests to a service with `latency`, and their state is [`TrackedRequest`] beside
-//! the pending response. When the response arrives or the request fails, a [`Measurement`] goes to
-//! the system account's thread, which publishes it in the service's account. No measurement is
-//! built if its subject has no subscribers.
+//! [`sampling`] selects some of the requests to a service that has the `latency` option. The state
+//! of a selected request is a [`TrackedRequest`], which is stored with the pending response. When
+//! the response arrives or the request fails, a [`Measurement`] goes to the system account's
+//! thread, which publishes it in the service's account. No measurement is built if its subject has
+//! no subscribers.
 //!
 //! Responses of internal clients are not measured, as in the Go server.
 

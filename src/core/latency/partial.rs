@@ -59,7 +59,7 @@ impl SentMeasurement {
         format!("$SYS.LATENCY.M2.{name}").into_bytes()
     }
 
-    /// Serialises it with that event id.
+    /// Serialises the measurement as an event with the given id.
     pub fn into_json(mut self, id: String) -> Vec<u8> {
         self.m2.id = id;
         // Plain structures in memory always serialise.
@@ -90,7 +90,7 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Whether a reply subject says that its request is measured.
+    /// Returns whether a reply subject has the suffix that marks a measured request.
     pub(crate) fn is_measured(reply: &[u8]) -> bool {
         reply.starts_with(b"_R_.") && reply.ends_with(b".T") && reply.len() <= MAX_REPLY_BYTES
     }

@@ -1,4 +1,4 @@
-//! The events of a message trace. Field order is that of the JSON.
+//! The events of a message trace. The fields are declared in their JSON order.
 
 use super::HeaderMap;
 use crate::events::ServerInfo;
@@ -13,7 +13,7 @@ pub(crate) struct ServerTrace {
     pub server: ServerInfo,
     /// The message.
     pub request: TracedRequest,
-    /// The number of servers that it was forwarded to.
+    /// The number of servers that the message was forwarded to.
     #[serde(skip_serializing_if = "is_default")]
     pub hops: u32,
     /// The events, in order.

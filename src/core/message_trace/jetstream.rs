@@ -1,7 +1,7 @@
 //! Traces of messages that streams store.
 //!
-//! A stream stores a message on another thread. Whichever finishes last sends the trace: the
-//! delivering thread or the storing one.
+//! A stream stores a message on another thread. The trace is sent by the delivering thread or by
+//! the storing thread, whichever finishes last.
 
 use super::Tracer;
 use super::events::{Detail, Event};
@@ -56,7 +56,7 @@ impl StorageTrace {
     }
 }
 
-/// A stream's handle for reporting on a traced message. Only one of its copies may report.
+/// A stream's handle for reporting on a traced message. Only one clone of the handle may report.
 #[derive(Clone)]
 pub struct Storage {
     storing: Arc<StorageTrace>,

@@ -1,8 +1,9 @@
-//! Message tracing: reports the path of one message to the subject that a header names.
+//! Message tracing: reports the path of a message, and publishes the report on the subject that a
+//! header of the message names.
 //!
 //! [`trigger`] reads the headers; a [`Tracer`] accompanies the message through the delivery path
 //! and records what happens to it; [`events`] defines the report. An untraced message costs one
-//! scan of its header names, and a message without headers nothing.
+//! scan of its header names, and a message without headers has no overhead.
 
 pub(crate) mod events;
 pub(crate) mod jetstream;
@@ -72,7 +73,7 @@ impl AccountDestination {
 pub enum DeliveryFailure {
     /// The subscription belongs to the publisher, which has disabled echo.
     NoEcho,
-    /// The subscriber's permissions deny it.
+    /// The subscriber's permissions deny the message.
     Denied,
     /// The subscription has ended.
     Closed,
@@ -141,22 +142,22 @@ pub struct Tracer {
     events: Vec<Event>,
     /// The unused part of [`MAX_EVENT_BYTES`].
     room_bytes: usize,
-    /// The number of events that had no room.
+    /// The number of events that were omitted because of the size limit.
     omitted_events: usize,
     /// The subject of the subscription in the exporter's account, while the message is being
     /// delivered in an importing account.
     imported: Option<String>,
     /// The hop id of this server, such as `1.2`; empty on the first server.
     hop: String,
-    /// The number of servers that it was forwarded to from here.
+    /// The number of servers to which this server has forwarded the message.
     hops: u32,
     /// The state of the reports from the streams that store the message.
     storing: Option<Arc<StorageTrace>>,
 }
 
 impl Tracer {
-    /// Begins the trace of a message, if its headers ask for one. `may_publish` tells whether its
-    /// sender may publish to a subject; `random` is below 100.
+    /// Begins the trace of a message, if the message's headers request a trace. `may_publish`
+    /// returns whether the sender may publish to a subject; `random` is below 100.
     pub fn begin(
         from: Ingress<'_>,
         account: &Arc<Account>,
@@ -288,7 +289,7 @@ impl Tracer {
     }
 
     /// Records a request to a service of the system account, which does not allow tracing. Returns
-    /// whether the message ends here.
+    /// whether the message must not be delivered any further.
     pub(crate) fn requested_of_system(&mut self, subject: &[u8]) -> bool {
         let system = self.system.clone();
         self.requested(&system, subject, subject);
@@ -422,7 +423,7 @@ pub struct Trace {
     pub account: Arc<Account>,
     /// The subject.
     pub destination: String,
-    /// The header; empty if it needs none.
+    /// The header block, or empty if the trace needs no header.
     pub header: Vec<u8>,
     /// The body.
     pub body: Vec<u8>,

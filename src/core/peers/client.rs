@@ -35,11 +35,11 @@ pub struct Details {
     pub lang: Box<str>,
     /// Version of the client library.
     pub version: Box<str>,
-    /// The user it was authenticated as, as monitoring shows it.
+    /// The user that the client authenticated as, in the form that monitoring shows.
     pub user: String,
-    /// Name of its account.
+    /// The name of the client's account.
     pub account: String,
-    /// Whether it understands asynchronous INFO.
+    /// The client's protocol level, which shows whether the client understands asynchronous INFO.
     pub protocol: i64,
     /// The connection's user JWT. Boxed, since most connections have none.
     pub token: Option<Box<UserToken>>,
@@ -68,8 +68,9 @@ const TAKES_ASYNC_INFO: u16 = 64;
 const HAS_ENDED: u16 = 128;
 const OWNS_PULLS: u16 = 256;
 
-/// A client gets no round-trip PING this soon after it was accepted, unless it has had its first
-/// PONG: many libraries expect that PONG before anything else.
+/// The server sends no PING to measure the round-trip time for this long after it has accepted a
+/// client, unless the client has received its first PONG. Many client libraries expect that PONG
+/// before anything else.
 const NO_PING_BEFORE: Duration = Duration::from_secs(2);
 
 /// The flags of a connection that delivery needs, read once per message.
@@ -87,7 +88,7 @@ impl Traits {
         self.0 & HOLDS_DENIED != 0
     }
 
-    /// Some of its subscriptions have shadows in other accounts.
+    /// Returns whether some of the connection's subscriptions have shadows in other accounts.
     pub fn has_shadows(self) -> bool {
         self.0 & HAS_SHADOWS != 0
     }
@@ -147,7 +148,7 @@ pub struct ClientShared {
     pub kind: ConnectionType,
     /// The server.
     pub server: Arc<ServerCore>,
-    /// When it was accepted.
+    /// When the connection was accepted.
     pub start: SystemTime,
     /// The bits of `Traits`, read for every message.
     traits: AtomicU16,
@@ -241,7 +242,7 @@ impl ClientShared {
         ClientShared { kind, ..self }
     }
 
-    /// Whether it is a leafnode, as services and monitoring see it.
+    /// Returns whether this entry represents a leafnode to services and monitoring.
     pub fn is_leafnode(&self) -> bool {
         matches!(self.kind, ConnectionType::Leafnode | ConnectionType::LeafnodeWs)
     }
@@ -251,7 +252,7 @@ impl ClientShared {
         if self.is_leafnode() { "Leafnode" } else { "Client" }
     }
 
-    /// Whether it is connected over WebSocket.
+    /// Returns whether the client is connected over WebSocket.
     pub fn is_websocket(&self) -> bool {
         matches!(self.kind, ConnectionType::Websocket | ConnectionType::MqttWs)
     }
@@ -279,7 +280,7 @@ impl ClientShared {
 
     /// Records the client's address from the PROXY header.
     pub fn set_proxied(&self, peer: SocketAddr) {
-        // A connection has one header; a second address would be a defect of the caller.
+        // A connection has only one PROXY header, so a second call would be a bug in the caller.
         let _ = self.proxied.set(Box::new(peer));
     }
 
@@ -288,7 +289,7 @@ impl ClientShared {
         self.proxy_key.get().map(|key| &**key)
     }
 
-    /// Records the key of the trusted proxy; a connection comes through only one.
+    /// Records the key of the trusted proxy; a connection passes through at most one proxy.
     pub fn set_proxy_key(&self, key: &str) {
         self.proxy_key.get_or_init(|| key.into());
     }
@@ -328,8 +329,8 @@ impl ClientShared {
         self.set_trait(TAKES_HEADERS, on);
     }
 
-    /// Returns whether the client gets asynchronous INFO. This requires that its CONNECT asked for
-    /// it, and that the client has been sent its first PONG.
+    /// Returns whether the client gets asynchronous INFO. The client's CONNECT must have requested
+    /// asynchronous INFO, and the server must have sent the first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.traits.load(Ordering::Relaxed) & TAKES_ASYNC_INFO != 0
     }
@@ -339,9 +340,9 @@ impl ClientShared {
         self.set_trait(TAKES_ASYNC_INFO, true);
     }
 
-    /// Replaces the permissions that deliveries are checked against. Requests that were received
-    /// before can still be answered, if the permissions allow answers at all. With `checks_reads`,
-    /// the client receives only messages whose subjects it may subscribe to.
+    /// Replaces the permissions that deliveries are checked against. The client can still answer
+    /// requests that it received earlier, provided that the new permissions allow responses. With
+    /// `checks_reads`, the client receives only messages whose subjects it may subscribe to.
     pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>, checks_reads: bool) {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
         let holds = checks_reads || (permissions.is_some() && self.traits().holds_denied());
@@ -501,18 +502,18 @@ impl ClientShared {
         self.subscriptions.lock().by_id.find(self.hash(sid), |s| s.sid() == sid).cloned()
     }
 
-    /// How many subscriptions it has.
+    /// Returns the number of the connection's subscriptions.
     pub fn subscription_count(&self) -> usize {
         self.subscriptions.lock().by_id.len()
     }
 
-    /// All its subscriptions.
+    /// Returns all subscriptions of the connection.
     pub fn subscriptions(&self) -> Vec<Arc<Subscription>> {
         self.subscriptions.lock().by_id.iter().cloned().collect()
     }
 
-    /// Returns its subscriptions for monitoring, without blocking the connection for the whole
-    /// scan. Concurrent changes may or may not be included.
+    /// Returns the connection's subscriptions for monitoring, without blocking the connection for
+    /// the whole scan. Concurrent changes may or may not be included.
     pub fn scan_subscriptions(&self) -> Vec<Arc<Subscription>> {
         'again: for _ in 0..MAX_SCAN_RESTARTS {
             let mut all = Vec::new();
@@ -638,7 +639,7 @@ impl ClientShared {
         f(&mut self.details.lock());
     }
 
-    /// Changes the label that its log lines carry.
+    /// Changes the label that the connection's log lines carry.
     pub fn update_label(&self, f: impl FnOnce(&mut ConnectionLabel)) {
         f(&mut self.label.lock());
     }

@@ -1,5 +1,5 @@
 //! The description of a client connection in events, in requests to services of other accounts and
-//! in latency measurements. Field order is that of the JSON.
+//! in latency measurements. The fields are declared in their JSON order.
 
 use super::ClientShared;
 use crate::account::Account;

@@ -1,9 +1,9 @@
 //! Closed connections, as `/connz` shows them.
 //!
-//! A [`ClosedClient`] holds copies of what is shown and nothing else of the connection, so that
-//! permissions, subscriptions and queues are freed when the connection ends. [`ClosedClients`] is
-//! bounded in number (`max_closed_clients`) and in bytes, because clients control the size of
-//! names, tokens and subscriptions.
+//! A [`ClosedClient`] holds only copies of the fields that monitoring shows, so that permissions,
+//! subscriptions and queues are freed when the connection ends. [`ClosedClients`] is bounded in
+//! number (`max_closed_clients`) and in bytes, because clients control the size of names, tokens
+//! and subscriptions.
 
 use crate::peers::client::{ClientShared, Details};
 use crate::peers::token::UserToken;
@@ -33,7 +33,7 @@ pub struct ClosedClient {
     pub peer: SocketAddr,
     /// When the connection was accepted.
     pub start: SystemTime,
-    /// When it ended.
+    /// When the connection ended.
     pub stop: SystemTime,
     /// When the last message went either way.
     pub last_activity: SystemTime,
@@ -54,9 +54,9 @@ pub struct ClosedClient {
     /// The TLS version, the cipher suite, and whether the handshake came first, if the connection
     /// used TLS.
     pub tls: Option<(&'static str, String, bool)>,
-    /// The key of the trusted proxy that vouched for it.
+    /// The key of the trusted proxy that vouched for the connection.
     pub proxy_key: Option<Box<str>>,
-    /// How many subscriptions it had.
+    /// The number of subscriptions that the connection had.
     pub subscription_count: usize,
     /// The connection's subscriptions, until their memory is needed for later connections.
     subscriptions: Arc<ClosedSubscriptions>,
@@ -213,7 +213,7 @@ pub struct ClosedClients {
 }
 
 impl ClosedClients {
-    /// Room for at most `capacity` connections (`max_closed_clients`).
+    /// Creates a list with room for at most `capacity` connections (`max_closed_clients`).
     pub fn new(capacity: usize) -> ClosedClients {
         ClosedClients {
             entries: VecDeque::new(),
@@ -224,8 +224,8 @@ impl ClosedClients {
         }
     }
 
-    /// Adds a connection. To make room, older ones drop their subscriptions, oldest first; whole
-    /// entries are dropped only when no subscriptions are left.
+    /// Adds a connection. To make room, the subscription lists of older entries are dropped, oldest
+    /// first. Whole entries are dropped only when no subscription lists are left.
     pub fn push(&mut self, client: ClosedClient) {
         if self.capacity == 0 {
             return;

@@ -155,7 +155,7 @@ pub struct Link {
     pub kind: Kind,
     /// The connection's id.
     pub id: u64,
-    /// The index of the reactor that owns it.
+    /// The index of the reactor that owns the link.
     pub reactor: usize,
     /// The link's output.
     pub egress: Arc<Egress>,
@@ -186,7 +186,8 @@ pub struct Link {
     /// The routing prefix for reply subjects whose interest the other cluster may not know yet;
     /// gateways only.
     pub reply_prefix: Box<[u8]>,
-    /// The connection as a client, by which services and monitoring identify it; leafnodes only.
+    /// The client entry by which services and monitoring identify a leafnode; `None` for other
+    /// links.
     pub peer: Option<Arc<ClientShared>>,
     /// For a leafnode with response permissions: the reply subjects that it may respond to.
     pub responses: Option<Mutex<delivery_filter::DeliveryFilter>>,
@@ -222,7 +223,8 @@ impl Link {
     }
 
     /// Whether the peer is a hub that this server's configuration names. An accepted leafnode can
-    /// call itself a hub too, which changes how interest spreads but must give it no rights.
+    /// also claim to be a hub. That claim changes how interest is propagated, but must not give the
+    /// leafnode any rights.
     pub fn is_dialed_hub(&self) -> bool {
         !self.hub && !self.shown.accepted
     }
@@ -236,7 +238,7 @@ impl Link {
 
     /// Returns whether the message stores QoS 2 state of an MQTT session whose record may not cross
     /// this leafnode connection. The message's subject names no domain, so the other side would
-    /// store the state too, and use it for its own client with the same id.
+    /// also store the state, and would apply the state to its own client with the same client id.
     fn keeps_session_state(&self, message: &Message<'_>) -> bool {
         let prefixes = [mqtt::STAGED_PREFIX, mqtt::RELEASE_PREFIX];
         if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
@@ -328,9 +330,9 @@ impl Link {
         grants.lock().takes_reply(without_route(subject), Instant::now())
     }
 
-    /// Whether this reply subject may get a routing prefix. With such a prefix, the imports of a Go
-    /// server do not recognize a delivery: they show the wrong subject, and lose the
-    /// acknowledgement.
+    /// Whether this reply subject may get a routing prefix. If a delivery has such a prefix, the
+    /// imports of a Go server do not recognize it as a delivery: they show the wrong subject, and
+    /// lose the acknowledgement.
     fn may_prefix(&self, reply: &[u8]) -> bool {
         self.has_extensions || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
     }
@@ -452,7 +454,7 @@ impl Link {
 pub struct Remote {
     /// The link that the subscription arrived on.
     pub link: Arc<Link>,
-    /// The number of remote queue group members that it represents.
+    /// The number of remote queue group members that the subscription represents.
     weight: AtomicU32,
 }
 
@@ -467,7 +469,7 @@ impl Remote {
         self.weight.store(weight, Ordering::Relaxed);
     }
 
-    /// The number of remote queue group members that it represents.
+    /// Returns the number of remote queue group members that the subscription represents.
     pub fn weight(&self) -> u32 {
         self.weight.load(Ordering::Relaxed)
     }

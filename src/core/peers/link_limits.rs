@@ -24,8 +24,8 @@ pub struct LinkLimits {
 }
 
 impl LinkLimits {
-    /// The limits of a peer that accepts any payload. Peers do not announce their line limit, so
-    /// the limit is assumed to be the default, or this server's limit if that is lower.
+    /// Creates the limits of a peer that accepts any payload. Peers do not announce their line
+    /// limit, so the limit is assumed to be the default, or this server's limit if that is lower.
     pub fn new(server: &ServerCore) -> LinkLimits {
         let own = u32::try_from(server.options().max_control_line).unwrap_or(u32::MAX);
         LinkLimits {
@@ -36,8 +36,8 @@ impl LinkLimits {
         }
     }
 
-    /// Sets the peer's payload limit in bytes. With `counts_headers` it applies to whole messages,
-    /// otherwise to their [`counted_size`].
+    /// Sets the peer's payload limit in bytes. If `counts_headers` is set, the limit applies to the
+    /// whole message, otherwise to the message's [`counted_size`].
     pub fn set_max_payload(&self, bytes: usize, counts_headers: bool) {
         self.counts_headers.store(counts_headers, Ordering::Relaxed);
         self.max_payload.store(bytes, Ordering::Relaxed);

@@ -61,7 +61,7 @@ impl LinkLog {
         self.server.log.trace_enabled()
     }
 
-    /// Traces what the peer has sent. As in the Go server, INFO is left out.
+    /// Traces the protocol lines that the peer has sent. As in the Go server, INFO is left out.
     #[cold]
     pub fn received(&self, op: &Op<'_>) {
         let trace =
@@ -82,7 +82,8 @@ impl LinkLog {
         }
     }
 
-    /// Traces control lines for the peer, if the protocol is traced. They must hold no secret.
+    /// Traces control lines for the peer, if the protocol is traced. The lines must not contain
+    /// secrets.
     pub fn sent(&self, lines: &[u8]) {
         if self.traces() {
             for line in String::from_utf8_lossy(lines).lines() {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long a server counts as foreign after the last report. Its cluster may join this one.
+/// How long a server counts as foreign after the last report. The time is limited because the
+/// server's cluster may later join this cluster.
 const FOREIGN_FOR: Duration = Duration::from_secs(60);
 
 /// The registered links, by id.
@@ -58,8 +59,9 @@ impl Links {
 
     /// Returns the servers to which this server has routes.
     ///
-    /// A route is stalling if one connection is suspect while another is steady, as on a path that
-    /// drops large packets. Neither the server's death nor a partition has that effect.
+    /// A route is stalling if one of its connections is suspect while another connection is steady,
+    /// for example on a network path that drops large packets. A crash of the server or a network
+    /// partition would affect all connections.
     pub fn routes(&self, system_account: &str) -> Vec<Route> {
         let connections = self.of_kind(Kind::Router);
         let mut by_server: BTreeMap<&str, Vec<&Link>> = BTreeMap::new();

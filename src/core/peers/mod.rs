@@ -1,5 +1,6 @@
-//! Connections as other threads see them: enough to deliver a message and to show them in
-//! monitoring. Their state machines are in `connections`, and belong to their reactors.
+//! The view that other threads have of connections, which is sufficient to deliver a message and to
+//! show a connection in monitoring. The state machines are in `connections`, and belong to their
+//! reactors.
 
 mod client;
 mod client_info;

@@ -22,10 +22,10 @@ pub trait MqttReceiver: Any + Send + Sync {
     /// Whether the subscription's consumer must wait for the device to read.
     fn is_backed_up(&self) -> bool;
 
-    /// Whether a message would have to wait until the device acknowledges another.
+    /// Whether a message would have to wait until the device acknowledges another message.
     fn is_full(&self) -> bool;
 
-    /// Delivers a message. Returns whether it was taken.
+    /// Delivers a message. Returns whether the receiver accepted the message.
     #[expect(clippy::too_many_arguments)] // The same arguments as for all destinations.
     fn serve(
         &self,
@@ -63,14 +63,14 @@ pub const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 /// session, if the session has a domain.
 pub const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
-/// The header of a stored request that has come through a service import. Its Response Topic is
-/// that of another account.
+/// The header of a stored request that has come through a service import. The Response Topic of
+/// such a request belongs to another account.
 pub const IMPORTED: &[u8] = b"Nmqtt-Imported";
 
 /// The QoS and retain flag with which a client published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishFlags {
-    /// The QoS that it was published with.
+    /// The QoS with which the message was published.
     pub qos: QoS,
     /// The retain flag was set.
     pub retain: bool,

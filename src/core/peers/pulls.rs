@@ -43,8 +43,9 @@ pub struct OwnedPulls {
     epoch: Instant,
     /// By the address of the subscription.
     inboxes: AHashMap<usize, Box<PullInbox>>,
-    /// The addresses of the subscriptions whose first request was not admitted for lack of room. An
-    /// owner that was created later could not attribute their messages to requests.
+    /// The addresses of the subscriptions whose first request was not admitted for lack of room.
+    /// Such a subscription never gets an owner, because a later owner could not tell which request
+    /// a message belongs to.
     unowned: AHashSet<usize>,
     /// The `scheduled` time and the address of each inbox that has such a time.
     schedule: BTreeSet<(Duration, usize)>,
@@ -58,7 +59,7 @@ pub struct OwnedPulls {
     pub timer_tick: Option<u64>,
 }
 
-/// The resources that inboxes hold, and the cost of one lookup of their receivers.
+/// The resources that inboxes hold, and the cost of looking up their receivers once.
 #[derive(Clone, Copy, Default)]
 struct Cost {
     requests: usize,
@@ -79,8 +80,8 @@ pub struct PullInbox {
     lookup_due: Duration,
     /// The connection's interval between lookups when the inbox was last due.
     lookup_interval: Duration,
-    /// The inbox's time in the schedule, which is no later than its deadline. Set if requests are
-    /// open and the inbox is not being served.
+    /// The time at which the inbox is scheduled, which is no later than its deadline. The time is
+    /// set if requests are open and the inbox is not being served.
     scheduled: Option<Duration>,
     /// The inbox's part of the connection's cost.
     charged: Cost,
@@ -89,7 +90,8 @@ pub struct PullInbox {
 /// The subscriptions through which a pull request leaves for its consumer.
 #[derive(Default)]
 pub struct Receivers {
-    /// The subscriptions to exactly the request's subject, such as a consumer's leader creates.
+    /// The subscriptions to exactly the request's subject, such as the subscription of a consumer's
+    /// leader.
     leaders: SmallVec<[Weak<Subscription>; 1]>,
     /// The wildcard subscriptions of other servers, such as the subscription for a hub's domain.
     links: SmallVec<[Weak<Subscription>; 2]>,
@@ -139,7 +141,8 @@ impl OwnedPulls {
         create: impl FnOnce() -> PullOwner,
     ) -> bool {
         let address = Arc::as_ptr(subscription).addr();
-        // Another thread may have ended the subscription, and nothing would remove a new entry.
+        // Another thread may have ended the subscription, in which case a new entry would never be
+        // removed.
         if subscription.is_closed() || self.unowned.contains(&address) {
             return false;
         }
@@ -270,7 +273,7 @@ impl PullInbox {
         Cost { requests, bytes, steps: if requests == 0 { 0 } else { steps } }
     }
 
-    /// When the owner is due, or the next lookup of the receivers.
+    /// Returns when the owner or the next lookup of the receivers is due, whichever is earlier.
     pub fn deadline(&self) -> Duration {
         self.owner.deadline().map_or(self.lookup_due, |due| due.min(self.lookup_due))
     }
@@ -287,7 +290,8 @@ impl PullInbox {
         }
         self.receivers = receivers;
 
-        // The inboxes of a connection are due at the same ticks, so that one timer serves many.
+        // The inboxes of a connection are due at the same ticks, so that one timer event serves
+        // many inboxes.
         let late_nanos = now.as_nanos() % RECEIVERS_INTERVAL.as_nanos();
         self.lookup_due = now + self.lookup_interval - Duration::from_nanos(late_nanos as u64);
     }
@@ -349,8 +353,8 @@ impl Receivers {
             some.iter().any(|one| !others.iter().any(|other| other.ptr_eq(one)))
         };
 
-        // A new wildcard that appears while all earlier wildcards remain is assumed to belong to an
-        // observer.
+        // If a new wildcard subscription appears while all earlier wildcard subscriptions remain,
+        // it is assumed to belong to an observer.
         let may_be_lost = has_leader || before.is_empty() || has_other(before, now);
         if may_be_lost && has_other(now, before) {
             Some(ReceiverChange::Appeared)

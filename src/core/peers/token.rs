@@ -24,7 +24,7 @@ pub struct ShownToken {
 /// The user JWT of a connection.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UserToken {
-    /// What monitoring and events show. For an nkey user, `issuer_key` is the account.
+    /// The fields that monitoring and events show. For an nkey user, `issuer_key` is the account.
     pub shown: ShownToken,
     /// When the user expires.
     pub expires: Option<SystemTime>,
@@ -38,7 +38,7 @@ impl UserToken {
 }
 
 impl ShownToken {
-    /// The memory that its texts take.
+    /// Returns the memory that the token's strings use, in bytes.
     pub(super) fn text_bytes(&self) -> usize {
         let ShownToken { jwt, issuer_key, name_tag, tags } = self;
         let tags: usize = tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();

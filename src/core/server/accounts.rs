@@ -56,12 +56,12 @@ impl ServerCore {
         self.accounts.get(name)
     }
 
-    /// The accounts, for changing them.
+    /// Returns the registry through which accounts are changed.
     pub fn account_registry(&self) -> &Accounts {
         &self.accounts
     }
 
-    /// The account of that name, or the global one.
+    /// Returns the account with the given name, or the global account.
     pub fn account_or_global(&self, name: Option<&str>) -> Arc<Account> {
         let found = name.and_then(|name| self.account(name));
         found.unwrap_or_else(|| self.global_account().clone())
@@ -70,7 +70,7 @@ impl ServerCore {
     /// Adds, changes and removes accounts to match the options.
     ///
     /// # Errors
-    /// Mappings are invalid; nothing is changed then.
+    /// The mappings are invalid. In that case nothing is changed.
     pub fn configure_accounts(&self, options: &Options) -> Result<(), AccountsError> {
         let changes = self.accounts.configure(options)?;
         for unlinked in changes.unlinked {
@@ -107,8 +107,8 @@ impl ServerCore {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 
-    /// Fetches the claims that were pushed before a newly opened link existed. A hub does not do
-    /// this for its leafnodes, because there may be thousands that reconnect frequently.
+    /// Fetches the claims that this server missed before a new link was opened. A hub does not
+    /// fetch claims from its leafnodes, because thousands of leafnodes may reconnect frequently.
     pub fn synchronise_claims(&self, link: &Link) {
         let Some(fetcher) = self.hooks.accounts.get() else { return };
         let is_system = self.accounts.system().is_some_and(|it| it.name == link.shown.account);

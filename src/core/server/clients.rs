@@ -109,7 +109,8 @@ impl ServerCore {
     }
 
     /// Closes the newest connections of an account that exceed its cluster-wide limits. Other
-    /// servers do the same, so more than necessary may be closed; those clients reconnect.
+    /// servers do the same, so more connections than necessary may be closed; those clients
+    /// reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
         let limits = account.limits();
         let elsewhere = account.remote_connections.total();
@@ -132,8 +133,8 @@ impl ServerCore {
         }
     }
 
-    /// Notifies an account's clients and leafnodes that it has changed, and updates its shadow
-    /// subscriptions.
+    /// Notifies an account's clients and leafnodes that the account has changed, and updates the
+    /// account's shadow subscriptions.
     pub fn notify_account_changed(&self, account: &Arc<Account>) {
         account.renew_shadows();
         for client in account.client_ids().into_iter().filter_map(|cid| self.client(cid)) {

@@ -1,7 +1,7 @@
 //! The refused logins, connections and commands of a server, for `/varz` and the list of problems.
 //!
-//! Only a failure or an auth callout takes the lock. The counters are bounded by the accounts and
-//! the fixed reasons; a client cannot choose a key.
+//! Only a failure or an auth callout takes the lock. The number of counters is bounded, because
+//! they are keyed by account and by a fixed set of reasons, and a client cannot choose a key.
 
 use crate::account::Interventions;
 use jetstream_api::failure::{Counters, Failure, exemptions};
@@ -36,7 +36,8 @@ pub struct RefusedConnections {
 }
 
 impl Failures {
-    /// Counts a client that was refused at the connection limit of an account, or else of the server.
+    /// Counts a client that was refused because of an account's connection limit, or because of the
+    /// server's limit if no account is given.
     pub fn count_over_limit(&self, account: Option<&str>) {
         let counts = &mut *self.0.lock();
         let (total, failure) = match account {

@@ -84,12 +84,13 @@ impl Lifetime {
         !self.is_shutting_down() && !self.lame_duck.swap(true, Ordering::SeqCst)
     }
 
-    /// Begins the shutdown and wakes sleeping threads. Returns `false` if it has begun before.
+    /// Begins the shutdown and wakes sleeping threads. Returns `false` if the shutdown had already
+    /// begun.
     pub fn begin_shutdown(&self) -> bool {
         if self.shutting_down.swap(true, Ordering::SeqCst) {
             return false;
         }
-        // A sleeper holds this lock between checking the flag and going to sleep.
+        // A sleeping thread holds this lock from its check of the flag until it goes to sleep.
         drop(self.stopped.lock());
         self.stopped_signal.notify_all();
         true

@@ -1,7 +1,7 @@
 //! The part of the server that all layers share: options, accounts, the list of connections,
 //! threads.
 //!
-//! Each layer has a struct like this one, which adds its own state and owns the one below:
+//! Each layer has a struct that adds the layer's own state and owns the struct of the layer below:
 //! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core calls higher layers
 //! only through its [`Hooks`]. Locks here are taken one at a time, never nested, and never per
 //! message.

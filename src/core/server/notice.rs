@@ -15,7 +15,7 @@ pub enum Notice {
     Refuse,
     /// Whether the connection's password matches its hash.
     PasswordChecked(bool),
-    /// The account that the login waits for is loaded, or the reason why it is not.
+    /// The result of fetching the account that the login waits for.
     AccountFetched(FetchResult),
     /// The authorization service has decided about the login.
     CalloutReplied(Box<Outcome>),

@@ -37,7 +37,8 @@ impl CertificateFiles {
         }
     }
 
-    /// Returns the error of `renew`, if it is the first one for these versions of the files.
+    /// Returns the error of `renew`, unless an error was already returned for these versions of the
+    /// files.
     fn renew_if_due(
         &mut self,
         now: Vec<Stamp>,
@@ -76,8 +77,8 @@ fn stamp(file: &str) -> Stamp {
     Some((found.dev(), found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
 }
 
-/// Reads the files again and applies them. A block with an unusable file stays as it is, and does
-/// not hold up the others.
+/// Reads the files again and applies them. A TLS block with an unusable file stays unchanged, and
+/// does not prevent the other blocks from being renewed.
 fn renew(server: &Arc<Server>) -> Result<(), TlsError> {
     let _one_at_a_time = server.begin_reload();
     let old = server.core().options();

@@ -1,7 +1,8 @@
 //! Finds the changed options, and checks that a running server can apply them.
 //!
-//! A pure function from old and new options to the changes or the Go server's error. Options are
-//! compared in the Go server's order, because only the first unsupported change is reported.
+//! The comparison is a pure function that takes the old and the new options, and returns the
+//! changes or the Go server's error text. Options are compared in the Go server's order, because
+//! only the first unsupported change is reported.
 //!
 //! Differences from the Go server: a missing `proxies {}` block counts as an empty list (the
 //! Go server crashes when the block is added or removed). For a block that cannot be changed, the
@@ -129,7 +130,8 @@ pub fn compare(
 fn compare_extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let (was, is) = (&old.http_gateway, &new.http_gateway);
     fixed_fields!("HTTPGateway", was, is, "Host" host, "Port" port,);
-    // Connections that are being accepted have decided already whether they wait for a handshake.
+    // This setting cannot change, because connections that are being accepted have already decided
+    // whether to wait for a handshake.
     fixed("HTTPGatewayTLS", &was.tls.is_some(), &is.tls.is_some())?;
     fixed("UnixSocket", &old.unix_socket, &new.unix_socket)?;
     fixed_fields!("Websocket", old.websocket, new.websocket, "AuthorizationHeader" authorization_header,);

@@ -3,8 +3,8 @@
 //! * [`compare`](mod@compare): finds the changed options and rejects unsupported changes;
 //! * [`change`]: one change, and its lines in the log;
 //! * [`certificates`]: picks up changed certificate files without a reload;
-//! * this file: the sequence. Every step that can fail runs before anything is changed, so an
-//!   unusable file changes nothing.
+//! * this file: the order of the steps. Every step that can fail runs before anything is changed,
+//!   so an unusable file changes nothing.
 //!
 //! `client::reload` applies a reload to one connection.
 //!
@@ -50,7 +50,7 @@ use std::time::SystemTime;
 /// updated. Only one reload runs at a time.
 ///
 /// # Errors
-/// The new configuration cannot be applied; nothing is changed then.
+/// The new configuration cannot be applied. In that case nothing is changed.
 pub fn reload(server: &Arc<Server>) -> Result<(), ReloadError> {
     reload_from(server, || load(server))
 }
@@ -114,7 +114,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> 
             .following(&server.core().authenticator())
     };
 
-    // From here on nothing fails.
+    // No step after this point can fail.
     let before = server.connections().all_tls();
     server.replace(new.clone(), tls, Arc::new(authenticator));
     for change in &changes {
@@ -287,8 +287,8 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
     server.connections().restart_ocsp_cache();
 }
 
-/// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that
-/// sessions can be resumed; one with OCSP stapling is always rebuilt.
+/// Returns the client port's TLS configuration after the reload. An unchanged configuration is
+/// kept, so that sessions can be resumed. A configuration with OCSP stapling is always rebuilt.
 fn make_client_tls(
     server: &Server,
     old: &Options,
@@ -312,8 +312,8 @@ fn make_client_tls(
 }
 
 impl PortsTls {
-    /// Adds the TLS configurations of the other ports to that of the `client` port. Unchanged ones
-    /// are kept, unless they use OCSP stapling.
+    /// Adds the TLS configurations of the other ports to the configuration of the `client` port.
+    /// Unchanged configurations are kept, unless they use OCSP stapling.
     fn new(
         server: &ServerConnections,
         client: Option<Arc<ServerTls>>,

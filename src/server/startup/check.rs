@@ -1,7 +1,7 @@
 //! `-t`: runs all startup checks at once, without side effects.
 //!
-//! It does not check whether ports are free, since a running server may hold them, or whether
-//! resolvers and OCSP responders are reachable.
+//! The command does not check whether ports are free, since a running server may hold them, or
+//! whether resolvers and OCSP responders are reachable.
 
 use crate::server::StartError;
 use crate::server::reload::compare::{RunningServer, compare};

@@ -1,6 +1,7 @@
-//! `--migrate`: what an operator should know before this server replaces a Go server, and before
-//! going back (docs/replacing.md). It reads the configuration and the store directory, and changes
-//! neither. `--recover` prepares the directory for a Go server after a power loss.
+//! `--migrate` reports what an operator should know before this server replaces a Go server, and
+//! before a rollback (docs/replacing.md). The command reads the configuration and the store
+//! directory, and changes neither. `--recover` prepares the directory for a Go server after a power
+//! loss.
 
 mod accounts;
 mod links;
@@ -37,7 +38,7 @@ use std::time::{Duration, SystemTime};
 const DAY: Duration = Duration::from_secs(86_400);
 /// A certificate that expires within this many days is reported.
 const EXPIRY_DAYS: u64 = 30;
-/// A hard limit of open files below this is reported, whatever `max_connections` is.
+/// A hard limit of open files below this is reported, regardless of `max_connections`.
 const FEW_FILES: u64 = 4096;
 /// Free disk space is reported if it is below this size, or below a tenth of the stored data.
 const LITTLE_DISK_BYTES: u64 = 1 << 30;
@@ -59,9 +60,9 @@ enum NoteKind {
     MayBreak,
     /// This server behaves differently.
     Differs,
-    /// Risky with either server.
+    /// The setting is risky with either server.
     Unwise,
-    /// A Go server would refuse or ignore something.
+    /// A Go server would refuse or ignore a setting or stored data after a rollback.
     WayBack,
 }
 
@@ -161,8 +162,8 @@ pub fn check_migration(startup: Startup) -> Exit {
     exit
 }
 
-/// Recovers the store directory, and prints what was done. The status is 1 unless a Go server may
-/// take it over.
+/// Recovers the store directory, and prints what was done. The exit status is 1 unless a Go server
+/// can safely take the directory over.
 pub fn recover(startup: Startup) -> Exit {
     let mut options = startup.options;
     let mut lines = Vec::new();

@@ -17,7 +17,7 @@ use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 
-/// The first argument that chooses this tool.
+/// The first command-line argument, which selects this tool.
 pub const COMMAND: &str = "store";
 
 const DAMAGE_STATUS: u8 = 1;

@@ -1,8 +1,9 @@
 //! Sealing and unsealing with a TPM 2.0.
 //!
-//! The parent of the sealed key is the storage root key (SRK) of the TCG's provisioning guidance,
-//! which the TPM derives again from its own seed each time. The key's policy demands the value that
-//! one PCR had at sealing, and the password. Nothing is stored in the TPM.
+//! The sealed key's parent is the storage root key (SRK) from the TCG's provisioning guidance,
+//! which the TPM derives from its own seed each time. The key's policy requires the password, and
+//! requires one PCR to have the value that it had when the key was sealed. Nothing is stored in the
+//! TPM.
 //!
 //! The key and its password cross the bus only in sessions that are encrypted for the SRK.
 
@@ -176,7 +177,7 @@ impl Tpm {
         let bit = u32::try_from(pcr).ok().and_then(|pcr| 1_u32.checked_shl(pcr));
         let slot = PcrSlot::try_from(bit.ok_or(Error::NoPcr(pcr))?)?;
         let selection = PcrSelectionList::builder().with_selection(HASH, &[slot]).build()?;
-        // A TPM leaves a PCR that it lacks out of the policy, without an error.
+        // If the TPM does not have the PCR, it silently omits the PCR from the policy.
         let (_, _, values) = self.context.pcr_read(selection.clone())?;
         if values.is_empty() {
             return Err(Error::NoPcr(pcr));
@@ -191,7 +192,8 @@ impl Tpm {
     }
 }
 
-/// Any change to this template derives another root key, which loads no existing keys file.
+/// Returns the template of the root key. Any change to this template derives a different root key,
+/// which cannot load existing keys files.
 fn root_key_template() -> tss_esapi::Result<Public> {
     let attributes = ObjectAttributesBuilder::new()
         .with_fixed_tpm(true)

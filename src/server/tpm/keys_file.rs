@@ -14,7 +14,7 @@ const VERSION: u32 = 1;
 /// A keys file has about 600 bytes. A longer file is cut off here, and then fails to parse.
 const MAX_BYTES: u64 = 64 << 10;
 
-/// A key that only the TPM which has sealed it can read.
+/// A key that can be read only by the TPM that sealed it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SealedKey {
     /// The content of a `TPM2B_PRIVATE`.
@@ -83,7 +83,7 @@ pub(super) fn sync(path: &Path) -> Result<(), Error> {
     let failed = |error| Error::Io { action: "sync the TPM keys file", path: path.into(), error };
     for name in std::path::absolute(path).map_err(failed)?.ancestors() {
         match File::open(name).and_then(|file| file.sync_all()) {
-            // No server has written to such a place.
+            // No server can have written to such a location, so there is nothing to sync.
             Err(e) if matches!(e.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem) => {}
             synced => synced.map_err(failed)?,
         }

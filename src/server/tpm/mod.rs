@@ -1,7 +1,7 @@
 //! The store's encryption key, sealed by a TPM (docs/tpm.md).
 //!
-//! The layers below know nothing of the TPM: they get a copy of the options in which the unsealed
-//! key is `encryption_key`. `device` talks to the TPM, and exists only with the feature `tpm`.
+//! The lower layers contain no TPM code: they get a copy of the options in which the unsealed key
+//! is `encryption_key`. `device` talks to the TPM, and exists only with the feature `tpm`.
 //!
 //! Invariants: this module never writes to the store directory, never replaces a keys file, and
 //! creates a key only for an empty store directory.
@@ -20,7 +20,8 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// A TPM accepts no password that is longer than the digest of the key's name, SHA-256.
+/// The maximum length of a password. A TPM accepts no password that is longer than the digest of
+/// the key's name algorithm, which is SHA-256.
 const MAX_PASSWORD_BYTES: usize = 32;
 
 /// Why the store's key is not available.
@@ -54,7 +55,8 @@ pub(super) enum Error {
     Device(#[from] device::Error),
 }
 
-/// Finds what would prevent startup, without asking the TPM: a TPM counts wrong passwords.
+/// Checks for problems that would prevent startup. The check does not contact the TPM, because a
+/// TPM counts wrong passwords.
 pub(super) fn check(options: &Options) -> Result<(), Error> {
     if options.jetstream.tpm.is_enabled() {
         find_sealed_key(options)?;
@@ -62,8 +64,8 @@ pub(super) fn check(options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns `options` with the unsealed key. They stay as they are if they configure no TPM, or if
-/// there is neither a key nor data yet.
+/// Returns `options` with the unsealed key. The options are unchanged if they configure no TPM, or
+/// if there is neither a key nor data yet.
 pub(super) fn unseal_key(options: &Options) -> Result<Cow<'_, Options>, Error> {
     let tpm = &options.jetstream.tpm;
     if tpm.is_enabled()
@@ -74,8 +76,8 @@ pub(super) fn unseal_key(options: &Options) -> Result<Cow<'_, Options>, Error> {
     Ok(Cow::Borrowed(options))
 }
 
-/// Returns `options` with the unsealed key, which is created at the first startup. They stay as
-/// they are if JetStream is disabled, or if they configure no TPM.
+/// Returns `options` with the unsealed key, which is created at the first startup. The options are
+/// unchanged if JetStream is disabled, or if they configure no TPM.
 pub(super) fn unseal_or_create_key<'a>(
     options: &'a Options,
     log: &Logger,
@@ -146,8 +148,8 @@ fn find_data(options: &Options) -> Result<Option<PathBuf>, Error> {
         return Ok(Some(dir));
     }
 
-    // Startup moves accounts from beside an empty store directory into it. The other neighbours
-    // may be files, or belong to other users, so a listing that fails is no error.
+    // If the store directory is empty, startup moves neighbouring account directories into it.
+    // Other neighbours may be files or belong to other users, so a failed listing is not an error.
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
     let has_streams = |account: &Path| {
         entries(&account.join("streams")).any(|stream| stream.path().join("meta.inf").exists())
@@ -156,7 +158,7 @@ fn find_data(options: &Options) -> Result<Option<PathBuf>, Error> {
     Ok(parent.map(Path::to_owned))
 }
 
-/// Whether a directory has any entry besides the one that a new file system has.
+/// Whether a directory has any entry other than the entry that a new file system contains.
 fn has_entries(dir: &Path) -> Result<bool, Error> {
     use jetstream_disk::{Disk, RealDisk};
     let entries = RealDisk.list_if_exists(dir);
@@ -170,7 +172,7 @@ fn has_entries(dir: &Path) -> Result<bool, Error> {
 fn create_key(tpm: &TpmOptions) -> Result<Secret, Error> {
     let seed = nkeys::KeyPair::new_user().seed().expect("a new key pair has a seed");
     let sealed = device::seal(tpm, &Secret::new(seed))?;
-    // No data may depend on a key that the TPM does not give back.
+    // No data must be encrypted with a key that the TPM cannot unseal.
     let key = device::unseal(tpm, &sealed)?;
     sealed.write_new(Path::new(&tpm.keys_file))?;
     Ok(key)

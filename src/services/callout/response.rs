@@ -19,7 +19,7 @@ use nats_core::auth::jwt_user::{connection_types, user_of};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// What a response must match: its signer, the user and the server.
+/// The values that a response must match: its signer, the user and the server.
 pub(crate) struct Expectation<'a> {
     /// The account in which the request was sent to the service.
     pub account: &'a str,
@@ -296,7 +296,8 @@ pub(crate) fn place(
     }
 
     let range = times::allows_time(&claims.user, now).unwrap_or(None);
-    // An omitted limit reads as 0. Services may omit both, because earlier servers ignored them.
+    // An omitted limit is decoded as 0. Services may omit both limits, because earlier servers
+    // ignored the limits.
     for limit in [&mut claims.user.max_subscriptions, &mut claims.user.max_payload] {
         if *limit == 0 {
             *limit = nats_base::jwt::user::UNLIMITED;

@@ -1,7 +1,7 @@
 //! The thread that sends requests to authorization services and waits for their responses.
 //!
-//! The services' accounts take [turns](TenantQueues), because a tenant controls how many logins
-//! there are, and how long the permissions in its responses take to compile.
+//! The services' accounts take [turns](TenantQueues), because a tenant controls the number of
+//! logins, and how long the permissions in its responses take to compile.
 
 use super::XKEY_HEADER;
 use super::request::build;
@@ -134,7 +134,7 @@ fn start(server: &Arc<ServerCore>) -> io::Result<Arc<CommandQueue<Command>>> {
     Ok(commands)
 }
 
-/// The handle to the callout thread, which the first login that needs it starts.
+/// The handle to the callout thread. The thread is started by the first login that needs a callout.
 #[derive(Default)]
 pub(crate) struct CalloutThread(Mutex<Option<Arc<CommandQueue<Command>>>>);
 
@@ -458,7 +458,7 @@ impl Thread {
                 let mut name = String::new();
                 if let Some(token) = &mut user.token {
                     // Monitoring and events show the name and tags of the JWT that the client
-                    // presented, not the service's.
+                    // presented, not those of the JWT that the service issued.
                     let came_with = &pending.ask.presented;
                     token.tags.clone_from(&came_with.tags);
                     name = std::mem::replace(&mut token.name, came_with.name_tag.clone());

@@ -96,7 +96,7 @@ impl Handle {
         self.account_commands.send(Box::new(change)).is_ok()
     }
 
-    /// The thread `jetstream-open`. It runs until JetStream stops.
+    /// Runs the thread `jetstream-open` until JetStream stops.
     pub(super) fn change_accounts(&self) {
         loop {
             let wake = self.account_commands.inbox().receive(&mut VecDeque::new(), None);
@@ -107,7 +107,8 @@ impl Handle {
         }
     }
 
-    /// Gives all shards the accounts, and starts their stored streams. `None` if JetStream stops.
+    /// Passes the accounts to all shards, and starts the accounts' stored streams. Returns `None`
+    /// if JetStream stops.
     fn apply_accounts(&self, accounts: Vec<AccountSpec>) -> Option<()> {
         let opened = self.open_stored(&accounts)?;
         let names = opened.keys().filter_map(|(_, position)| accounts.get(*position));
@@ -155,15 +156,15 @@ impl Handle {
             }
         }
 
-        // Most accounts have nothing stored, and are served at once.
+        // Most accounts have no stored data, and can be served immediately.
         let stored = opened.iter().filter(|(_, found)| !found.is_empty());
         let stored: BTreeSet<usize> = stored.map(|((_, position), _)| *position).collect();
         opened.retain(|(_, position), _| stored.contains(position));
         Some(opened)
     }
 
-    /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream
-    /// stops.
+    /// Stops the streams of an account, closes their files, and removes the account. Returns `None`
+    /// if JetStream stops.
     fn unload_account(&self, name: &str) -> Option<()> {
         let parallel_for =
             self.on_shard(0, |engine, _, _| engine.engine().files().parallel_for().clone())?;

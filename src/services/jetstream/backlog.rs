@@ -27,8 +27,8 @@ use std::sync::Arc;
 /// about 20 small messages.
 pub(super) const COST_BETWEEN_CHECKS: usize = 8 << 10;
 
-/// The id of the account whose messages a lane holds. Messages in the lane `None` keep their order
-/// relative to all other messages.
+/// The id of the account whose messages a lane holds. The lane `None` holds the messages that must
+/// keep their order relative to all other messages.
 type LaneKey = Option<u32>;
 
 /// Consecutive messages of a batch that are for one lane, and not dispatched yet.
@@ -57,7 +57,7 @@ fn owner_of(request_info: &[u8], server: &ServerCore) -> Option<u32> {
 /// The batches that were taken from one inbox.
 pub(super) struct Backlog {
     inbox: Arc<Inbox>,
-    /// The server whose accounts take turns, if they do.
+    /// The server, if this backlog serves the server's accounts in turns.
     server: Option<Arc<ServerCore>>,
     /// Empty between calls; kept for its capacity.
     taken: VecDeque<Box<Batch>>,
@@ -112,7 +112,7 @@ impl Backlog {
         !self.arrived.is_empty()
     }
 
-    /// Takes everything that the inbox has, and begins a round if the last one is over.
+    /// Takes all batches from the inbox, and begins a new round if the previous round has ended.
     pub fn refill(&mut self) {
         self.inbox.take(&mut self.taken);
         while let Some(batch) = self.taken.pop_front() {
@@ -163,7 +163,7 @@ impl Backlog {
     /// Moves runs into their lanes, stopping at a run that must wait for all earlier runs.
     fn admit(&mut self) {
         while let Some(key) = self.arrived.front().map(|next| next.lane) {
-            // The lane without an account is never served together with another lane.
+            // The lane `None` is never served together with another lane.
             if self.turns.front().is_some_and(|other| other.is_none() != key.is_none()) {
                 return;
             }

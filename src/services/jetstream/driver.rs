@@ -45,7 +45,7 @@ const KIND_BITS: u32 = 4;
 /// The maximum number of subscriptions removed in one turn.
 const MAX_ENDED_PER_TURN: usize = 500;
 
-/// The subscriptions, watches and internal clients that a shard's engine has asked for.
+/// The subscriptions, watches and internal clients that a shard's engine has requested.
 pub(super) struct Subscriptions {
     inbox: Arc<Inbox>,
     router: Arc<ApiRouter>,
@@ -275,7 +275,8 @@ impl<'a> Driver<'a> {
         Driver { subscriptions, publisher, turn_ends: None }
     }
 
-    /// Whether `subject` matches subscriptions that pass `counts`, and all are behind suspect links.
+    /// Returns whether `subject` matches at least one subscription that passes `counts`, and all
+    /// such subscriptions are behind suspect links.
     fn is_behind_suspect_links(
         &self,
         account: &str,
@@ -358,7 +359,7 @@ impl Host for Driver<'_> {
 
     fn look_up_interest(&self, account: &str, subject: &[u8]) -> Option<bool> {
         let look_up = |found: &Account| {
-            // A pull consumer asks this for every message that it delivers. The API's own
+            // A pull consumer makes this call for every message that it delivers. The API's own
             // subscription matches a direct get, but does not answer it.
             let lookup = || {
                 (!is_served_by_asset(subject) && self.publisher.knows_listener(found, subject))
@@ -482,7 +483,8 @@ impl Host for Driver<'_> {
         }
 
         if target == Target::Api {
-            // The account is gone. A later account of that name must not get its clients.
+            // The account is gone. A later account with the same name must not inherit the internal
+            // clients.
             self.subscriptions.accounts.remove(account);
             self.subscriptions.fallbacks.remove(account);
             self.subscriptions.clients.retain(|(name, _), _| name != account);

@@ -1,15 +1,18 @@
 //! Limits the subject matching that each account may cause in one pass of a shard.
 //!
-//! The engine budgets its turns by messages. But an account's subscriptions decide what it costs to
-//! send one, or to look up its interest, and that may be milliseconds. So the driver does both
-//! through [`MatchBudget`], which counts their [`steps`]. Once an account has spent its budget:
+//! The engine measures its turns in messages. However, the cost of sending a message, or of looking
+//! up its interest, depends on the account's subscriptions, and may reach milliseconds. The driver
+//! therefore does both through [`MatchBudget`], which counts the matching [`steps`]. Once an
+//! account has spent its budget:
 //!
-//! - its messages are deferred, and later passes send them. To the engine they look like messages
-//!   on a slow link: they count as received, and consumers wait while many are queued;
-//! - its lookups are not made until the next pass, and the driver answers so that requests wait.
+//! - the account's messages are deferred, and later passes send them. The engine treats them like
+//!   messages on a slow link: they count as received, and consumers wait while many are queued;
+//! - the account's lookups are skipped until the next pass, and the driver returns results that
+//!   make requests wait.
 //!
-//! Invariants: the messages of an account keep their order, except those of RAFT groups. These and
-//! the system account's are never deferred. An account whose calls are all cheap has no entry here.
+//! Invariants: the messages of an account keep their order, except for RAFT messages. RAFT messages
+//! and the messages of the system account are never deferred. An account whose calls are all cheap
+//! has no entry here.
 
 use ::sublist::steps;
 use jetstream_api::admission::Cause;
@@ -62,7 +65,8 @@ pub(super) struct MatchBudget {
 #[derive(Default)]
 struct ChargedAccount {
     id: u32,
-    /// Not reset while messages are deferred, so that new ones queue behind them.
+    /// Not reset while messages are deferred, so that new messages queue behind the deferred
+    /// messages.
     message_steps: usize,
     lookup_steps: usize,
     /// Each message with its size.
@@ -84,7 +88,7 @@ impl MatchBudget {
         MatchBudget { system_account, accounts: RefCell::default() }
     }
 
-    /// Sends or defers a message. Returns false if it is known to reach nobody.
+    /// Sends or defers a message. Returns `false` if the message is known to have no receiver.
     #[inline]
     pub fn send(
         &mut self,
@@ -116,7 +120,8 @@ impl MatchBudget {
         self.charge(id, spent, 0);
     }
 
-    /// Runs a lookup among the account's subscriptions, unless it has no budget left for that.
+    /// Runs a lookup among the account's subscriptions, unless the account has spent its lookup
+    /// budget.
     #[inline]
     pub fn look_up(&self, account: &Account, lookup: impl FnOnce() -> bool) -> Option<bool> {
         if self.is_charged_and(account, |it| it.lookup_steps >= BUDGET_STEPS) {
@@ -140,9 +145,9 @@ impl MatchBudget {
         self.accounts.borrow().iter().any(|it| !it.deferred.is_empty())
     }
 
-    /// Call this before dispatching a message of the account. If the account is far behind, this
-    /// spends its turn on deferred messages and returns true. The account's input then fills the
-    /// inbox, which applies backpressure to its publishers.
+    /// Call this before dispatching a message of the account. If the account has too many deferred
+    /// messages, this function uses the account's turn to send them, and returns `true`. The
+    /// account's input then fills the inbox, which applies backpressure to its publishers.
     pub fn throttle(&mut self, publisher: &mut Publisher, account: &Account) -> bool {
         let behind = self.over_budget(account).filter(|it| it.deferred_bytes > THROTTLE_BYTES);
         let Some(charged) = behind else { return false };
@@ -216,7 +221,7 @@ impl ChargedAccount {
         true
     }
 
-    /// Sends the oldest messages, for the steps of one budget.
+    /// Sends the oldest deferred messages until one budget of steps is spent.
     fn send_deferred(&mut self, publisher: &mut Publisher) {
         let mut left = BUDGET_STEPS;
         while left > 0
@@ -282,7 +287,8 @@ impl DeferredOutput {
 pub(super) fn send_now(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
     let bytes = message.header.len() + message.payload.len();
     let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
-    // Such replies have no flow control. Dropping one is better than losing the link and its queue.
+    // Such replies have no flow control. Dropping a reply is better than losing the link and its
+    // queue.
     if is_large_reply && publisher.would_overrun_link(from.account(), message.to, bytes) {
         return false;
     }

@@ -69,7 +69,8 @@ pub struct Handle {
     usage: Arc<ServerUsage>,
     /// One handle for each shard. Never empty.
     shards: Box<[ShardHandle]>,
-    /// Held while a call goes to all shards, so that all get such calls in the same order.
+    /// Held while a call goes to all shards, so that all shards receive such calls in the same
+    /// order.
     broadcasting: Mutex<()>,
     /// Changes of accounts, for the thread `jetstream-open`.
     account_commands: CommandQueue<accounts::AccountCommand>,
@@ -90,8 +91,8 @@ pub struct Handle {
     end: Condvar,
 }
 
-/// The state of a shard that other threads can read. The worker writes it in every pass, so it
-/// shares no cache line.
+/// The state of a shard that other threads can read. The worker writes it in every pass, so the
+/// state has a cache line of its own.
 #[repr(align(128))]
 struct ShardHandle {
     questions: CommandQueue<ShardCall>,
@@ -179,7 +180,8 @@ impl Handle {
         self.disk_times.is_stalled(Instant::now())
     }
 
-    /// The number of a shard that hangs in one step, as in a read that never returns.
+    /// Returns the number of a shard that is stuck in one step, for example in a read that never
+    /// returns.
     pub(crate) fn stuck_shard(&self, now: Instant) -> Option<usize> {
         self.shards.iter().position(|shard| shard.steps.is_stuck(now))
     }
@@ -239,13 +241,13 @@ impl Handle {
         !self.disabled.load(Ordering::Relaxed)
     }
 
-    /// How many shards there are.
+    /// Returns the number of shards.
     pub fn shard_count(&self) -> usize {
         self.shards.len()
     }
 
-    /// Queries the first shard. Like every shard it knows the accounts, and in a cluster it also
-    /// runs the meta group. See [`Handle::call_shard`].
+    /// Queries the first shard. Like every shard, the first shard knows the accounts, and in a
+    /// cluster it also runs the meta group. See [`Handle::call_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
@@ -253,7 +255,7 @@ impl Handle {
         self.call_shard(0, question)
     }
 
-    /// Has a shard's worker run a function on its engine between two passes. Returns `None` on
+    /// Makes a shard's worker run a function on its engine between two passes. Returns `None` on
     /// timeout, or if the worker has stopped.
     pub fn call_shard<T: Send + 'static>(
         &self,
@@ -296,7 +298,7 @@ impl Handle {
         self.wait_while(ServerShard::is_handing_over);
     }
 
-    /// Waits while any shard `is_busy`, for [`MAX_HAND_OVER`] at most.
+    /// Waits until no shard `is_busy`, but at most for [`MAX_HAND_OVER`].
     fn wait_while(&self, is_busy: fn(&ServerShard, Timestamp) -> bool) {
         let deadline = Instant::now() + MAX_HAND_OVER;
         while let Some(shards) = self.call_all(move |member, now, _| is_busy(member, now))
@@ -360,7 +362,8 @@ impl Handle {
         }
     }
 
-    /// Marks JetStream as disabled because of `error`. Returns `false` if it already was.
+    /// Marks JetStream as disabled because of `error`. Returns `false` if JetStream was already
+    /// disabled.
     pub fn disable(&self, error: &str) -> bool {
         self.failed.lock().get_or_insert_with(|| error.to_owned());
         !self.disabled.swap(true, Ordering::Relaxed)
@@ -467,7 +470,7 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 
 /// Routes the accounts' API requests to this server's JetStream if `runs_here`, and otherwise to
 /// the servers of its cluster or domain. Call this before JetStream starts and after it has
-/// stopped: a request that went both ways would be served twice.
+/// stopped: a request that was routed to both destinations would be served twice.
 pub fn route_api(server: &ServerServices, runs_here: bool) {
     let core = server.core();
     let options = core.options();

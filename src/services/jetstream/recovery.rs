@@ -15,8 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// Replays the journal into the files, syncs them, removes the journal, brings each consumer's
-/// `o.dat` up to date, and verifies the RAFT logs and the streams. Adds what it did to `report`. It
-/// may be interrupted and repeated.
+/// `o.dat` up to date, and verifies the RAFT logs and the streams. Records the actions in `report`.
+/// The recovery can safely be interrupted and repeated.
 ///
 /// # Errors
 /// The directory is missing, in use or not writable, the key is wrong, anything is damaged, or a Go
@@ -99,7 +99,7 @@ fn merge_consumer_logs(
     for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
         let Ok(files) = inspector.files(place) else { continue };
         let Ok(names) = files.consumer_names() else { continue };
-        // No server opens a consumer whose creation or deletion was cut short.
+        // No server opens a consumer whose creation or deletion was interrupted.
         for name in names.iter().filter(|name| matches!(files.consumer_meta(name), Ok(Some(_)))) {
             match files.merge_consumer_log(Arc::new(RealDisk), name) {
                 Ok(true) => {}
@@ -119,11 +119,12 @@ struct Verification {
     findings: Findings,
     /// The consumers with held messages that a Go server would skip.
     skipping: Vec<String>,
-    /// The consumers that a Go server would rewind, because it opens them before it replays logs.
+    /// The consumers that a Go server would rewind, because a Go server opens consumers before it
+    /// replays the logs.
     ahead: Vec<String>,
 }
 
-/// Verifies streams and consumers without repairing them, which would remove the evidence.
+/// Verifies streams and consumers without repairing them, because a repair would hide the damage.
 fn verify_streams(dir: &Path, options: &Options) -> io::Result<Verification> {
     let mut skipping = Vec::new();
     let mut ahead = Vec::new();

@@ -9,7 +9,7 @@ use std::path::Path;
 /// If `dir` is empty, moves its sibling directories that look like account directories into it.
 ///
 /// # Errors
-/// When a directory cannot be moved.
+/// A directory cannot be moved.
 pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), StartError> {
     let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     if !is_empty {

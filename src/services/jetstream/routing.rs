@@ -1,4 +1,5 @@
-//! The one subscription to `$JS.API.>` that an account has, however many shards there are.
+//! The subscription to `$JS.API.>`. An account has only one such subscription, regardless of the
+//! number of shards.
 //!
 //! The thread that delivers a request puts it into the inbox of the stream's shard, where the
 //! stream's messages go too. So a connection's publishes and requests for one stream arrive in the

@@ -109,8 +109,8 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     })
 }
 
-/// The limit of the server's caches. The default is a quarter of the memory that the machine, the
-/// cgroup and `GOMEMLIMIT` allow.
+/// The limit of the server's caches. The default is a quarter of the memory that is available
+/// within the limits of the machine, the cgroup and `GOMEMLIMIT`.
 fn cache_bytes(server: &ServerCore, options: &JetStreamOptions) -> u64 {
     if let Some(bytes) = options.max_cache_memory {
         return bytes;
@@ -145,7 +145,7 @@ pub(crate) fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
 
-/// How many shards hold the streams: as configured, else one for each processor.
+/// Returns the number of shards: the configured number, otherwise one shard for each processor.
 pub(super) fn shards(options: &Options) -> usize {
     let processors = || std::thread::available_parallelism().map_or(1, usize::from);
     options.jetstream.shards.unwrap_or_else(processors).clamp(1, MAX_SHARDS)
@@ -294,7 +294,7 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 /// starting. Changes nothing.
 pub fn check(options: &Options) -> Result<(), StartError> {
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
-    // The missing directories would be created in the closest existing one.
+    // The missing directories would be created in their closest existing ancestor.
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     if !existing.is_dir() {
         return Err(StartError("storage directory is not a directory".to_owned()));
@@ -329,7 +329,8 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Creates a directory and its parents, and syncs their names: stores sync only what they create.
+/// Creates a directory and its parents, and syncs their directory entries, because a store syncs
+/// only the entries that it creates itself.
 fn create_durably(dir: &Path) -> std::io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|above| !above.exists()).count();
@@ -344,7 +345,7 @@ fn three_quarters(bytes: i64) -> i64 {
     bytes / 4 * 3
 }
 
-/// Bytes that unprivileged users can still write where `dir` is.
+/// Returns the bytes that unprivileged users can still write on the file system of `dir`.
 pub(super) fn free_disk(dir: &Path) -> Option<i64> {
     i64::try_from(DiskSpace::of(dir).ok()?.free_bytes).ok()
 }

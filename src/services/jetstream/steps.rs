@@ -1,13 +1,13 @@
-//! How long threads hold a shard's lock. Benches and the liveness probe read that; see
-//! docs/internals/scheduling.md.
+//! Measures how long threads hold a shard's lock. Benchmarks and the liveness probe read the
+//! measurements; see docs/internals/scheduling.md.
 
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A step that lasts this long is considered stuck. Steps may wait for the disk, and a restart does
-/// not help if the disk is merely slow.
+/// A step that lasts this long is considered stuck. The limit is generous, because steps may wait
+/// for the disk, and a restart does not help if the disk is merely slow.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// The longest step durations by wall clock and by processor time. They may come from different

@@ -23,8 +23,8 @@ pub(super) enum StoreLock {
 }
 
 impl StoreLock {
-    /// Returns whether `dir` no longer refers to the locked directory. Unrelated I/O errors are
-    /// inconclusive.
+    /// Returns whether `dir` no longer refers to the locked directory. An unrelated I/O error does
+    /// not count as a displacement.
     pub(super) fn is_displaced(&self, dir: &Path) -> bool {
         let held = match self {
             StoreLock::Locked(directory) => directory.metadata(),
@@ -66,7 +66,7 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
     }
 }
 
-/// Checks that no server uses a store directory, without keeping one from starting later.
+/// Checks that no server uses a store directory, without preventing a server from starting later.
 pub fn check_unused(dir: &Path) -> Result<(), StartError> {
     // `/proc` does not show the lock of a server in another container.
     let is_locked = File::open(dir).is_ok_and(|directory| {

@@ -18,11 +18,12 @@ pub struct Survey {
     pub dir: PathBuf,
     /// The process that uses the directory now.
     pub used_by: Option<u32>,
-    /// Bytes that its files take on the disk.
+    /// The disk space that the directory's files use, in bytes.
     pub stored_bytes: u64,
-    /// Bytes that can still be written there, if the file system tells.
+    /// The free space on the directory's file system, in bytes, if it is known.
     pub free_bytes: Option<u64>,
-    /// Whether there is a journal, whose records the files may lack; a Go server does not read it.
+    /// Whether the directory has a journal. The journal may contain records that the other files
+    /// lack, and a Go server does not read the journal.
     pub has_journal: bool,
     /// The streams that are stored here or that the cluster has, by `account > stream`.
     pub streams: BTreeMap<String, SurveyedStream>,
@@ -36,12 +37,12 @@ pub struct SurveyedStream {
     pub account: String,
     /// The stream's configuration, or why it cannot be read.
     pub config: Result<StreamConfig, Unusable>,
-    /// The configurations of its consumers, by name.
+    /// The configurations of the stream's consumers, by name.
     pub consumers: BTreeMap<String, Result<ConsumerConfig, Unusable>>,
 }
 
 impl Survey {
-    /// Looks at the directory that a server with these options uses. It need not exist.
+    /// Surveys the store directory of a server with these options. The directory need not exist.
     pub fn of(options: &Options) -> Survey {
         let dir = store_dir(options);
         let free = dir.ancestors().find_map(settings::free_disk);

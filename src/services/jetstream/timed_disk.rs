@@ -189,8 +189,8 @@ pub(super) struct SlowSyncs {
 }
 
 impl SlowSyncs {
-    /// Call this after each job. Returns the mean time of all syncs when that is first seen to be
-    /// slow.
+    /// Call this after each job. Returns the mean duration of all syncs the first time that this
+    /// mean counts as slow.
     pub fn check(&self, syncs: &Histogram) -> Option<Duration> {
         let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         if !calls.is_multiple_of(MIN_SYNCS) {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 const MAX_LOGGED: u64 = 25;
 const PERIOD: Duration = Duration::from_secs(10);
 /// Text chosen by a tenant can create any number of kinds. Above this many kinds, warnings are
-/// distinguished only by the server's opening words. Above twice as many, they are not
-/// distinguished at all.
+/// grouped only by their opening words, which the server writes. Above twice as many kinds, all
+/// warnings form one group.
 const MAX_KINDS: usize = 64;
 const MAX_KIND_CHARS: usize = 256;
 

@@ -3,15 +3,16 @@
 //! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one
 //! shard and never takes another shard's lock: shards communicate only through message queues.
 //!
-//! A few threads share a shard's engine, one at a time, and none keeps its lock while it waits for
-//! the disk. In a pass, a thread hands messages to the engine, starts the commits, lets consumers
-//! deliver and hands the output over. Then it unlocks the engine, runs one of its jobs (mostly a
-//! sync), locks it again and reports the end. Another thread serves what arrives meanwhile. So a
-//! lone publish is acknowledged by the thread that took it, a slow sync delays only its own stream,
-//! and what is published during a sync shares the next one.
+//! A few threads take turns with a shard's engine, and no thread holds the engine's lock while it
+//! waits for the disk. In a pass, a thread passes messages to the engine, starts the commits, lets
+//! consumers deliver, and hands the output over. The thread then unlocks the engine, runs one of
+//! the engine's jobs (usually a sync), locks the engine again, and reports the job's result.
+//! Meanwhile, another thread serves newly arrived messages. As a result, a single publish is
+//! acknowledged by the thread that received it, a slow sync delays only its own stream, and all
+//! messages that are published during a sync share the next sync.
 //!
-//! RAFT messages and other traffic between servers have a priority inbox. Every pass reads it
-//! first, also while the engine is congested and takes nothing from clients.
+//! RAFT messages and other traffic between servers have a priority inbox. Every pass reads the
+//! priority inbox first, even while the engine is congested and accepts no messages from clients.
 //!
 //! Invariants: only the thread that holds the engine takes batches and hands output over, which
 //! preserves ordering; at least one thread is not running a job; the timer thread never runs a job.
@@ -57,8 +58,9 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// How long a pass works on each of priority messages, other messages and deliveries. Timers get
-/// half of that, the end of a job and the commit a quarter.
+/// The time that a pass spends on each of three kinds of work: priority messages, other messages
+/// and deliveries. Timers get half of this time. Finishing a job and committing get a quarter of
+/// this time.
 const SLICE: Duration = Duration::from_millis(2);
 /// How long queries wait for the end of a round. One account's flood must not make probes fail.
 const MAX_QUESTION_WAIT: Duration = Duration::from_millis(500);
@@ -74,10 +76,10 @@ const HOLD: Duration = Duration::from_millis(10);
 const HOLD_CHECK: Duration = Duration::from_millis(1);
 /// How long a shard that stops goes on sending deferred messages.
 const MAX_DRAIN: Duration = Duration::from_secs(1);
-/// The maximum number of worker threads of one shard. All but one can wait for the disk at the same
-/// time, and syncs of different streams share the journal's commit. A shard starts with one thread,
-/// and gets another whenever its last free thread takes a job. The engine runs at most nine jobs at
-/// once, not counting syncs and short jobs.
+/// The maximum number of worker threads of one shard. All threads but one can wait for the disk at
+/// the same time, and syncs of different streams share the journal's commit. A shard starts with
+/// one thread, and gets another whenever its last free thread takes a job. The engine runs at most
+/// nine jobs at once, not counting syncs and short jobs.
 const THREADS: usize = 12;
 /// The number of a shard's worker threads that never exit: one serves while the other syncs.
 const KEPT_THREADS: usize = 2;
@@ -103,7 +105,7 @@ pub(super) fn now() -> Timestamp {
     Timestamp::from_nanos(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// Notices when the wall clock is set.
+/// Detects when the wall clock is set.
 struct Clock {
     started: Instant,
     wall: WallClock,
@@ -124,8 +126,9 @@ impl Clock {
     }
 }
 
-/// Runs `call` for each number below `count`, on the calling thread and up to `idle` more. Nested
-/// calls share that budget. The threads wait for the disk more than they compute.
+/// Runs `call` for each number below `count`, on the calling thread and on up to `idle` additional
+/// threads. Nested calls share these additional threads. The threads spend more time waiting for
+/// the disk than computing.
 fn parallel_for(idle: &AtomicUsize, count: usize, call: &(dyn Fn(usize) + Sync)) {
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| take_part(scope, idle, &next, count, call));
@@ -205,8 +208,8 @@ struct Worker {
 /// See [`ServerShard::meta_fingerprint`].
 type MetaFingerprint = (Option<PeerId>, bool, usize);
 
-/// How often the report of the meta group is renewed while its leader and the number of groups stay
-/// the same.
+/// How often the report of the meta group is refreshed while its leader and the number of groups
+/// stay the same.
 const META_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Recovers everything that is stored, then starts the threads.
@@ -466,7 +469,8 @@ impl WorkerPool {
         self.end();
     }
 
-    /// Runs the timer thread. It leaves jobs to the other threads, so that timers are never late.
+    /// Runs the timer thread. This thread leaves jobs to the other threads, so that timers are
+    /// never late.
     fn keep_time(&self) {
         while self.inbox.wait_for_deadline() {
             let mut worker = self.worker.lock();
@@ -525,7 +529,7 @@ impl WorkerPool {
                     return;
                 }
             } else if more || !self.inbox.leave() {
-                // A thread that comes back from the disk has acknowledgements to send.
+                // A thread that has just finished a disk job has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
                 locked = worker.steps().start();
             } else {
@@ -535,7 +539,8 @@ impl WorkerPool {
     }
 
     /// Whether another thread is about to report a job. Jobs that share a sync end together, and
-    /// the last of their threads makes one pass for all: one write to each peer, and one next job.
+    /// the last of their threads makes a single pass for all of them, which causes only one write
+    /// to each peer and one follow-up job.
     fn has_next_pass(&self) -> bool {
         self.returning.load(Ordering::Relaxed) > 0
     }
@@ -709,7 +714,8 @@ impl Worker {
         false
     }
 
-    /// After a round of the memory budget, keeps the allocator from holding what the round freed.
+    /// Returns unused pages to the operating system after a round of the memory budget, so that the
+    /// allocator does not keep the memory that the round has freed.
     fn release_pages(&mut self) {
         /// Below this amount, unused pages are kept: they are reused soon, and faulting them in
         /// again costs time.
@@ -722,8 +728,8 @@ impl Worker {
         }
     }
 
-    /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the
-    /// rest. Returns the engine's time.
+    /// Passes messages to the engine: first traffic between servers for one time slice, then other
+    /// messages for one time slice. Returns the engine's time.
     fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
         let is_new_round = self.backlog.is_round_over();
         if is_new_round {
@@ -783,8 +789,8 @@ impl Worker {
                     && out.subscriptions.budget.throttle(out.publisher, account)
                 {
                     cost = COST_BETWEEN_CHECKS;
-                    // The round may now last long. The requests that other accounts send meanwhile
-                    // must not add up to the queue limits.
+                    // The round may now take a long time. The requests that other accounts send in
+                    // the meantime must not accumulate until they reach the queue limits.
                     engine.engine_mut().set_backlog(Some(time));
                 }
                 cost + receive(engine, message, traces, time, &mut out)
@@ -798,7 +804,7 @@ impl Worker {
         time
     }
 
-    /// Delivers what the engine has for other shards.
+    /// Delivers the engine's messages for other shards.
     fn send_shard_messages(&mut self) {
         for (to, message) in self.engine.engine_mut().take_shard_messages() {
             let question: ShardCall = Box::new(move |engine, now, out| {

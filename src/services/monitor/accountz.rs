@@ -260,7 +260,7 @@ fn imports(account: &Account) -> Vec<ImportInfo> {
     all
 }
 
-/// The replies that the account owes to others.
+/// Returns the pending responses from the account's services to other accounts.
 fn responses(account: &Account) -> BTreeMap<String, ImportInfo> {
     let Some(responses) = account.existing_responses() else { return BTreeMap::new() };
     let shown = responses.shown().into_iter();
@@ -333,8 +333,8 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
     if let Some(system) = server.core().system_account()
         && running(server).is_some()
     {
-        // Show the Go server's JetStream API import and export, although here each account
-        // subscribes to the API itself.
+        // Show the Go server's JetStream API import and export, although in this server each
+        // account subscribes to the API itself.
         if server.core().is_system_account(account) {
             exports.push(ExportInfo {
                 response_type: "Singleton",

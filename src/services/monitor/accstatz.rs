@@ -41,7 +41,7 @@ pub(crate) struct AccountStat {
 }
 
 impl AccountStat {
-    /// The statistics of that account now.
+    /// Returns the current statistics of the account.
     pub(crate) fn of(account: &Account) -> AccountStat {
         let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
         let links = &account.link_traffic;

@@ -1,7 +1,7 @@
-//! `/connz`: the open connections and the last closed ones.
+//! `/connz`: the open connections and the most recently closed connections.
 //!
-//! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
-//! entries for the page asked for only. Ties are in the order of connection ids.
+//! A snapshot collects one pointer for each connection, sorts the connections by a numeric key, and
+//! builds entries only for the requested page. Ties are ordered by connection id.
 
 use super::parameters::{self, ParameterError, Subscriptions};
 use super::subsz::SubDetail;
@@ -28,7 +28,7 @@ use std::time::{Duration, SystemTime};
 /// The default page size, for connections here and for subscriptions in `/subsz`.
 pub(crate) const DEFAULT_LIMIT: usize = 1024;
 
-/// Which connections are asked for.
+/// The connection states that a request selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StateFilter {
     /// The open connections.
@@ -45,7 +45,7 @@ pub enum StateFilter {
 /// The order of the connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sort {
-    /// By id, which is the order in which they came.
+    /// By id, which is the order in which the connections were opened.
     #[default]
     Cid,
     /// Most subscriptions first.
@@ -121,11 +121,11 @@ pub struct ConnzOptions {
     pub auth: bool,
     /// Show the subjects of each connection's subscriptions.
     pub subscriptions: bool,
-    /// Show each connection's subscriptions with all fields; wins over the plain list.
+    /// Show each connection's subscriptions with all fields; takes precedence over the plain list.
     pub subscriptions_detail: bool,
-    /// Connections to skip; negative for none.
+    /// The number of connections to skip; a negative value skips none.
     pub offset: i64,
-    /// Most connections on a page; zero or less for the default.
+    /// The maximum number of connections on a page; zero or less selects the default.
     pub limit: i64,
     /// Only the connection with this id, unless zero.
     pub cid: u64,
@@ -189,7 +189,7 @@ pub struct Connz {
     total: usize,
     offset: usize,
     limit: usize,
-    /// Absent when the account asked for does not exist.
+    /// Absent if the requested account does not exist.
     pub(super) connections: Option<Vec<ConnInfo>>,
 }
 
@@ -386,7 +386,8 @@ impl ListedConnection {
         }
     }
 
-    /// Version and cipher suite of its TLS session, and whether the handshake came first.
+    /// Returns the version and cipher suite of the connection's TLS session, and whether the
+    /// handshake came before INFO.
     fn tls(&self) -> Option<(&'static str, String, bool)> {
         match self {
             ListedConnection::Open(c) => {
@@ -576,7 +577,7 @@ fn choose(
     }
 
     if matches!(options.state, StateFilter::Closed | StateFilter::All) {
-        // Connections of the global account are kept without the name of an account.
+        // For a closed connection of the global account, the account name counts as empty.
         let account_name = |c: &ClosedClient| match c.details.account.as_str() {
             GLOBAL_ACCOUNT => String::new(),
             name => name.to_owned(),

@@ -23,7 +23,7 @@ pub(crate) fn stacks() -> Vec<u8> {
     out.into_bytes()
 }
 
-/// Classes of sizes that the Go server's runtime counts allocations in.
+/// The number of size classes in which the Go runtime counts allocations.
 const SIZE_CLASSES: usize = 61;
 /// How many pauses of the garbage collector the Go runtime remembers.
 const PAUSES: usize = 256;

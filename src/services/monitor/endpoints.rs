@@ -136,7 +136,7 @@ fn indented(document: &impl Serialize) -> Response {
 }
 
 fn jsz_options(query: &Query) -> Result<JszOptions, String> {
-    // The order decides which of several invalid parameters is reported.
+    // The order of parsing determines which of several invalid parameters is reported.
     let mut requested = RequestedDetails {
         account: query.get("acc").to_owned(),
         accounts: parameters::bool(query, "accounts")?,

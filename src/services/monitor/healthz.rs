@@ -20,9 +20,9 @@ const NO_RESPONSE: &str = "JetStream does not answer";
 pub struct HealthzOptions {
     /// Check only that JetStream is enabled.
     pub js_enabled_only: bool,
-    /// Check no further than the server's own health.
+    /// Check only the server's own health.
     pub js_server_only: bool,
-    /// Check no further than the JetStream cluster's meta layer.
+    /// Check only the server and the meta layer of the JetStream cluster.
     pub js_meta_only: bool,
     /// Check this account only.
     pub account: String,
@@ -261,7 +261,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
     let account = options.account.clone();
     let stream = options.stream.clone();
     let consumer = options.consumer.clone();
-    // In a cluster the assignments say what should be there, not the directories.
+    // In a cluster, the assignments determine which assets should exist, not the directories.
     let mut errors = if account.is_empty() && !is_clustered {
         unknown_accounts(server.core(), &handle)
     } else {

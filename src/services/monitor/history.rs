@@ -1,4 +1,5 @@
-//! The client traffic of the last minutes: the status page shows it as soon as it is opened.
+//! The client traffic of the last few minutes, which is recorded so that the status page can show
+//! it as soon as the page is opened.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -20,13 +20,14 @@ use nats_base::http::body::Body;
 use nats_base::http::head::{Headers, head_len};
 use nats_base::http::query::Query;
 
-/// Largest head: the Go server's 1 MiB and the slack its reader allows.
+/// The maximum size of a request head: the Go server's limit of 1 MiB, plus the margin that its
+/// reader allows.
 pub(crate) const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;
 
-/// Most headers of one request.
+/// The maximum number of headers in one request.
 pub(crate) const MAX_HEADERS: usize = 16 * 1024;
 
-/// Largest body skipped to keep a connection.
+/// The maximum size of a body that is skipped in order to keep the connection open.
 pub(crate) const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
 
 /// The timeout for receiving a head. It runs from accept for the first request, and from the first
@@ -45,7 +46,8 @@ pub(crate) enum Event {
 enum ParsePhase {
     /// Waiting for a head to become complete.
     Head,
-    /// Skipping a body, of which `room` more bytes are allowed, then handing out the request.
+    /// Skipping a body, of which `room` more bytes are allowed. The request is returned after the
+    /// body.
     Body { request: Request, body: Body, room: u64 },
     /// Nothing further is read.
     Ended,
@@ -55,7 +57,7 @@ enum ParsePhase {
 enum ParseStep {
     /// Another step can be taken at once.
     Resume(ParsePhase),
-    /// Nothing more without input.
+    /// No further step is possible without more input.
     Wait(ParsePhase),
     /// A request is to be answered.
     Deliver(Request),
@@ -85,7 +87,7 @@ impl HttpConnection {
         }
     }
 
-    /// Takes what was read from the peer.
+    /// Accepts bytes that were read from the peer.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) {
         if matches!(self.phase, ParsePhase::Ended) || bytes.is_empty() {
             return;
@@ -96,7 +98,7 @@ impl HttpConnection {
         self.inbox.extend_from_slice(bytes);
     }
 
-    /// When to give up on the peer; None while there is nothing to wait for.
+    /// Returns the time at which the peer times out, or `None` if no input is expected.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             ParsePhase::Head => self.head_started.map(|started| started + HEAD_TIMEOUT),
@@ -222,7 +224,7 @@ fn check_first_line(line: &[u8]) -> Result<(), Vec<u8>> {
 }
 
 fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
-    // No head has more headers than lines.
+    // A head cannot have more headers than lines.
     let lines = memchr::memchr_iter(b'\n', head).count();
     if lines > MAX_HEADERS {
         return Err(too_large());
@@ -258,7 +260,8 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
     let body = body_of(values("transfer-encoding"), values("content-length"), is_http11)?;
     let says = |word| headers.lists("connection", word);
     let keep_alive = !says("close") && (is_http11 || says("keep-alive"));
-    // The peer waits for `100 Continue` before it sends a body, which this server does not want.
+    // The peer waits for `100 Continue` before it sends a body, and this server does not want the
+    // body.
     let awaits_permission =
         values("expect").any(|value| value.eq_ignore_ascii_case(b"100-continue"));
     let (body, keep_alive) =
@@ -314,7 +317,7 @@ mod tests {
         (HttpConnection::new(now), now)
     }
 
-    /// Feeds the input in pieces of one size and collects what comes out.
+    /// Feeds the input in pieces of one size and collects the resulting events.
     fn events(input: &[u8], piece: usize) -> Vec<Event> {
         let (mut connection, now) = connection();
         let mut events = Vec::new();

@@ -168,7 +168,7 @@ impl JetStream {
     }
 }
 
-/// JetStream if it runs.
+/// Returns the JetStream handle, if JetStream is running.
 pub(crate) fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }

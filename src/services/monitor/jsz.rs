@@ -23,7 +23,7 @@ pub struct JszOptions {
 /// The reason why no document can be returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JszError {
-    /// Only the meta leader was asked, and this server is not the leader.
+    /// The request is only for the meta leader, and this server is not the leader.
     #[error("filtered response: not leader")]
     NotLeader,
     /// A shard has not answered in time, so its streams would be missing.
@@ -113,7 +113,8 @@ pub struct Jsz {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// This server is not the leader that was asked for, or a shard does not answer.
+/// The request is only for the meta leader and this server is not the leader, or a shard does not
+/// answer.
 pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, JszError> {
     let mut document = Jsz {
         stats: Stats::default(),
@@ -171,7 +172,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, JszErro
 }
 
 /// Returns the requested details of accounts, with at most `max_streams` streams in all. Each shard
-/// is asked for a part at a time, so that its other work is not held up.
+/// is queried in several small steps, so that its other work is not delayed.
 ///
 /// # Errors
 /// A shard does not answer.
@@ -218,8 +219,8 @@ pub fn account_details(
     Ok(details)
 }
 
-/// An account with at least the first `max_streams` of its streams on one shard. `None` if the
-/// shard does not answer, `Some(None)` if the account has no JetStream.
+/// Returns an account with at least its first `max_streams` streams on one shard. Returns `None` if
+/// the shard does not answer, and `Some(None)` if the account has no JetStream.
 fn detail_of_shard(
     handle: &Handle,
     shard: usize,
@@ -239,7 +240,8 @@ fn detail_of_shard(
             Some(part)
         })?;
         add_part(&mut whole, part);
-        // The last stream of a part may lack consumers, so it does not count yet.
+        // The last stream of a partial reply may still lack some of its consumers, so it is not
+        // counted yet.
         let unfinished = whole.as_mut().filter(|whole| whole.stream_detail.len() <= max_streams);
         next = unfinished.and_then(|whole| whole.rest.take());
     }

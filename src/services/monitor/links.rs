@@ -55,7 +55,7 @@ impl Socket {
     }
 }
 
-/// The subscriptions of a link's peer, in the form that is asked for.
+/// The subscriptions of a link's peer, in the requested form.
 #[derive(Clone, Debug, Default, Serialize)]
 struct SubscriptionLists {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -424,7 +424,7 @@ pub struct Leafz {
     leafs: Vec<LeafInfo>,
 }
 
-/// Takes the snapshot for `/leafz`: of one account only, if it is named.
+/// Takes the snapshot for `/leafz`. If an account is named, the snapshot covers only that account.
 pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Leafz {
     let by_link =
         if subscriptions { peer_subscriptions_by_link(server.core()) } else { HashMap::new() };

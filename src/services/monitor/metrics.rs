@@ -63,7 +63,7 @@ const NANOS_PER_SECOND: f64 = 1e9;
 fn fields(document: &impl Serialize) -> Map<String, Value> {
     match serde_json::to_value(document) {
         Ok(Value::Object(fields)) => fields,
-        // Documents are structures in memory: they are objects.
+        // The documents are structs in memory, so they always serialise to JSON objects.
         _ => Map::new(),
     }
 }
@@ -176,7 +176,7 @@ fn general(figures: &mut Scrape, server: &ServerServices) {
     let mut fields = fields(&varz(server));
     // The metrics of JetStream have these figures, with a label for each use.
     fields.remove("cache_memory");
-    // One family with a label serves alerts better than one family for each reason.
+    // One family with a `reason` label is easier to use in alerts than one family for each reason.
     fields.remove("interventions");
     for (reason, count) in server.core().account_registry().interventions().counts() {
         let labels = labelled(&[("reason", reason), ("server_id", &figures.name)]);
@@ -418,7 +418,7 @@ fn each_connection(figures: &mut Scrape, server: &ServerServices) -> Result<(), 
     each("last_activity", &|c| c.last_activity.milliseconds());
     each("uptime", &|c| now.saturating_sub(c.start.milliseconds()));
     each("idle", &|c| now.saturating_sub(c.last_activity.milliseconds()));
-    // In microseconds, unlike the others.
+    // This figure is in microseconds, unlike the other figures.
     each("rtt", &|c| parse_duration(&c.rtt).map_or(0, |rtt| rtt.as_nanos() / 1_000));
     Ok(())
 }

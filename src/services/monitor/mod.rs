@@ -2,22 +2,23 @@
 //!
 //! Serving:
 //! * [`service`]: the reactor of the monitoring port, with a thread of its own;
-//! * [`render_threads`]: the threads that make documents, so that a large one keeps nobody else
-//!   waiting;
+//! * [`render_threads`]: the threads that render documents, so that a large document does not delay
+//!   other requests;
 //! * [`http`]: the HTTP/1.1 connection engine: bytes in, requests out;
-//! * [`response`]: what is sent back, byte for byte;
+//! * [`response`]: the exact bytes of a response;
 //! * [`request`]: a parsed request, its path and its query;
 //! * [`parameters`]: the typed query parameters and their error texts;
 //! * [`endpoints`]: routes requests to documents.
 //!
-//! Documents, each a plain structure with the fields of the Go server in its order, built from a
-//! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
-//! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page
-//! in [`root`]. The Go server does not have [`statusz`], which feeds that page, [`metrics`] or
-//! [`problems`]. For a disabled subsystem, the documents show what the Go server shows.
+//! Each document is a plain structure that is built from a snapshot of the server, and has the Go
+//! server's fields in the same order. The documents are [`varz`], [`connz`], [`subsz`],
+//! [`accountz`], [`accstatz`], [`healthz`], [`jsz`], [`raftz`], [`links`] (routes, gateways,
+//! leafnodes), [`queues`], [`debug`] and the page in [`root`]. The Go server does not have
+//! [`statusz`], which feeds that page, [`metrics`] or [`problems`]. For a disabled subsystem, the
+//! documents show what the Go server shows.
 //!
-//! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
-//! whatever the number of connections, nor one that a message on its way needs.
+//! Invariant: monitoring never holds a server lock for more than a few microseconds at a time,
+//! regardless of the number of connections, and never holds a lock that message delivery needs.
 
 pub(crate) mod accountz;
 pub(crate) mod accstatz;
@@ -89,7 +90,7 @@ pub struct Monitor {
     pub problems: problems::Problems,
     /// When the server's certificates expire.
     pub(crate) certificates: problems::certificates::Certificates,
-    /// The port, once it is served.
+    /// The monitoring port, once it is open.
     pub port: OnceLock<service::MonitorPort>,
 }
 

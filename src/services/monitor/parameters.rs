@@ -66,12 +66,12 @@ const MAX_FILTER_BYTES: usize = 1024;
 /// Whether `subs` asks for no subscriptions, a list, or details.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Subscriptions {
-    /// Leave them out.
+    /// Omit the subscriptions.
     #[default]
     No,
     /// List their subjects.
     List,
-    /// Show each with all its fields.
+    /// Show each subscription with all its fields.
     Detail,
 }
 
@@ -111,7 +111,7 @@ pub fn uint64(query: &Query, name: &str) -> Result<u64, ParameterError> {
     if value.is_empty() {
         return Ok(0);
     }
-    // Unlike the signed form, this one takes no sign at all.
+    // Unlike a signed parameter, an unsigned parameter must not have a sign.
     let parsed = if value.starts_with('+') { "+".parse() } else { value.parse() };
     parsed.map_err(|source| ParameterError::Uint64 {
         name: name.to_owned(),

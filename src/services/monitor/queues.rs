@@ -38,7 +38,7 @@ pub(crate) fn queues(
     }
 
     if let Some(handle) = running(server) {
-        // One inbox has the requests and the messages for all streams.
+        // The API requests and the messages for all streams share one inbox.
         let waiting = Queue { pending: handle.waiting(), in_progress: None };
         queues.insert("JetStream API queue".to_owned(), waiting);
         queues.insert("JetStream API info queue".to_owned(), Queue::default());
@@ -67,7 +67,8 @@ fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = 
     };
 
     let mut names = Vec::new();
-    // With a silent shard, the length of the inbox matters more than the names of empty queues.
+    // If a shard does not answer, omit its empty queues: the length of the inbox matters more than
+    // their names.
     let accounts = account_details(server, handle, &requested.into(), usize::MAX);
     for account in accounts.unwrap_or_default() {
         // Plain structures in memory always serialise.

@@ -42,8 +42,8 @@ pub(crate) struct Group {
     pindex: u64,
     system_account: bool,
     traffic_account: String,
-    /// The engine takes proposals, entries and responses as they come: these three queues do not
-    /// exist here.
+    /// The engine handles proposals, entries and responses as they arrive, so these three queues do
+    /// not exist in this server.
     ipq_proposal_len: u64,
     ipq_entry_len: u64,
     ipq_resp_len: u64,
@@ -120,8 +120,8 @@ impl From<GroupReport> for Group {
     }
 }
 
-/// The groups of an account, or the one named `group`. An empty account is the system account,
-/// which has the meta group. `None` where JetStream is not clustered.
+/// Returns the groups of an account, or only the group named `group`. An empty account name selects
+/// the system account, which has the meta group. Returns `None` if JetStream is not clustered.
 ///
 /// # Errors
 /// A shard does not answer.

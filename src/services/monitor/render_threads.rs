@@ -21,7 +21,8 @@ pub(crate) struct RenderedResponse {
     pub bytes: Vec<u8>,
     /// The connection is closed after this response.
     pub closes: bool,
-    /// The peer may still be sending: it is given time to read this before the connection ends.
+    /// The peer may still be sending, so it is given time to read this response before the
+    /// connection ends.
     pub lingers: bool,
 }
 

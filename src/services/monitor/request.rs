@@ -4,7 +4,7 @@ use super::response::Response;
 use nats_base::config::text::clean_path;
 use nats_base::http::query::{Query, percent_decode};
 
-/// The methods that matter; any other is served like GET.
+/// The HTTP methods that need special handling. Any other method is served like GET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// GET.
@@ -118,7 +118,8 @@ pub enum Resolution {
     Answer(Response),
 }
 
-/// The base path option as it is used: `/` when empty, else with a leading slash and cleaned.
+/// Normalizes the base path option: an empty path becomes `/`, and any other path is cleaned and
+/// gets a leading slash.
 pub(crate) fn normalize_base_path(path: &str) -> String {
     clean_path(&format!("/{path}"))
 }

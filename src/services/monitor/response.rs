@@ -1,16 +1,17 @@
 //! Answers of the monitoring server.
 //!
-//! Header order, framing and bodies follow the Go server's HTTP stack: headers a handler set come
-//! sorted, then date, length, a sniffed type, connection and transfer encoding. Bodies of up to
-//! [`BUFFERED_BODY_BYTES`] have a length; larger ones are sent as one chunk, or up to the end of
-//! the connection to a peer that speaks HTTP/1.0. Nothing is compressed: the Go server ignores
-//! `Accept-Encoding` here.
+//! Header order, framing and bodies match the Go server's HTTP stack. The headers that a handler
+//! has set come first, in sorted order. They are followed by the date, the length, a detected
+//! content type, the connection header and the transfer encoding. Bodies of up to
+//! [`BUFFERED_BODY_BYTES`] are sent with a length. A larger body is sent as one chunk, or, to an
+//! HTTP/1.0 peer, is ended by closing the connection. Nothing is compressed, because the Go server
+//! ignores `Accept-Encoding` on this port.
 
 use std::time::SystemTime;
 
 use super::request::{Method, Request};
 
-/// Largest body sent with a length.
+/// The maximum size of a body that is sent with `Content-Length`.
 pub const BUFFERED_BODY_BYTES: usize = 2048;
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -60,7 +61,7 @@ impl Status {
     }
 }
 
-/// A reply; independent of the connection it is sent on.
+/// An HTTP response, independent of the connection on which it is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     status: Status,
@@ -77,7 +78,8 @@ impl Response {
         Response { status, headers, sniffed_type: None, body }
     }
 
-    /// An endpoint's reply. Also for `/stacksz`, whose text is labelled JSON all the same.
+    /// Creates an endpoint's JSON response. `/stacksz` uses it too, although its body is plain
+    /// text.
     pub fn json(status: Status, body: Vec<u8>) -> Self {
         Response::new(status, &[("Access-Control-Allow-Origin", "*"), ("Content-Type", JSON)], body)
     }
@@ -112,7 +114,7 @@ impl Response {
         Response { status: Status::Ok, headers: Vec::new(), sniffed_type: Some(HTML), body }
     }
 
-    /// The reply for a path nothing is served at.
+    /// Returns the response for an unknown path.
     pub(crate) fn not_found() -> Self {
         let headers = [("Content-Type", TEXT), ("X-Content-Type-Options", "nosniff")];
         Response::new(Status::NotFound, &headers, b"404 page not found\n".to_vec())

@@ -26,9 +26,10 @@ const PAGE: &str = include_str!("status.html");
 const STYLE: &str = include_str!("status.css");
 const SCRIPT: &str = concat!(include_str!("status-views.js"), include_str!("status.js"));
 
-/// The page. `base_path` is normalized: `/`, or a path without a slash at its end.
+/// Returns the page. `base_path` must be normalized: `/`, or a path without a trailing slash.
 pub(crate) fn page(base_path: &str) -> Vec<u8> {
-    // Relative to the page, so that it also works behind a proxy with a prefix of its own.
+    // Use a URL relative to the page, so that the page also works behind a proxy that adds a path
+    // prefix.
     let base = match base_path.rsplit('/').next() {
         None | Some("") => ".".to_owned(),
         Some(last) => attribute(&format!("./{last}")),
@@ -51,7 +52,7 @@ pub(crate) fn page(base_path: &str) -> Vec<u8> {
     page.into_bytes()
 }
 
-/// Text in a double-quoted attribute.
+/// Escapes text for use in a double-quoted HTML attribute.
 fn attribute(text: &str) -> String {
     text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;")
 }

@@ -1,9 +1,10 @@
-//! The reactor of the monitoring port: sockets on one side, [`HttpConnection`]s on the
-//! other. It has a thread of its own; the documents are made on those of [`RenderThreads`].
+//! The reactor of the monitoring port, which connects sockets to [`HttpConnection`]s. The reactor
+//! has a thread of its own, and the documents are rendered by the [`RenderThreads`].
 //!
-//! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make
-//! room; per connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the
-//! Go server, the server closes a connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
+//! Bounds: at most [`MAX_CONNECTIONS`] connections are open, and the connection that has been idle
+//! longest is closed to make room for a new one. Each connection holds at most one response and
+//! [`WAITING_BYTES`] of pipelined requests. Unlike the Go server, the server closes a connection
+//! whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
 use super::http::{Event, HttpConnection};
 use super::render_threads::{RenderThreads, RenderedResponse};
@@ -30,7 +31,7 @@ use std::time::{Duration, Instant};
 /// The maximum number of concurrent connections. It prevents misbehaving scrapers from using up the
 /// file descriptors that clients need.
 const MAX_CONNECTIONS: usize = 1024;
-/// Output above which the next request of a connection waits.
+/// A connection's next request waits while more than this many bytes of output are pending.
 const PENDING_BYTES: usize = 64 * 1024;
 /// The maximum number of bytes of requests that may wait for that output; a peer that sends more
 /// without reading is disconnected.
@@ -72,13 +73,13 @@ pub(crate) enum MonitorMessage {
     Stepped(Token, Handshake, Refusal),
     /// The rendered response for a connection.
     Answered(Token, RenderedResponse),
-    /// Close everything and end.
+    /// Close all connections and stop the reactor.
     Shutdown,
 }
 
 /// A monitoring port that is being served.
 pub struct MonitorPort {
-    /// Where it listens.
+    /// The address on which the port listens.
     pub address: SocketAddr,
     sender: Sender<MonitorMessage>,
 }

@@ -18,9 +18,9 @@ use std::time::SystemTime;
 pub(crate) struct SubszOptions {
     /// List the subscriptions.
     pub subscriptions: bool,
-    /// Subscriptions to skip; negative for none.
+    /// The number of subscriptions to skip; a negative value skips none.
     pub offset: i64,
-    /// Most subscriptions on a page; zero or less for the default.
+    /// The maximum number of subscriptions on a page; zero or less selects the default.
     pub limit: i64,
     /// Only this account, unless empty.
     pub account: String,
@@ -166,7 +166,7 @@ pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz
     })
 }
 
-/// Whether it is a local subscription rather than another server's.
+/// Returns whether the subscription belongs to this server rather than to another server.
 fn is_local(subscription: &Subscription) -> bool {
     !matches!(subscription.to, Destination::Link(_))
 }

@@ -1,4 +1,4 @@
-//! Processor and memory use as monitoring shows them, measured when asked for.
+//! Processor and memory use as monitoring shows them, measured on demand.
 
 use nats_base::process::usage::{CpuMeter, ProcessStat, uptime};
 use parking_lot::Mutex;
@@ -12,14 +12,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct UsageSample {
     /// Percent of one processor, to one decimal, since the previous sample or the start.
     pub cpu_percent: f64,
-    /// Resident memory; 0 where the system does not tell.
+    /// The resident memory, or 0 if the operating system does not report it.
     pub resident_bytes: u64,
 }
 
 /// The meter behind `cpu` and `mem`.
 ///
-/// The Go server samples every second in the background. Here a sample is taken when somebody
-/// looks, at most once a second, so that an idle server stays asleep.
+/// The Go server samples every second in the background. This server takes a sample only on
+/// request, at most once a second, so that an idle server stays asleep.
 #[derive(Default)]
 pub struct Usage(Mutex<Meter>);
 

@@ -1,8 +1,8 @@
 //! `/varz`: general information about the server.
 //!
 //! Every request builds the document from the current options and counters. The Go server instead
-//! keeps its first document and updates parts of it. The only visible difference is that fields
-//! which no reload updates keep their startup values there.
+//! keeps its first document and updates parts of it. The only visible difference is that in the Go
+//! server, fields that no reload updates keep their startup values.
 
 use super::jetstream::{JetStream, running};
 use crate::server::ServerServices;
@@ -77,7 +77,7 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         git_commit: &'static str = info.git_commit,
         go: &'static str = info.go,
-        // The Go server lacks this field, and `version` is the same for both.
+        // The Go server lacks this field, and both implementations report the same `version`.
         implementation_version: String = nats_base::info::own_version(),
         host: String = info.host.clone(),
         port: i64 = info.port,

@@ -1,8 +1,8 @@
 //! The account loader, the thread `accounts`: it fetches and applies account claims, handles their
 //! expiry, and answers requests about them.
 //!
-//! It may block on the disk, but never on another server ([`loading`]). A connection that needs an
-//! account sends a [`Command`] and gets `Notice::AccountFetched`.
+//! The loader may block on the disk, but never on another server ([`loading`]). A connection that
+//! needs an account sends a [`Command`] and gets `Notice::AccountFetched`.
 
 use super::claims::ClaimsError;
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
@@ -134,8 +134,8 @@ pub enum SystemAccountError {
 }
 
 /// Applies the system account's claims at startup. If the claims are missing and the resolver is
-/// not a memory resolver, the account trusts only its own key, so that its users can push claims.
-/// Returns whether the claims still have to be fetched.
+/// not a memory resolver, the account trusts only its own key, so that the account's users can push
+/// claims. Returns whether the claims still have to be fetched.
 ///
 /// # Errors
 /// The claims are missing or invalid, and cannot be pushed later.
@@ -185,7 +185,7 @@ struct AccountLoader {
     /// The next expiry of each account or of one of its activations, in seconds since the epoch.
     due: BTreeMap<String, i64>,
     /// The last JWT of each deleted account. A peer that missed the deletion still serves that JWT,
-    /// so only different claims restore the account.
+    /// so the account is restored only by claims that differ from this JWT.
     deleted: BTreeMap<String, String>,
     next_bootstrap: Option<Instant>,
     next_check: Option<Instant>,

@@ -6,8 +6,8 @@
 //!   requests about them. No other thread applies claims;
 //! * [`updates`]: checks of pushed claims, and the responses.
 //!
-//! A reactor uses only loaded accounts; for others, the connection is paused until the loader has
-//! fetched them (`Decision::Fetch`).
+//! A reactor uses only loaded accounts; for any other account, the connection is paused until the
+//! loader has fetched the account (`Decision::Fetch`).
 
 pub mod claims;
 pub mod loader;

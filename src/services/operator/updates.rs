@@ -36,7 +36,8 @@ struct UpdateFailure<'a> {
     description: &'a str,
 }
 
-/// The outcome of a request: the account if it is about one, the response text and the result.
+/// The outcome of a request: the account that the request concerns, if any, the response text and
+/// the result.
 pub(crate) type UpdateOutcome<Text = &'static str> = (String, Text, Result<(), String>);
 
 /// The subjects on which an account's claims are pushed.

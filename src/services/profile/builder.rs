@@ -6,7 +6,8 @@ use jetstream_util::varint::put_uvarint;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-// The field numbers of `Profile`. Those of the inner messages count from 1.
+// The field numbers of `Profile`. The fields of the inner messages are numbered consecutively from
+// 1.
 const SAMPLE_TYPE: u64 = 1;
 const SAMPLE: u64 = 2;
 const LOCATION: u64 = 4;
@@ -65,7 +66,7 @@ impl Default for ProfileBuilder {
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
-        // The first text is always the empty one.
+        // The first entry of the string table is always the empty string.
         builder.index("");
         builder
     }

@@ -34,7 +34,7 @@ impl CpuProfile {
     /// Stops sampling and returns the profile as a compressed protocol buffer.
     ///
     /// # Errors
-    /// When it cannot be compressed.
+    /// The profile cannot be compressed.
     pub(crate) fn finish(self) -> Result<Vec<u8>, String> {
         const NANOS: u64 = 1_000_000_000 / FREQUENCY.unsigned_abs();
         let samples = self.sampler.finish();

@@ -1,13 +1,13 @@
 //! The snapshot profiles, under the names that the Go server's runtime uses.
 //!
 //! They contain only what is known without recording every allocation and every lock:
-//! * `heap`: what the allocator has in use, not by whom;
-//! * `allocs`: the same. What was allocated over time is not counted;
+//! * `heap`: the memory that the allocator has in use, without the allocating code;
+//! * `allocs`: the same as `heap`; the total of past allocations is not counted;
 //! * `goroutine` and `threadcreate`: the threads, by name;
-//! * `block` and `mutex`: nothing, as in the Go server unless it is told to record.
+//! * `block` and `mutex`: empty, as in the Go server unless recording is enabled there.
 //!
-//! Each is a profile that `go tool pprof` opens, with a comment that says so; with `debug` it is
-//! text.
+//! `go tool pprof` can open each profile, and a comment in the profile describes these limits. With
+//! `debug`, the profile is text.
 
 use super::builder::ProfileBuilder;
 use super::compressed;
@@ -62,7 +62,7 @@ impl SnapshotProfile {
         }
     }
 
-    /// What the profile contains on this server.
+    /// Returns a description of the profile's contents on this server.
     pub(crate) fn description(self) -> &'static str {
         match self {
             SnapshotProfile::Allocs => {
@@ -81,7 +81,7 @@ impl SnapshotProfile {
     /// Makes the profile: text if `debug` is more than 0, otherwise a compressed protocol buffer.
     ///
     /// # Errors
-    /// When it cannot be encoded.
+    /// The profile cannot be encoded.
     pub(crate) fn make(self, debug: i64) -> Result<Vec<u8>, String> {
         if debug > 0 { Ok(self.text()) } else { compressed(&self.profile()) }
     }

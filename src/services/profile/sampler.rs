@@ -25,7 +25,7 @@ const RECORD_WORDS: usize = 1 << 22;
 /// Libraries in which no samples are taken, because unwinding may need a lock that they hold.
 const LEFT_OUT: [&str; 4] = ["libc", "libgcc", "libpthread", "[vdso]"];
 
-/// The record that is being written, if one is.
+/// The record that is being written, or null.
 static RECORD: AtomicPtr<Record> = AtomicPtr::new(null_mut());
 /// The number of threads that may be writing to the record.
 static WRITING: AtomicUsize = AtomicUsize::new(0);
@@ -34,7 +34,7 @@ static WRITING: AtomicUsize = AtomicUsize::new(0);
 struct Record {
     words: Vec<AtomicUsize>,
     next: AtomicUsize,
-    /// The thread that makes the profile, which is not part of it.
+    /// The thread that makes the profile. That thread is not sampled.
     own_thread: i32,
     /// Code in which no samples are taken.
     left_out: Vec<Range<usize>>,
@@ -52,7 +52,7 @@ pub(super) struct Stack {
     pub frames: Vec<usize>,
 }
 
-/// Takes samples until it is dropped. There is one at a time.
+/// A sampler, which takes samples until it is dropped. Only one sampler can exist at a time.
 pub(super) struct Sampler(());
 
 impl Sampler {
@@ -171,7 +171,8 @@ impl Record {
             });
         }
 
-        // The other frames are return addresses; add 1 to make this one look the same.
+        // The other frames are return addresses; add 1 so that this address can be treated in the
+        // same way.
         frames[0] = at.wrapping_add(1);
         let count = count.max(1);
 

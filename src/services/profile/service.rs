@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Connections served at a time; further ones are closed at once.
+/// The maximum number of concurrent connections. Further connections are closed immediately.
 const MAX_CONNECTIONS: usize = 8;
 /// The longest profile, in seconds.
 const MAX_SECONDS: u64 = 300;
@@ -50,7 +50,7 @@ fn index() -> Response {
 
 /// A profiling port that is being served.
 pub struct ProfilePort {
-    /// Where it listens.
+    /// The address on which the port listens.
     pub address: SocketAddr,
     closing: Arc<AtomicBool>,
 }

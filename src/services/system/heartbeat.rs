@@ -17,7 +17,7 @@ pub(super) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// For a server that starts now.
+    /// Creates the schedule of a server that starts now.
     pub(super) fn new(now: Instant) -> Heartbeat {
         Heartbeat { next: now + INTERVAL }
     }
@@ -27,7 +27,7 @@ impl Heartbeat {
         self.next
     }
 
-    /// Returns the accounts with connections if a heartbeat is due, and otherwise none.
+    /// Returns the accounts with connections if a heartbeat is due, and no accounts otherwise.
     pub(super) fn due(&mut self, now: Instant, server: &ServerCore) -> Vec<Arc<Account>> {
         if now < self.next {
             return Vec::new();

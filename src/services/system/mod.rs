@@ -1,6 +1,6 @@
 //! The system account's events and services.
 //!
-//! * [`events`]: what is published, as JSON structures;
+//! * [`events`]: the JSON structures of the published events;
 //! * [`ocsp`]: events about rejected certificates;
 //! * [`outgoing`]: requests that other threads send to other servers;
 //! * [`remote_servers`]: what other servers report;
@@ -15,8 +15,8 @@
 //! has no subscribers.
 //!
 //! Difference from the Go server, which sends nothing after the lame duck event: this server still
-//! publishes disconnect events, answers requests and announces its shutdown. It omits only what
-//! would make other servers think that it is back.
+//! publishes disconnect events, answers requests and announces its shutdown. This server omits only
+//! the messages that would make other servers consider it available again.
 
 pub(crate) mod events;
 mod heartbeat;
@@ -59,9 +59,10 @@ use std::time::{Duration, Instant, SystemTime};
 pub(crate) use outgoing::PendingReply;
 
 /// The maximum number of events queued for the thread; more are dropped and counted. The thread
-/// drains them faster than connections can come and go, unless it is starved.
+/// publishes events faster than connections can open and close, unless the thread is starved of CPU
+/// time.
 const MAX_WAITING: usize = 1 << 17;
-/// The most bytes of names, tokens and headers in the queued events.
+/// The maximum total bytes of names, tokens and headers in the queued events.
 const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// How long a shutdown waits for its announcement to be sent.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);

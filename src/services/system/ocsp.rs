@@ -1,4 +1,5 @@
-//! System events about certificates that fail the OCSP check. Field order is that of the JSON.
+//! System events about certificates that fail the OCSP check. The fields are declared in their JSON
+//! order.
 
 use data_encoding::BASE64;
 use nats_base::format::Time;

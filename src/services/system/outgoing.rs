@@ -48,8 +48,8 @@ impl OutgoingRequest {
 }
 
 impl PendingReply {
-    /// Waits for the body of the reply. `None` if it does not come by the deadline, cannot be
-    /// decompressed or is larger than 64 MiB, and when this server shuts down.
+    /// Waits for the body of the reply. Returns `None` if the reply does not arrive by the
+    /// deadline, cannot be decompressed or is larger than 64 MiB, or if this server shuts down.
     pub fn wait(self) -> Option<Vec<u8>> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let Reply { is_compressed, mut body } = self.receiver.recv_timeout(left).ok()?;
@@ -69,7 +69,7 @@ impl OutgoingRequests {
         self.0.insert(inbox.into_bytes(), request);
     }
 
-    /// Passes a message on if it is the reply to one of the requests.
+    /// Passes a message to the waiting thread if the message is the reply to a pending request.
     pub(super) fn handle_reply(&mut self, message: &ReceivedMessage<'_>) {
         let Some(request) = self.0.remove(message.subject) else { return };
         let encoding = headers::get(message.header, b"Content-Encoding");

@@ -1,5 +1,5 @@
-//! What other servers report in the system account: their presence, their connection counts by
-//! account, and service latencies. Owned by the system account's thread.
+//! The information that other servers report in the system account: their presence, their
+//! connection counts by account, and service latencies. Owned by the system account's thread.
 
 use super::events::server_subject;
 use super::thread::SystemThread;
@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(90);
 const SILENCE: Duration = Duration::from_secs(150);
 /// How long other servers may take to count subscribers.
 const COUNT_TIME: Duration = Duration::from_millis(500);
-/// The most subscriber count requests pending at a time.
+/// The maximum number of pending subscriber count requests.
 const MAX_COUNTS: usize = 1024;
 
 /// A subscriber count request that waits for other servers.
@@ -121,7 +121,7 @@ impl SystemThread<'_> {
                 self.system().set_others(self.others.servers.len());
                 self.schedule.forget_last();
                 self.broadcast_stats();
-                // It may have missed earlier connection count events.
+                // The new server may have missed earlier connection count events.
                 for account in super::events::accounts_in_use(self.server().core()) {
                     self.system().connections_changed(&account);
                 }

@@ -39,7 +39,7 @@ fn json_name(field: &'static str) -> &'static str {
 
 impl Options {
     /// Decodes a request's body, which may have the options `own` and the server filter. `name` is
-    /// that of the Go server's structure. An empty body has no options.
+    /// the name of the Go server's structure for the request. An empty body has no options.
     ///
     /// # Errors
     /// Returns the error text for the response.
@@ -136,7 +136,7 @@ impl Options {
     }
 }
 
-/// Options of `VARZ`. The Go server has none, and ignores this one.
+/// Options of `VARZ`. The Go server has no such options, and ignores this option.
 pub(crate) const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
 
 /// Options of `CONNZ`.
@@ -236,7 +236,7 @@ pub(crate) const STATUSZ: [Field; 1] = [("query", Kind::Text)];
 
 /// Options of an account's `STATZ`.
 pub(crate) const STATZ: [Field; 3] = [
-    // The Go server ignores this one.
+    // The Go server ignores this option.
     ("problems", Kind::Bool),
     ("AccountStatzOptions.accounts", Kind::Texts),
     ("AccountStatzOptions.include_unused", Kind::Bool),

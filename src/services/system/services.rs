@@ -88,8 +88,8 @@ enum Service {
     RemoteShutdown,
     /// A latency measurement from the responder's server.
     Latency,
-    /// A leafnode has connected to another server. The Go server then sends all interest of its
-    /// account; this server always does.
+    /// A leafnode has connected to another server. The Go server then starts to send all interest
+    /// of the leafnode's account; this server always sends all interest.
     RemoteLeafnode,
 }
 
@@ -126,7 +126,8 @@ const ACCOUNT_SERVICES: [(&str, Service); 7] = [
 /// The zero-based index of the account token in `$SYS.REQ.ACCOUNT.<account>.<service>`.
 const ACCOUNT_TOKEN: usize = 3;
 
-/// The largest document that a tenant gets. It crosses the system account's route in one piece.
+/// The largest document that a tenant gets. The size is limited because the document crosses the
+/// system account's route as one message.
 const MAX_TENANT_REPLY_BYTES: usize = 16 * 1024 * 1024;
 /// A tenant's page of connections ends at this size.
 const TENANT_PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -256,9 +257,9 @@ pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<In
 enum ServiceOutcome {
     /// The JSON of `data`.
     Data(Vec<u8>),
-    /// Done; there is nothing to show.
+    /// The request succeeded, and the response has no data.
     Done,
-    /// It failed. `null` means that the response still has `"data": null`.
+    /// The request failed. `null` means that the response still has `"data": null`.
     Failed { text: String, null: bool },
     /// The body is not a valid request.
     BadRequest(String),
@@ -525,7 +526,7 @@ impl ServiceRequest<'_> {
                     name: o.text("name"),
                     accounts: o.switch("accounts"),
                     account: o.text("account_name"),
-                    // If both are requested, the list wins.
+                    // If both are requested, the list takes precedence.
                     subscriptions: match (
                         o.switch("subscriptions"),
                         o.switch("subscriptions_detail"),

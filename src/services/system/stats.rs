@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The first statistics are sent that long after the start.
+/// The delay between startup and the first statistics.
 const FIRST: Duration = Duration::from_millis(250);
-/// The interval doubles up to this.
+/// The maximum interval between statistics. The interval doubles until it reaches this value.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Broadcasts are at least that far apart.
+/// The minimum time between two broadcasts.
 const LIMIT: Duration = Duration::from_secs(1);
 
 /// The body of a `STATSZ` event or reply.
@@ -60,7 +60,8 @@ struct Statsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<JetStream>,
     gomaxprocs: usize,
-    /// Tells the other JetStream servers that this is no Go server, and which protocol it speaks.
+    /// Tells the other JetStream servers that this server is not a Go server, and which protocol it
+    /// speaks.
     #[serde(skip_serializing_if = "Option::is_none")]
     peer_protocol: Option<u32>,
 }
@@ -187,7 +188,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// For a server that starts now.
+    /// Creates the schedule of a server that starts now.
     pub(crate) fn new(now: Instant) -> Schedule {
         Schedule { interval: FIRST, next: now + FIRST, sent: None }
     }

@@ -1,5 +1,5 @@
-//! `STATUSZ`: the document of the status page. Gathering it needs the thread `system`, so another
-//! thread waits for it.
+//! `STATUSZ`: the document of the status page. Gathering the document needs the thread `system`, so
+//! another thread must wait for the document.
 //!
 //! Invariant: at most [`MAX_UNANSWERED`] requests and replies are queued.
 
@@ -11,7 +11,7 @@ use nats_base::process::errno::error_text;
 use nats_base::thread_pool::{Order, ThreadPool};
 use std::sync::Arc;
 
-/// The most `STATUSZ` requests that may be unanswered. Each open console has one.
+/// The maximum number of unanswered `STATUSZ` requests. Each open console has one such request.
 const MAX_UNANSWERED: usize = 64;
 
 pub(super) struct StatusRequest {

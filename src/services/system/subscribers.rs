@@ -59,7 +59,7 @@ pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &ReceivedMessa
     thread.count_everywhere(&account, (subject, queue.unwrap_or_default()), count, message.reply);
 }
 
-/// The account that a request came from or through, as its header tells.
+/// The account that a request came from or through, according to the request's header.
 pub(super) fn requestor(info: &[u8]) -> Option<String> {
     let info: serde_json::Value = serde_json::from_slice(info).ok()?;
     let text = |key: &str| info.get(key)?.as_str().filter(|t| !t.is_empty()).map(str::to_owned);

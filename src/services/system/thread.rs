@@ -162,7 +162,7 @@ impl SystemThread<'_> {
         }
     }
 
-    /// Starts a profile of the processor; its reply comes when `duration` has passed.
+    /// Starts a CPU profile. The reply is sent after `duration`.
     ///
     /// # Errors
     /// The system cannot create a thread.
@@ -324,7 +324,8 @@ impl SystemThread<'_> {
             }
             Command::Shutdown(done) => {
                 self.announce("SHUTDOWN");
-                // Statistics after this event would make the others count this server again.
+                // Statistics after this event would make the other servers consider this server
+                // available again.
                 self.leaving = true;
                 self.context.publisher.hand_over();
                 drop(done);

@@ -1,8 +1,9 @@
 //! Estimates the worst-case cost of matching a subject against many filters.
 //!
-//! The *pattern* of a filter says which of its tokens are `*`. Of the nodes of a subject list whose
-//! paths have the same pattern, a subject reaches at most one. So the trie of the patterns bounds
-//! the work, however many filters share them.
+//! The *pattern* of a filter specifies which of its tokens are `*`. Among the nodes of a subject
+//! list whose paths have the same pattern, a subject reaches at most one node. The size of the trie
+//! of the patterns therefore bounds the matching work, regardless of how many filters share these
+//! patterns.
 
 use super::PARTIAL;
 use crate::subject::{subject_has_wildcard, tokens};
@@ -19,8 +20,8 @@ pub struct Patterns {
 
 #[derive(Default)]
 struct Node {
-    /// The nodes for any other token and for `*`. Node 0 is the root, and here means that there is
-    /// no child.
+    /// The child nodes for a literal token and for `*`. Node 0 is the root, so 0 here means that
+    /// there is no child.
     children: [usize; 2],
     is_end: bool,
 }

@@ -188,7 +188,7 @@ fn remove_takes_exactly_that_subscription() {
         let subs =
             insert_all(list, &["eu.oslo.pier.7", "eu.oslo.*.7", "eu.oslo.>", "eu.oslo.pier.7"]);
         assert_eq!(list.match_subject(b"eu.oslo.pier.7").plain().len(), 4);
-        // Equal subject, but another subscription; and a prefix of a present subject.
+        // Try another subscription with the same subject, and a prefix of an existing subject.
         assert_eq!(list.remove(&plain("eu.oslo.pier.7")), Err(SublistError::NotFound));
         assert_eq!(list.remove(&plain("eu.oslo.pier")), Err(SublistError::NotFound));
         assert_eq!(list.remove(&plain("eu.oslo.*")), Err(SublistError::NotFound));
@@ -428,7 +428,7 @@ fn cached_results_follow_inserts_and_removes() {
     assert_eq!((list.count(), list.cache_count()), (0, 0), "removes drop the entry");
     assert!(plain_matches(&list, "eu.oslo.pier.7").is_empty());
 
-    // A negative entry becomes a positive one.
+    // A cached empty result becomes a non-empty result.
     assert!(plain_matches(&list, "hall.fan").is_empty());
     insert_all(&list, &["hall.*", "hall.lamp"]);
     assert_eq!(plain_matches(&list, "hall.fan"), ["hall.*"]);
@@ -873,7 +873,8 @@ fn statistics_show_counts_and_fan_out_under_their_names() {
     for subject in ["foo", "foo", "bar", "foo", "a.b"] {
         list.match_subject(subject.as_bytes());
     }
-    // Fan-out: foo has three plain ones and a group, bar has one, a.b none.
+    // The fan-out: `foo` has three plain subscriptions and a group, `bar` has one subscription, and
+    // `a.b` has none.
     let json = serde_json::to_value(list.stats()).unwrap();
     let expected = serde_json::json!({
         "num_subscriptions": 4, "num_cache": 3, "num_inserts": 5, "num_removes": 1,

@@ -8,7 +8,7 @@
 //! next free block of its size in its first four bytes; a block larger than a chunk has a chunk of
 //! its own, whose number is recycled when the block is freed.
 
-/// Block sizes are multiples of this many bytes, which is also what a free-list link needs.
+/// Block sizes are multiples of this many bytes, which is also the size of a free-list link.
 const GRANULE: usize = 4;
 /// Bits of a reference that number the granule within its chunk.
 const OFFSET_BITS: u32 = 15;
@@ -52,7 +52,8 @@ pub(super) struct Arena {
 }
 
 impl Arena {
-    /// The block at `at` and whatever follows it in its chunk; the record knows its own length.
+    /// Returns the block at `at` and the rest of its chunk. The record in the block knows its own
+    /// length.
     pub(super) fn bytes(&self, at: BlockRef) -> &[u8] {
         &self.chunks[at.chunk()][at.byte()..]
     }
@@ -127,7 +128,8 @@ impl Arena {
         }
     }
 
-    /// Cuts a block off the end of the current chunk, or of a new one when it does not fit there.
+    /// Allocates a block at the end of the current chunk, or in a new chunk if the block does not
+    /// fit.
     fn cut(&mut self, size: usize) -> BlockRef {
         let chunk = match self.current {
             Some(chunk) if self.chunks[chunk].len() + size * GRANULE <= CHUNK_BYTES => chunk,

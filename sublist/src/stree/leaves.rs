@@ -1,8 +1,8 @@
 //! The entries of a subject tree: a value and the rest of its subject.
 //!
 //! Entries live in chunks of slots and are addressed by number, so that nodes can link to them with
-//! four bytes. The rest of the subject is kept inside the slot while it is short, which it is for
-//! most subjects once the tree has branched, and in the tree's arena otherwise.
+//! four bytes. A short rest of a subject is kept inside the slot, and a longer rest is kept in the
+//! tree's arena. Once the tree has branched, the rest is short for most subjects.
 
 use super::arena::{Arena, BlockRef, read_u32};
 
@@ -25,7 +25,7 @@ enum Suffix {
         len: u8,
         bytes: [u8; INLINE],
     },
-    /// A block of a 32-bit length and as many bytes.
+    /// A block in the arena that holds a 32-bit length, followed by that many bytes.
     Block(BlockRef),
 }
 

@@ -1,16 +1,16 @@
 //! The subject tree: a radix tree from literal subjects to values.
 //!
-//! Stores use it to index which subjects they hold, and to find the entries that match a filter
-//! with wildcards without looking at the others. The tree owns its values and is a plain structure:
-//! it takes no locks, reads no clock, and iterates in bytewise order of subjects.
+//! Stores use the tree to index the subjects that they hold, and to find the entries that match a
+//! filter with wildcards without looking at the others. The tree owns its values and is a plain
+//! structure: it takes no locks, reads no clock, and iterates in bytewise order of subjects.
 //!
-//! Subjects are bytes. Nothing is assumed about UTF-8 or about tokens being non-empty; only a
-//! subject that holds the byte 127 is refused, because the Go server keeps such subjects out of its
-//! indexes which determines whether they appear in stream state.
+//! Subjects are bytes, which need not be UTF-8 and may have empty tokens. Only a subject that
+//! contains the byte 127 is refused. The Go server keeps such subjects out of its indexes, and so
+//! they do not appear in a stream's state.
 //!
 //! Memory: inner nodes are records in a byte arena, exactly as large as their contents, and link to
-//! each other with 32-bit references; entries cost eight bytes over the value plus what remains of
-//! a long subject. See `node` and `leaves` for the layouts.
+//! each other with 32-bit references; an entry costs eight bytes in addition to its value, plus the
+//! unshared rest of a long subject. See `node` and `leaves` for the layouts.
 
 mod arena;
 mod intersect;
@@ -100,8 +100,8 @@ impl<V> SubjectTree<V> {
         memchr::memchr(REFUSED_BYTE, subject).is_none() && u32::try_from(subject.len()).is_ok()
     }
 
-    /// Sets the value of a literal subject and returns the one it had. A subject that is not
-    /// [indexable](Self::is_indexable) is left out, and `None` is returned as for a new one.
+    /// Sets the value of a literal subject, and returns the previous value. A subject that is not
+    /// [indexable](Self::is_indexable) is ignored, and `None` is returned as for a new subject.
     pub fn insert(&mut self, subject: &[u8], value: V) -> Option<V> {
         let mut value = Some(value);
         let (place, _) = self.entry_or_insert_with(subject, || {
@@ -144,7 +144,8 @@ impl<V> SubjectTree<V> {
         let mut place = LinkSlot::Root;
         let mut link = self.root?;
         let mut rest = subject;
-        // The node that holds the entry, the place that leads to it, and the entry within it.
+        // Track the node that holds the entry, the link that leads to that node, and the entry's
+        // position in the node.
         let mut parent: Option<(LinkSlot, BlockRef, Member)> = None;
         let id = loop {
             let at = match link {
@@ -234,7 +235,7 @@ impl<V> SubjectTree<V> {
     ///
     /// # Panics
     ///
-    /// If an invariant does not hold, which would be a bug in this module.
+    /// Panics if an invariant does not hold, which would be a bug in this module.
     pub fn check_invariants(&self) {
         let mut pending: Vec<Link> = self.root.into_iter().collect();
         let mut entries = 0;
@@ -420,7 +421,8 @@ impl<V> SubjectTree<V> {
             return;
         }
 
-        // A node must separate subjects, so merge this one's prefix into its last member.
+        // Every node must have at least two members, so merge this node's prefix into its only
+        // remaining member.
         let mut path: SmallVec<[u8; 64]> = SmallVec::from_slice(node.prefix);
         let survivor = match (member, node.terminal) {
             (Member::Link(_), Some(id)) => Link::Leaf(id),

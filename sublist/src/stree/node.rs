@@ -15,7 +15,8 @@
 //! their exact size instead of one of a fixed set of node sizes: a vector search over at most 256
 //! sorted bytes is as fast as a table, and ordered iteration is free.
 //!
-//! Invariant: a node has at least two of (terminal entry, links), so every node separates subjects.
+//! Invariant: a node has at least two members (the terminal entry or links), so the subjects below
+//! every node branch there.
 
 use smallvec::SmallVec;
 
@@ -151,7 +152,8 @@ impl Draft {
         arena.store(&self.encode())
     }
 
-    /// Stores the node over the record of `old_len` bytes at `at`; it may have to move.
+    /// Stores the node in place of the record of `old_len` bytes at `at`. The node may have to move
+    /// to another block.
     pub(super) fn replace(&self, arena: &mut Arena, at: BlockRef, old_len: usize) -> BlockRef {
         arena.replace(at, old_len, &self.encode())
     }
@@ -175,7 +177,8 @@ impl Draft {
     }
 }
 
-/// Points the link at `index` of the node at `at` elsewhere; the record keeps its size and place.
+/// Changes the target of the link at `index` in the node at `at`. The record keeps its size and
+/// position.
 pub(super) fn set_link(arena: &mut Arena, at: BlockRef, index: usize, link: Link) {
     let node = Node::read(arena, at);
     let offset = node.record_len() - node.links.len() + index * 4;

@@ -1,4 +1,4 @@
-//! Filters with wildcards as the subject tree reads them.
+//! Filters with wildcards, in the form that the subject tree uses.
 //!
 //! A filter is cut into literal runs and wildcards. `*` and `>` are wildcards only when they are a
 //! whole token, `>` only as the last one; everywhere else they are ordinary bytes.
@@ -13,7 +13,7 @@ use crate::subject::TOKEN_SEPARATOR as SEPARATOR;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Segment<'a> {
-    /// Bytes that must be there, separators included.
+    /// Bytes that must match exactly, including separators.
     Literal(&'a [u8]),
     /// `*`: the bytes up to the next separator.
     Token,

@@ -9,7 +9,8 @@ use super::arena::{Arena, BlockRef};
 use super::leaves::{LeafId, Leaves};
 use super::node::{Link, Node};
 
-/// What a walk visits. A state stands for the part of a subject read so far.
+/// A filter that selects the subjects which a walk visits. A state represents the part of a subject
+/// that has been read so far.
 pub(super) trait Filter {
     type State: Clone;
 
@@ -69,8 +70,8 @@ enum NextMember {
     Done,
 }
 
-/// A walk in bytewise order of subjects. It borrows nothing, so the values may be changed between
-/// two calls of [`Walk::next`]; the tree must stay as it is.
+/// A walk in bytewise order of subjects. The walk borrows nothing, so the values may be changed
+/// between two calls of [`Walk::next`], but no subject may be added or removed.
 pub(super) struct Walk<F: Filter> {
     filter: F,
     /// The link to look at first.
@@ -140,8 +141,8 @@ impl<F: Filter> Walk<F> {
         None
     }
 
-    /// Follows a link: returns a matching entry, or pushes a frame for a node that may hold one.
-    /// `state` is the one before `key[from..]`.
+    /// Follows a link. Returns a matching entry, or pushes a frame for a node that may contain a
+    /// match. `state` is the state before `key[from..]`.
     fn visit<V>(
         &mut self,
         arena: &Arena,

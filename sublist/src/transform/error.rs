@@ -5,12 +5,12 @@ use std::fmt;
 /// The reason why a transform cannot be created or applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransformError {
-    /// Source, destination or the subject to transform is not a valid subject for its place.
+    /// The source, the destination or the subject to transform is not valid for its role.
     InvalidSubject,
     /// The subject does not match the source.
     NoMatchingTransform,
-    /// The result would exceed [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES), or its functions
-    /// would read more than eight times as much.
+    /// The result would exceed [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES), or the transform's
+    /// functions would read more than eight times that many bytes.
     ResultTooLong,
     /// The destination is wrong.
     Destination {
@@ -24,7 +24,7 @@ pub enum TransformError {
 /// A fault in the destination of a transform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DestinationFault {
-    /// An empty token, one after `>`, or white space.
+    /// An empty token, a token after `>`, or white space.
     InvalidTransform,
     /// A token in double braces that is not a mapping function.
     UnknownFunction,

@@ -50,8 +50,8 @@ const RIGHT: Name = &[b"right"];
 const SPLIT: Name = &[b"split"];
 const RANDOM: Name = &[b"random"];
 
-/// The functions that account mappings and stream transforms may use: `left` and `right` are not
-/// among them, although transforms elsewhere know them.
+/// The functions that account mappings and stream transforms may use: `left` and `right` are
+/// excluded, although other transforms support them.
 const MAPPING_FUNCTIONS: [Name; 8] = [
     PARTITION,
     WILDCARD,
@@ -243,7 +243,7 @@ fn arguments(token: &[u8], name: Name) -> Option<Vec<&[u8]>> {
 /// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed
 /// around the name and the parentheses. The match is greedy and does not span lines.
 fn argument_text(token: &[u8], name: Name) -> Option<&[u8]> {
-    // If a line has no closing `)}}` for one opening, it has none for a later opening either.
+    // If the first opening on a line has no closing `)}}`, a later opening has none either.
     // Searching the line again for each opening would take quadratic time.
     let mut unsearched = usize::MAX;
     memchr::memmem::find_iter(token, b"{{").find_map(|start| {

@@ -64,9 +64,9 @@ pub struct SubjectMapping {
 type Shares = Vec<(u8, SubjectTransform)>;
 
 impl SubjectMapping {
-    /// Checks and resolves a mapping. Where the weights of a cluster, or of the destinations for
-    /// all clusters, sum to less than 100, the remaining messages keep the source subject, unless
-    /// the source is among the destinations itself: then the remainder is dropped.
+    /// Validates and resolves a mapping. If the weights of a cluster, or of the destinations for
+    /// all clusters, sum to less than 100, the remaining messages keep the source subject. However,
+    /// if the source is itself among the destinations, the remaining messages are dropped.
     pub fn new(source: &[u8], destinations: &[MapDestination]) -> Result<Self, MappingError> {
         if !subject::is_valid_subject(source) {
             return Err(MappingError::InvalidSubject);
@@ -123,8 +123,8 @@ impl SubjectMapping {
         &self.source
     }
 
-    /// Each transform with its cumulative weight in percent and its cluster's name. Those for all
-    /// clusters come first, with an empty name.
+    /// Each transform with its cumulative weight in percent and its cluster's name. The transforms
+    /// for all clusters come first, with an empty name.
     pub fn shares(&self) -> impl Iterator<Item = (&SubjectTransform, u8, &str)> {
         let everywhere = self.everywhere.iter().map(|(end, transform)| (transform, *end, ""));
         let of_clusters = self.by_cluster.iter().flat_map(|(cluster, shares)| {
@@ -152,7 +152,7 @@ impl SubjectMapping {
         if let [(WHOLE, transform)] = &shares[..] {
             return Some(transform);
         }
-        // Multiplying instead of dividing: the upper half of random * 100 is below 100.
+        // Multiply instead of dividing: the upper half of `random * 100` is below 100.
         let drawn = (u64::from(random()) * u64::from(WHOLE)) >> 32;
         shares.iter().find(|&&(end, _)| drawn < u64::from(end)).map(|(_, transform)| transform)
     }
@@ -175,10 +175,10 @@ fn add_remainder(source: &[u8], shares: &mut Shares) -> Result<(), TransformErro
 pub enum Mapped {
     /// No mapping applies.
     Unchanged,
-    /// The new subject was appended to the buffer; it may equal the old one.
+    /// The new subject was appended to the buffer; it may equal the old subject.
     Changed,
-    /// A mapping applies, and the message is not to be delivered: the weights say so, or the new
-    /// subject would be too long.
+    /// A mapping applies, but the message must be dropped: either the weights select no
+    /// destination, or the new subject would be too long.
     Dropped,
 }
 

@@ -1,9 +1,9 @@
-//! Subject transforms: from a subject that matches a source to a destination made of its tokens,
-//! and the weighted mappings of an account built on them.
+//! Subject transforms, which build a destination subject from the tokens of a subject that matches
+//! a source. An account's weighted mappings are built on transforms.
 //!
-//! A transform is checked and resolved when it is made; applying it touches no state,
-//! and writes into a buffer of the caller. Randomness comes from the caller: a source of 32
-//! uniformly distributed bits per call.
+//! A transform is validated and resolved when it is created. Applying a transform changes no state,
+//! and writes into the caller's buffer. Randomness comes from the caller: a source of 32 uniformly
+//! distributed bits per call.
 
 mod error;
 mod function;
@@ -24,10 +24,12 @@ const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 
 /// The longest subject that a stream's transform or an account's mapping produces.
 pub const MAX_RESULT_BYTES: usize = subject::MAX_SUBJECT_BYTES;
-/// Functions may read this multiple of the longest result. A partition or a split can read a long
-/// token again and again and add next to nothing to the result.
+/// The functions of a transform may read at most this multiple of the longest result. The limit is
+/// needed because a partition or a split can read a long token many times while adding almost
+/// nothing to the result.
 const MAX_READ_FACTOR: usize = 8;
-/// Bounds the length of an import's result, because an import cannot refuse a message.
+/// The maximum number of wildcard references in a strict transform. It bounds the length of an
+/// import's result, because an import cannot refuse a message.
 const MAX_STRICT_WILDCARDS: usize = 64;
 
 /// The tokens of one subject, on the stack unless there are many.
@@ -42,7 +44,8 @@ pub struct SubjectTransform {
     rules: Box<[TokenRule]>,
 }
 
-/// What one destination token becomes. Positions count the tokens of the subject from zero.
+/// The rule that produces one destination token. Positions count the tokens of the subject from
+/// zero.
 #[derive(Clone, Debug)]
 enum TokenRule {
     Literal(Box<[u8]>),
@@ -177,7 +180,7 @@ impl SubjectTransform {
     /// this result.
     pub fn transform_into(&self, subject: &[u8], random: impl FnMut() -> u32, out: &mut Vec<u8>) {
         let tokens: TokenList<'_> = subject::tokens(subject).collect();
-        // Without a limit it cannot fail.
+        // Without a limit, the call cannot fail.
         let _ = self.transform_tokens_into(&tokens, random, usize::MAX, out);
     }
 
@@ -313,7 +316,7 @@ pub fn validate_mapping(source: &[u8], destination: &[u8]) -> Result<(), Transfo
     SubjectTransform::new(source, destination).map(|_| ())
 }
 
-/// A subject with its wildcards numbered, as a destination: `foo.*.*` becomes `foo.$1.$2`.
+/// Converts a subject to a destination by numbering its wildcards: `foo.*.*` becomes `foo.$1.$2`.
 pub fn transform_tokenize(subject: &[u8]) -> Vec<u8> {
     let mut wildcards = 0;
     let tokens: Vec<Vec<u8>> = subject::tokens(subject)
@@ -329,8 +332,8 @@ pub fn transform_tokenize(subject: &[u8]) -> Vec<u8> {
     tokens.join(&TOKEN_SEPARATOR)
 }
 
-/// A destination as a subject with wildcards, and the tokens they stand for in order:
-/// `foo.$2.{{wildcard(1)}}` becomes `foo.*.*` with `$2` and `{{wildcard(1)}}`.
+/// Converts a destination to a subject with wildcards, and also returns the replaced tokens in
+/// order: `foo.$2.{{wildcard(1)}}` becomes `foo.*.*` with `$2` and `{{wildcard(1)}}`.
 pub fn transform_untokenize(destination: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
     let mut placeholders = Vec::new();
     let tokens: Vec<&[u8]> = subject::tokens(destination)

@@ -1,11 +1,11 @@
 //! Gateways: connections to other clusters.
 //!
 //! Every server connects to one server of each other cluster. Messages leave on this outbound
-//! connection, and the remote interest comes back on it. So any server can send to another cluster
-//! directly, and any server there can receive.
+//! connection, and the remote interest comes back on it. Any server can therefore send directly to
+//! another cluster, and any server of that cluster can receive.
 //!
-//! Peers since 2.9 use interest-only mode for every account, as we do: a cluster gets only messages
-//! that it has subscribed to. Older peers expect every message until they refuse it
+//! Peers since 2.9 use interest-only mode for every account, as this server does: a cluster gets
+//! only messages that it has subscribed to. Older peers expect every message until they refuse it
 //! ([`optimistic`]).
 //!
 //! - [`handshake`]: validation of the peer;
@@ -28,7 +28,7 @@ use std::time::Duration;
 const BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
 /// The longest pause with backoff.
 const BETWEEN_ROUNDS_MAX: Duration = Duration::from_secs(30);
-/// The maximum jitter before a connection that was lost again within a round is redialed.
+/// The maximum random delay before redialing a connection that was lost again within one round.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 /// The limit on discovered clusters, and on the addresses taken from one announcement.
 const MAX_REPORTED: usize = 1024;
@@ -206,7 +206,7 @@ impl Gateways {
         remote.state = State::Waits(now + pause);
         let gives_up = remote.failures > settings.connect_retries && remote.inbound == 0;
         if !remote.explicit && !remote.is_announced && gives_up {
-            // Gossip announces the cluster again when it returns.
+            // Gossip will announce the cluster again when the cluster returns.
             self.remotes.remove(name);
         }
     }
@@ -224,8 +224,9 @@ impl Gateways {
     pub fn ended(&mut self, name: &str, now: Time) {
         let jitter = self.random.between((Duration::ZERO, AFTER_LOSS));
         if let Some(remote) = self.remotes.get_mut(name) {
-            // Messages for the cluster are lost meanwhile. But a peer that refuses the login ends
-            // every connection, and must not be dialed in a tight loop.
+            // Messages for the cluster are lost until it is redialed, so redial quickly. However, a
+            // peer that refuses the login closes every connection, and must not be dialed in a
+            // tight loop.
             let is_repeated =
                 remote.lost_at.replace(now).is_some_and(|at| now < at + BETWEEN_ROUNDS);
             remote.state = State::Waits(if is_repeated { now + jitter } else { now });
@@ -239,8 +240,8 @@ impl Gateways {
         }
     }
 
-    /// Records discovered addresses of a cluster; with `all`, they replace the earlier ones.
-    /// Returns whether anything changed.
+    /// Records discovered addresses of a cluster; if `all` is set, they replace the earlier
+    /// addresses. Returns whether anything changed.
     pub fn told_of(&mut self, name: &str, urls: &[String], all: bool, now: Time) -> bool {
         if name.is_empty() || name == self.settings.name || urls.is_empty() || !self.admits(name) {
             return false;

@@ -22,7 +22,8 @@ enum Mode {
     InterestOnly,
 }
 
-/// What the peer has refused, by account. An account without an entry is optimistic.
+/// The accounts and subjects that the peer has refused. An account without an entry is in
+/// optimistic mode.
 #[derive(Debug, Default)]
 pub struct Refusals(HashMap<Box<[u8]>, Mode>);
 

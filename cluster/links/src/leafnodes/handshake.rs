@@ -25,7 +25,7 @@ fn refusal(text: impl Into<String>, reason: Reason) -> Refusal {
 /// Validates the CONNECT of an authenticated leafnode.
 ///
 /// # Errors
-/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, its
+/// The peer is a client or a gateway, its cluster name is invalid or the same as this server's, its
 /// version is too old, or its deny list is too costly.
 pub fn validate_connect(
     connect: &LeafConnect,
@@ -122,14 +122,14 @@ pub fn loop_text(account: &str) -> String {
 pub struct Delay {
     /// The length of the pause.
     pub time: Duration,
-    /// Completes "Leafnode connection dropped" in the log.
+    /// The end of the log line that begins with "Leafnode connection dropped".
     pub cause: &'static str,
 }
 
 impl Delay {
     /// The pause after a loop detection subject has come back.
     pub const LOOP: Delay = Delay::new(30, "due to a loop");
-    /// The pause after a hub that dials has found its peer violating permissions.
+    /// The pause after a dialing hub has detected a permissions violation by its peer.
     pub const PERMISSIONS: Delay = Delay::new(30, "due to a permissions violation");
     const SAME_CLUSTER: Delay = Delay::new(30, "with same cluster name error");
     const VERSION: Delay = Delay::new(5, "due to minimum version requirement");
@@ -138,7 +138,7 @@ impl Delay {
         Delay { time: Duration::from_secs(seconds), cause }
     }
 
-    /// The pause that a peer's `-ERR` calls for, if any.
+    /// Returns the pause that a peer's `-ERR` requires, if any.
     #[must_use]
     pub fn after(error: &str) -> Option<Delay> {
         let delays = [

@@ -47,8 +47,8 @@ impl LeafInterestEncoder {
         self.rules = rules;
     }
 
-    /// The number of subscriptions to announce. `own` counts those of the peer itself, which are
-    /// left out.
+    /// Returns the number of subscriptions to announce. `own` is the number of the peer's own
+    /// subscriptions, which are not announced.
     fn count(&self, what: &InterestKey<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
         if same && what.subject.starts_with(LOOP_MARK) && !self.isolated {

@@ -251,8 +251,9 @@ impl Remotes {
         if suspicion.has_answer {
             remote.state = State::Replaced;
         } else {
-            // An outage may just have ended. TCP doubles its retransmission timeout, so the
-            // connection can stay silent for as long as the outage has already lasted.
+            // An outage may just have ended. TCP doubles its retransmission timeout after each
+            // attempt, so the connection can stay silent for as long as the outage has already
+            // lasted.
             let outage = now.saturating_sub(suspicion.since);
             suspicion.next_probe = Some(now + outage + REPLACED_AFTER);
             suspicion.has_answer = true;
@@ -270,7 +271,7 @@ impl Remotes {
 
     /// Records the servers that the peer advertises, as `host:port`.
     pub fn discovered(&mut self, remote_id: usize, told: &[String]) {
-        // Bounds what a peer can make us remember.
+        // Limit the number of addresses that a peer can make this server store.
         const MAX: usize = 256;
         let Some(remote) =
             self.remotes.get_mut(remote_id).filter(|remote| remote.settings.discovers)

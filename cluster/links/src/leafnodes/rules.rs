@@ -10,11 +10,13 @@ use std::sync::Arc;
 use sublist::permission_list::{Entry, List, MAX_STEPS};
 use sublist::subject::{Tokenized, is_subset_match, subject_has_wildcard};
 
-/// The subjects of JetStream, KV and the object store. Each side has its own.
+/// The subjects of JetStream, KV and the object store. Each side of the connection uses these
+/// subjects for its own JetStream.
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// The subjects of JetStream in the system account, which include those of replication.
 const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
-/// The subjects between MQTT sessions and their JetStream, without the copies of messages.
+/// The subjects that MQTT sessions and their JetStream exchange, excluding the stored copies of
+/// messages.
 const MQTT_SESSIONS: [&str; 6] = [
     "$MQTT.sess.>",
     "$MQTT.JSA.>",
@@ -41,18 +43,19 @@ const MAX_CHECKED_QUEUES: usize = 64;
 pub struct Subjects {
     /// The allow list. Without one, all subjects are allowed.
     allow: Option<List>,
-    /// The allowed subjects that a client could subscribe to in any queue group, although other
-    /// entries name groups. With `[">", "work mine"]`, each group gets `work` through `>`.
+    /// The allowed subjects to which a client could subscribe in any queue group, even though other
+    /// entries name specific groups. For example, with `[">", "work mine"]` the entry `>` allows
+    /// `work` for every group.
     any_group: List,
     deny: List,
-    /// Denied by this server, whatever the lists of the user are.
+    /// The subjects that this server denies, regardless of the user's lists.
     own_deny: List,
     /// See [`Rules::restrict_mqtt`].
     restricts_mqtt: bool,
 }
 
 /// The queue groups for which messages on one subject may cross. The cost of a query depends
-/// neither on that subject nor on the entries about other subjects.
+/// neither on the subject nor on the list entries for other subjects.
 #[derive(Debug)]
 pub struct Groups {
     /// The allowed names, or `None` for all.
@@ -107,7 +110,7 @@ fn is_exempt(subject: &[u8]) -> bool {
 }
 
 /// Returns whether this is an internal subject of MQTT. Leafnodes send these subjects regardless of
-/// their allow lists, so a refusal is no sign of a wrong configuration.
+/// their allow lists, so a refusal does not indicate a wrong configuration.
 #[must_use]
 pub fn is_mqtt(subject: &[u8]) -> bool {
     without_route(subject).starts_with(b"$MQTT.")
@@ -159,13 +162,13 @@ impl Subjects {
         }
     }
 
-    /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
+    /// Replaces the user's lists. The subjects that [`Subjects::deny`] has added are kept.
     pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
         let own_deny = self.own_deny.clone();
         *self = Subjects { own_deny, restricts_mqtt: self.restricts_mqtt, ..Subjects::new(lists) };
     }
 
-    /// Denies these subjects, whatever the lists of the user are.
+    /// Denies these subjects, regardless of the user's lists.
     pub fn deny<'a>(&mut self, subjects: impl IntoIterator<Item = &'a str>) {
         self.own_deny = self.own_deny.with(subjects);
     }
@@ -219,11 +222,12 @@ impl Subjects {
 
     /// Whether an allowed message on `subject` stays allowed when the account maps it to `mapped`.
     ///
-    /// A leafnode's permissions name the subjects on the wire. Operators rely on that: they allow
-    /// only `$JS.hub.API.>`, or deny `$JS.API.>` to keep two JetStreams apart, and use the domain.
-    /// Unless `is_strict` is set, a denial therefore applies to the mapped subject only if it
-    /// covers a part of JetStream, such as one API call or bucket. The subjects of a domain would
-    /// otherwise bypass such a denial.
+    /// A leafnode's permissions apply to the subjects as they are sent, before mapping. Operators
+    /// rely on this: they allow only `$JS.hub.API.>`, or they deny `$JS.API.>` to keep two
+    /// JetStreams apart and then use the domain's subjects. Unless `is_strict` is set, a deny entry
+    /// therefore applies to the mapped subject only if the entry covers just a part of JetStream,
+    /// such as one API call or bucket. Without this exception, the domain's subjects would bypass
+    /// such an entry.
     #[must_use]
     pub fn allow_mapped(&self, subject: &[u8], mapped: &[u8], is_strict: bool) -> bool {
         if is_strict {
@@ -260,16 +264,16 @@ impl Subjects {
     }
 
     /// Returns whether a subscription may cross. A wildcard subscription may cross if it overlaps
-    /// an allowed subject, or if finding out would take too long. This is safe because each message
-    /// is checked too.
+    /// an allowed subject, or if the search for an overlap would take too long. This is safe
+    /// because each message is checked too.
     #[must_use]
     pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         is_exempt(subject)
             || (self.allow_joining(subject, queue) && self.allow_within(subject, queue, MAX_STEPS))
     }
 
-    /// Whether a subscription may have its queue group. As for a client, allow entries that match
-    /// its subject and name groups exclude all other groups.
+    /// Returns whether a subscription's queue group is allowed. As for a client, if allow entries
+    /// match the subject and name queue groups, all other groups are excluded.
     #[must_use]
     pub fn allow_joining(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let (Some(list), Some(queue)) = (self.allow_list(subject), queue) else { return true };
@@ -312,9 +316,9 @@ impl Subjects {
 /// The rules of one connection, as seen by one side.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// Applies to outgoing messages and to the peer's subscriptions.
+    /// The rules for outgoing messages and for the peer's subscriptions.
     pub out: Subjects,
-    /// Applies to subscriptions sent to the peer.
+    /// The rules for the subscriptions that are sent to the peer.
     pub told: Subjects,
     /// Applies to incoming messages.
     pub taken: Subjects,
@@ -346,7 +350,7 @@ impl Rules {
     }
 
     /// Applies the lists to MQTT's internal subjects too, which otherwise bypass allow lists. A
-    /// stored or retained message then counts as one of its topic.
+    /// stored or retained message is then checked like a message on its topic.
     pub fn restrict_mqtt(&mut self) {
         for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
             subjects.restricts_mqtt = true;
@@ -369,10 +373,10 @@ impl Rules {
         Rules { out, taken: told.clone(), told }
     }
 
-    /// Separates the MQTT sessions of a side that stores them itself from the other side's streams,
-    /// which listen on the same subjects and would reply too. A side that has a domain or accepts
-    /// the connection may also store the other side's sessions, so it only prevents its own records
-    /// from leaving.
+    /// Separates the MQTT sessions of a side that stores its sessions itself from the other side's
+    /// streams, which listen on the same subjects and would also reply. A side that has a domain,
+    /// or that accepted the connection, may also store the other side's sessions. Such a side
+    /// therefore only prevents its own records from crossing the connection.
     pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
         if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);

@@ -1,10 +1,10 @@
 //! Decides which servers to dial, and when.
 //!
-//! A [`Target`] is a configured or discovered address. It is dialed until a connection to its
+//! A [`Target`] is a configured or discovered address, which is dialed until a connection to its
 //! server exists. A host name can resolve to several servers, so further connections go to the
 //! address at which the server was found ([`Reach`]). When the server is lost, that address becomes
-//! a target, because no gossip reconnects two servers that have lost only each other. The Go server
-//! tries once and leaves the mesh incomplete.
+//! a target, because gossip does not reconnect two servers that have lost only their connection to
+//! each other. In that case the Go server tries once, and may leave the mesh incomplete.
 
 use super::gossip::OVERRIDE;
 use super::{Command, ConnectionId, Dial, Effect, Endpoint, Phase, Reason, Routes};
@@ -20,8 +20,9 @@ const BETWEEN_ATTEMPTS_MAX: Duration = Duration::from_secs(30);
 /// A lost connection is redialed after a random fraction of this time, so that the two servers do
 /// not dial each other at the same moment.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
-/// The delay before the other addresses of a host name are dialed. They may lead to the same server,
-/// and dials that compete for the slots of its pool close connections that already carry messages.
+/// The delay before the other addresses of a host name are dialed. These addresses may lead to the
+/// same server, and competing dials for the slots of that server's pool would close connections
+/// that already carry messages.
 const BEFORE_OTHER_ADDRESSES: Duration = Duration::from_millis(500);
 
 /// How long a lost server that is not configured is redialed.
@@ -35,9 +36,10 @@ const MAX_JOINING: Duration = Duration::from_secs(5);
 /// The purpose of a dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Goal {
-    /// The target of that number.
+    /// Connect to the target with this number.
     Target(u64),
-    /// One more connection to the server with that id, in its pool or for an account.
+    /// Open another connection to the server with this id, either for its pool or for a pinned
+    /// account.
     Server(String, Option<String>),
 }
 
@@ -45,7 +47,7 @@ pub(super) enum Goal {
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) endpoint: Endpoint,
-    /// Configured, as opposed to discovered.
+    /// The target is configured rather than discovered.
     pub(super) explicit: bool,
     /// The gossip mode with which the target was announced. Echoed to the target.
     pub(super) gossip_mode: u8,
@@ -145,8 +147,8 @@ impl Routes {
     }
 
     /// Returns whether this server is still establishing its first routes, so that some accounts do
-    /// not reach some of the running servers. Once false, the result stays false, because another
-    /// server's restart is no reason to avoid this server.
+    /// not reach some of the running servers. Once false, the result stays false, because clients
+    /// should not avoid this server just because another server restarts.
     pub fn is_joining(&mut self, now: Time) -> bool {
         let is_untried = |target: &Target| target.remote.is_none() && target.attempt.failures == 0;
         let is_partial = |remote: &super::Remote| {
@@ -239,9 +241,9 @@ impl Routes {
         }
     }
 
-    /// Takes the other addresses of a configured host name that a dial has connected to, and treats
-    /// them as discovered servers. If each server dialed only one address of a shared name, as the
-    /// Go server does, the servers could form groups that never learn of each other.
+    /// After a dial to a configured host name has succeeded, treats the name's other addresses as
+    /// discovered servers. If each server dialed only one address of a shared name, as the Go
+    /// server does, the servers could form groups that never learn of each other.
     pub fn resolved(&mut self, dial: &Dial, others: Vec<String>, now: Time) {
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get(&number).filter(|it| it.explicit) else { return };
@@ -299,7 +301,7 @@ impl Routes {
             }
         };
         if gives_up {
-            // Gossip announces the server again when it returns.
+            // Gossip will announce the server again when the server returns.
             self.targets.remove(&number);
         }
     }
@@ -342,7 +344,7 @@ impl Routes {
         lost.iter().for_each(|goal| self.postpone(goal, now));
     }
 
-    /// Records a successful attempt, which allows the next one.
+    /// Records a successful attempt, which allows the next attempt.
     pub(super) fn attempt_succeeded(&mut self, dial: &Dial, now: Time) {
         if let Some((attempt, ..)) = self.attempt_at(&dial.goal) {
             *attempt = Attempt { not_before: now, ..Attempt::default() };
@@ -357,11 +359,11 @@ impl Routes {
         attempt.not_before = attempt.not_before.max(now + pause);
     }
 
-    /// Handles a dial that reached this server itself. A host name may also resolve to others, so
-    /// it is retried with backoff; an IP address is dropped.
+    /// Handles a dial that reached this server itself. A host name may also resolve to other
+    /// servers, so the name is retried with backoff; an IP address is dropped.
     pub(super) fn reached_itself(&mut self, dial: &Dial, now: Time) {
         let Goal::Target(number) = dial.goal else {
-            // The address has led to another server before, so it may be a load balancer's.
+            // The address has led to another server before, so it may belong to a load balancer.
             return self.attempt_failed(dial, now);
         };
         let Some(target) = self.targets.get_mut(&number) else { return };

@@ -90,7 +90,8 @@ impl Routes {
         } else if info.ldm {
             if let Some(remote) = self.remotes.get_mut(&server_id) {
                 let peer = remote.info.clone();
-                // Withdraw its client URLs once, not again when the server leaves.
+                // Withdraw the server's client URLs only once, and not again when the server
+                // leaves.
                 remote.info.connect_urls.clear();
                 remote.info.ws_connect_urls.clear();
                 self.effects.push(Effect::Leaving(Box::new(peer)));

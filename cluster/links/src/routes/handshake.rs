@@ -86,7 +86,7 @@ impl Routes {
         }
     }
 
-    /// A random nonce. Routes send one, but peers never sign it.
+    /// Returns a random nonce. Routes send a nonce, but peers never sign it.
     fn nonce(&mut self) -> String {
         const LETTERS: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -134,7 +134,8 @@ impl Routes {
                 return self.fail(id, text, Reason::ClusterNameConflict);
             }
             self.take_name(&connect.cluster, &connect.name, now);
-            // An adopted name that the peer has configured counts as configured here too.
+            // If this server adopts a name that is configured on the peer, the name counts as
+            // configured on this server too.
             self.settings.info.cluster_dynamic = connect.cluster_dynamic;
         }
 
@@ -238,7 +239,8 @@ impl Routes {
         let account = dialed.as_ref().and_then(|dial| dial.account().cloned());
         let line = spaced_info_line(&self.own_info(mode.name(), account.as_ref(), 0, 0));
         if dialed.is_some() {
-            // Our last uncompressed line. The peer's next bytes are already compressed.
+            // This is the last uncompressed line from this server. The peer's next bytes are
+            // already compressed.
             self.command(id, Command::Send(line));
             self.command(id, Command::Compress(mode));
         } else {

@@ -14,15 +14,15 @@
 //!   therefore be behind a lock while connections belong to several threads.
 //!
 //! Two servers share a pool of connections, each at the same pool index on both sides, plus one for
-//! each pinned account. Any side that can reach the other fills the free slots one at a time, each
-//! after the previous one is confirmed. There is no work queue: [`Routes`] compares the existing
-//! connections with the required ones.
+//! each pinned account. A server that can reach its peer fills the free slots one at a time, and
+//! waits until each connection is confirmed. There is no work queue: [`Routes`] compares the
+//! existing connections with the required connections.
 //!
-//! When two servers dial each other at the same time, each would refuse the other's connection.
-//! Instead, the connection dialed by the server with the lower id is kept. A Go server always
-//! refuses our connection, so its own connection is kept. If a peer redials a connection that it
-//! has given up, the new connection replaces the old one, whereas the Go server refuses the new
-//! connection until it notices that the old one is dead.
+//! When two servers dial each other at the same time, each could refuse the other's connection. To
+//! avoid this, both keep the connection that was dialed by the server with the lower id. A Go
+//! server always refuses this server's connection, so the Go server's connection is kept. If a peer
+//! redials after it has given up a connection, the new connection replaces the old connection. The
+//! Go server instead refuses the new connection until it notices that the old connection is dead.
 
 mod dial;
 mod gossip;
@@ -434,7 +434,7 @@ fn spaced_info_line(info: &Info) -> Vec<u8> {
     line
 }
 
-/// The level for a connection whose mode was agreed on.
+/// Returns the compression level for a connection whose mode has been negotiated.
 fn resolve(mode: Mode, round_trip: Duration, thresholds: &[Duration]) -> Mode {
     if mode == Mode::Auto { compression::level(round_trip, thresholds) } else { mode }
 }

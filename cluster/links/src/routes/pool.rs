@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// What to do with a connection whose peer has identified itself.
 enum Verdict {
     Take(RouteSlot),
-    /// The new connection takes the slot from another one.
+    /// The new connection takes the slot from another connection.
     Replace(RouteSlot, ConnectionId),
     /// The pool is full.
     Surplus,
@@ -145,8 +145,8 @@ impl Routes {
         }
     }
 
-    /// Chooses between two connections for one slot. `free` means that the slot was free on the
-    /// peer's side when the peer announced the slot.
+    /// Chooses between two connections for one slot. `free` means that the peer had no other
+    /// connection in the slot when it announced the slot.
     fn choose(
         &self,
         slot: RouteSlot,
@@ -170,7 +170,7 @@ impl Routes {
             return Verdict::Replace(slot, other);
         }
 
-        // Both sides have dialed at once.
+        // Both sides have dialed at the same time.
         let is_go = info.go.starts_with("go");
         let theirs_stays = is_go || info.server_id < self.settings.info.server_id;
         if theirs_stays != dialed {
@@ -281,7 +281,7 @@ impl Routes {
         }
     }
 
-    /// Handles a PONG. The first one after registration confirms the connection.
+    /// Handles a PONG. The first PONG after registration confirms the connection.
     pub fn pong(&mut self, id: ConnectionId, now: Time) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Phase::Registered(registered) = &mut connection.phase
@@ -293,7 +293,7 @@ impl Routes {
         }
     }
 
-    /// Forgets a connection that has ended, and dials what is missing.
+    /// Removes a connection that has ended, and dials the missing connections.
     pub fn closed(&mut self, id: ConnectionId, now: Time) {
         self.unregister(id, now);
         if let Some(connection) = self.connections.remove(&id)

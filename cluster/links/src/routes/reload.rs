@@ -16,7 +16,7 @@ impl Routes {
     pub fn reconfigure(&mut self, mut settings: Settings, now: Time) {
         let routes = std::mem::replace(&mut settings.routes, self.settings.routes.clone());
         if settings.info.cluster_dynamic {
-            // A name that was generated or negotiated stays.
+            // A cluster name that was generated or negotiated is kept.
             settings.info.cluster.clone_from(&self.settings.info.cluster);
             settings.info.cluster_dynamic = self.settings.info.cluster_dynamic;
         }

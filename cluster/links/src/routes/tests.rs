@@ -240,8 +240,8 @@ fn a_server_is_joining_until_its_pools_are_full_or_it_has_waited_too_long() {
     assert!(!routes.is_joining(NOW));
 }
 
-/// Lets these servers answer the dials of "A" to a load balancer in turn. The last answer must
-/// lead to another dial, but only after a pause.
+/// Simulates a load balancer that passes the dials of "A" to these servers in turn. The last answer
+/// must lead to another dial, but only after a pause.
 fn assert_redials_after_a_pause(answering: &[&str]) {
     let take_dial = |routes: &mut Routes| {
         routes.take_effects().into_iter().find_map(|effect| match effect {

@@ -405,7 +405,7 @@ impl World {
         }
     }
 
-    /// Whether every subscription gets what is published anywhere.
+    /// Checks that every subscription receives the messages that are published on any server.
     ///
     /// # Errors
     /// A description of the first problem.

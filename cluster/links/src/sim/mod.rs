@@ -55,7 +55,7 @@ struct Server {
 /// One end of a connection.
 struct End {
     wire: u64,
-    /// Which of its two ends this is.
+    /// Which of the connection's two ends this is.
     side: usize,
     inbound: InboundBytes,
     compressed: bool,
@@ -65,7 +65,7 @@ struct End {
 }
 
 enum Event {
-    /// A server tells the others of its subscriptions.
+    /// A server announces its subscriptions to the other servers.
     Tell(usize),
     Tick(usize),
     Beat(usize, ConnectionId),
@@ -95,7 +95,7 @@ pub struct World {
     next: u64,
     last_dial: Time,
     journal: Journal,
-    /// Everything that has happened, hashed.
+    /// A hash of all events so far.
     pub trace: u64,
 }
 
@@ -104,7 +104,7 @@ fn name(server: usize) -> String {
 }
 
 impl World {
-    /// Servers that have just started.
+    /// Creates a world in which all servers have just started.
     #[must_use]
     pub fn new(plan: Plan) -> World {
         let random = Random::new(plan.seed);
@@ -420,7 +420,7 @@ impl World {
         let beat = end.heart.due(self.now);
         let next = end.heart.next();
         match beat {
-            // A peer that is still waiting for CONNECT would mistake the PING for it.
+            // A peer that is still waiting for CONNECT would mistake the PING for the CONNECT.
             Beat::Ping if end.inbound.rules.connect_pending || end.registration.is_none() => {}
             Beat::Ping => self.send(at, id, parser::encode::PING.to_vec()),
             Beat::Stale => return self.close(at, id, None),

@@ -1,4 +1,4 @@
-//! The flags of the command line and what they set.
+//! The command-line flags, and the settings that they change.
 
 use super::help::USAGE;
 use crate::config::hints::nearest;
@@ -8,7 +8,7 @@ use crate::config::secret::Secret;
 use crate::config::text::quote;
 use std::collections::BTreeSet;
 
-/// Everything flags can set.
+/// The settings that flags can change.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
     pub options: Options,
@@ -39,7 +39,7 @@ enum Setter {
     Switch(fn(&mut Flags, bool)),
 }
 
-/// The effect of a flag. Several flags may share one.
+/// Returns the function that applies a flag. Several flags may share one function.
 fn setter(name: &str) -> Option<Setter> {
     use Setter::{Number, Switch, Text};
     Some(match name {

@@ -41,8 +41,8 @@ pub enum Action {
     Run(Box<Startup>),
     /// Check whether the server would start.
     Check(Box<Startup>),
-    /// Check whether the server would start, and list what to know before it replaces a Go server
-    /// or is replaced by one.
+    /// Check whether the server would start, and list the differences that matter when this server
+    /// replaces a Go server, or when a Go server replaces this server.
     CheckMigration(Box<Startup>),
     /// Check whether the server would start, and whether a reload can change the first
     /// configuration to the second.
@@ -123,7 +123,7 @@ pub fn evaluate(
 /// are dropped.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// The configuration file has an error.
 pub fn load_again(
     arguments: &[String],
     environment: &dyn Environment,
@@ -371,8 +371,8 @@ fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptio
     Ok(tls)
 }
 
-/// Takes host, port and credentials of the cluster from `-cluster`; an empty one turns clustering
-/// off. Also used when the file is reloaded.
+/// Takes the cluster's host, port and credentials from the flag `-cluster`. An empty value turns
+/// clustering off. Also used when the file is reloaded.
 ///
 /// # Errors
 /// The text of the failure.

@@ -7,8 +7,8 @@ use super::cursor::Location;
 pub(super) struct Brackets {
     /// Outermost first.
     open: Vec<Bracket>,
-    /// The first bracket that was closed further left than it was opened. It was probably closed by
-    /// the bracket meant for its parent.
+    /// The first bracket that was closed further left than it was opened. The closing bracket was
+    /// probably meant for the enclosing map or array.
     misaligned: Option<Bracket>,
 }
 

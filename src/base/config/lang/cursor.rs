@@ -3,8 +3,8 @@
 /// The character that a cursor sees at the end of the text. A zero byte looks the same.
 pub(super) const END: char = '\0';
 
-/// A position in a text that need not be UTF-8. It only moves forward: to look ahead or to remember
-/// a position, copy it.
+/// A position in a text that need not be UTF-8. The cursor only moves forward. To look ahead or to
+/// remember a position, copy the cursor.
 #[derive(Clone, Copy)]
 pub(super) struct Cursor<'t> {
     rest: &'t [u8],
@@ -79,7 +79,7 @@ impl<'t> Cursor<'t> {
         is_wanted
     }
 
-    /// Takes characters while they are wanted, but never [`END`].
+    /// Consumes characters while the predicate accepts them, but never consumes [`END`].
     pub(super) fn take_while(&mut self, is_wanted: impl Fn(char) -> bool) -> &'t [u8] {
         let start = *self;
         while self.peek() != END && is_wanted(self.peek()) {

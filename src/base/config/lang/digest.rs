@@ -1,7 +1,8 @@
 //! The checksum of a configuration: SHA-256 of its JSON form.
 //!
-//! Formatting, comments and quoting do not change it; includes and variables are resolved. The
-//! JSON form is sorted by key and escapes `<`, `>` and `&`, as the Go server's encoder does.
+//! Formatting, comments and quoting do not change the checksum; includes and variables are
+//! resolved. The JSON form is sorted by key and escapes `<`, `>` and `&`, as the Go server's
+//! encoder does.
 
 use super::value::{Kind, Table, Value};
 use data_encoding::HEXLOWER;

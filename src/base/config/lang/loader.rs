@@ -1,7 +1,7 @@
 //! The texts that make up one configuration: its file, included files and environment variables.
 //!
-//! Variables and includes could make a small text arbitrarily large. The constants below bound
-//! what they expand to; a configuration made by hand does not come near them.
+//! Variables and includes could make a small text arbitrarily large. The constants below limit the
+//! expansion, and a handwritten configuration stays far below these limits.
 
 use super::digest;
 use super::error::{LanguageError, Mistake};
@@ -17,7 +17,7 @@ pub(super) const MAX_DEPTH: usize = 500;
 const MAX_INCLUDE_DEPTH: usize = 64;
 /// The maximum total number of files read, because includes may double at each level.
 const MAX_INCLUDED_FILES: usize = 10_000;
-/// Bytes a configuration may have with its variables and includes expanded.
+/// The maximum size of a configuration in bytes, after its variables and includes are expanded.
 pub(super) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum total number of environment lookups, because variables may refer to each other.
 const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;

@@ -1,7 +1,8 @@
 //! The configuration language of docs/grammar.md: text in, a table of values with positions out.
 //!
-//! `parser` has the rules that nest, `token` and `number` those that do not, and `loader` fetches
-//! included files and environment variables. [`digest`] condenses the result to a checksum.
+//! `parser` implements the recursive grammar rules, `token` and `number` implement the other rules,
+//! and `loader` fetches included files and environment variables. [`digest`] computes a checksum of
+//! the result.
 //!
 //! No input makes this module panic. The constants of `loader` bound its recursion and its memory.
 

@@ -1,7 +1,7 @@
 //! The rule `number` of docs/grammar.md: integers, sizes, floats, addresses and times.
 //!
-//! Each form is a pattern that is tried on a copy of the cursor. A word that fits none is a string,
-//! because generated passwords often begin like a number.
+//! Each form is a pattern that is tried on a copy of the cursor. A word that matches no pattern is
+//! a string, because generated passwords often begin like a number.
 
 use super::cursor::Cursor;
 use super::error::{FoundChar, Mistake};
@@ -11,7 +11,7 @@ use super::value::{Datetime, Kind};
 struct Form {
     /// Moves the cursor over the form, and says whether the text has it.
     pattern: fn(&mut Cursor<'_>) -> bool,
-    /// What may follow this form besides [`DELIMITERS`].
+    /// The characters that may follow this form, in addition to [`DELIMITERS`].
     delimiters: &'static str,
     /// The value, unless it is out of range.
     value: fn(&str) -> Option<Kind>,
@@ -121,7 +121,8 @@ fn integer_value(text: &str) -> Option<Kind> {
         "b" | "i" | "ib" => 1024,
         _ => return None,
     };
-    // An overflow wraps around in the Go server, and a file must mean the same to both.
+    // The Go server lets an overflow wrap around, and a file must have the same meaning for both
+    // servers.
     Some(Kind::Integer(number.wrapping_mul(base.pow(power))))
 }
 

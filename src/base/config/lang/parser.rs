@@ -53,7 +53,7 @@ struct Parser<'p, 'e> {
 
 impl Parser<'_, '_> {
     fn document(&mut self) -> Result<(), Stop> {
-        // Braces without a key add no level to the result, so it is enough to count them.
+        // Braces without a key add no level to the result, so counting them is sufficient.
         let mut open_groups = 0_usize;
         loop {
             token::skip_gap(&mut self.cursor);
@@ -254,7 +254,7 @@ impl Parser<'_, '_> {
 
     /// Sets the position of `value` to `at`, regardless of where it was defined.
     fn located(&self, value: Value, at: Location) -> Result<Value, Stop> {
-        // A variable adds levels that have no brackets here.
+        // The value of a variable can add nesting levels that have no brackets in this text.
         if value.extent().depth + self.brackets.depth() >= MAX_DEPTH {
             return Err(Mistake::TooDeep.into());
         }

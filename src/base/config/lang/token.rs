@@ -1,7 +1,7 @@
 //! The rules of docs/grammar.md that do not nest: space, keys, paths and scalars.
 //!
-//! What a character means depends on where it stands, so there is no stream of tokens. The parser
-//! calls the function for the token that it expects.
+//! The meaning of a character depends on its context, so there is no separate token stream. The
+//! parser calls the function for the token that it expects.
 
 use super::cursor::{Cursor, END, Location};
 use super::error::{FoundChar, Mistake, Stop};
@@ -184,7 +184,8 @@ fn quoted<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Stop> {
     Ok((Scalar::String(text), at))
 }
 
-/// Reads the lines after an opening parenthesis, up to one that has only the closing one.
+/// Reads the lines after an opening parenthesis, up to a line that contains only the closing
+/// parenthesis.
 fn block<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake> {
     let start = *cursor;
     loop {
@@ -249,7 +250,7 @@ fn unescape<'t>(
     }
 }
 
-/// Reads a backslash and what it escapes.
+/// Reads a backslash and the characters that it escapes.
 fn escape(cursor: &mut Cursor<'_>) -> Result<u8, Mistake> {
     let start = *cursor;
     cursor.take();

@@ -1,4 +1,4 @@
-//! Values of a configuration, each with the place it was read from.
+//! The values of a configuration, each with its position in the source.
 
 use crate::config::text;
 use indexmap::IndexMap;
@@ -32,8 +32,8 @@ pub struct Value {
     /// The source text of an unquoted number, boolean or time, which is used where a key accepts
     /// any text. Also the text of an environment variable that does not parse as a value.
     pub written: Option<Arc<[u8]>>,
-    /// In a table the position of the key; in an array that of the value. Absent inside values
-    /// from environment variables.
+    /// For a value in a table, the position of its key; for a value in an array, the position of
+    /// the value. Absent inside values from environment variables.
     pub position: Option<Position>,
     /// Whether the key was referenced as a variable; unknown fields are allowed for such keys.
     pub used_as_variable: bool,
@@ -42,7 +42,7 @@ pub struct Value {
 /// The types of values.
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// Text; possibly not UTF-8, since escapes can make any byte.
+    /// A string. It may not be valid UTF-8, because escapes can produce any byte.
     String(Arc<[u8]>),
     /// `true`, `yes`, `on` and their opposites.
     Bool(bool),
@@ -199,7 +199,7 @@ impl Value {
         }
     }
 
-    /// The text of a string, bytes that are not UTF-8 replaced.
+    /// Returns the text of a string value, with invalid UTF-8 replaced.
     #[must_use]
     pub fn as_text(&self) -> Option<Cow<'_, str>> {
         match &self.kind {
@@ -232,7 +232,7 @@ impl Value {
         }
     }
 
-    /// The form in which an error text shows a value where it expects text.
+    /// Formats the value for an error text at a place where a string was expected.
     #[must_use]
     pub(crate) fn as_verb_s(&self) -> String {
         match &self.kind {
@@ -243,7 +243,7 @@ impl Value {
         }
     }
 
-    /// The form in which an error text quotes a value whatever its type.
+    /// Formats the value in quotes for an error text, regardless of the value's type.
     #[must_use]
     pub fn quoted(&self) -> String {
         match &self.kind {

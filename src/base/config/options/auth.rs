@@ -53,7 +53,7 @@ pub struct Permissions {
     pub responses: Option<ResponsePermission>,
 }
 
-/// Allowed and denied subjects; a denial wins.
+/// Allowed and denied subjects; a deny entry takes precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubjectPermission {
     /// `None` allows everything that is not denied, an empty list allows nothing.
@@ -67,7 +67,7 @@ pub struct SubjectPermission {
 pub struct ResponsePermission {
     /// Messages per reply subject; negative for no limit.
     pub max_messages: i64,
-    /// How long a reply subject may be used, `None` for ever.
+    /// How long a reply subject may be used; `None` means no time limit.
     pub expires: Option<Duration>,
 }
 
@@ -77,7 +77,7 @@ impl Default for ResponsePermission {
     }
 }
 
-/// A kind of client connection, for restricting users to some of them.
+/// A kind of client connection. A user can be restricted to some of these kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionType {
     /// Plain or TLS client connection.

@@ -225,7 +225,7 @@ impl Loader<'_> {
         let mut last = block;
         let names =
             |loader: &mut Self, value: &Value, field: &str| -> Result<Vec<String>, Diagnostic> {
-                // The printed type is that of the wrapper around the value.
+                // The error shows the type of the wrapper around the value.
                 let text = format!("Expected {field} field to be an array, got *conf.token");
                 let names = value.as_array().ok_or(Diagnostic::at(value, text))?;
                 names.iter().map(|name| loader.free_text(name)).collect()
@@ -315,7 +315,7 @@ impl Loader<'_> {
             }
         }
 
-        // Without an allow list, a user who may reply must not publish anything else.
+        // If there is no allow list, a user with a response permission may publish only responses.
         if permissions.responses.is_some() {
             permissions.publish.get_or_insert_default().allow.get_or_insert_default();
         }
@@ -408,7 +408,7 @@ impl Loader<'_> {
     }
 }
 
-/// A configured list that is empty restricts nothing.
+/// An empty list in the configuration does not restrict anything.
 fn non_empty(subjects: Vec<String>) -> Option<Vec<String>> {
     (!subjects.is_empty()).then_some(subjects)
 }

@@ -56,11 +56,11 @@ pub struct ClusterOptions {
     pub pinned_accounts: Vec<String>,
     /// `compression`.
     pub compression: CompressionOptions,
-    /// `ping_interval`; zero takes that of the server.
+    /// `ping_interval`; zero selects the server's value.
     pub ping_interval: Duration,
-    /// `ping_max`; zero takes that of the server.
+    /// `ping_max`; zero selects the server's value.
     pub ping_max: i64,
-    /// `write_deadline`; zero takes that of the server.
+    /// `write_deadline`; zero selects the server's value.
     pub write_deadline: Duration,
     /// `write_timeout`.
     pub write_timeout: WriteTimeout,
@@ -69,14 +69,15 @@ pub struct ClusterOptions {
 /// The subjects whose interest may cross a route.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePermissions {
-    /// Subjects this server asks its peers for.
+    /// The subjects for which this server sends interest to its peers.
     pub import: Option<SubjectPermission>,
-    /// Subjects peers may ask this server for.
+    /// The subjects for which this server accepts interest from its peers.
     pub export: Option<SubjectPermission>,
 }
 
 impl Loader<'_> {
-    /// The `ping_interval` of a `block`, with a warning if its `links` ping more often anyway.
+    /// Reads the `ping_interval` of a `block`, and warns if the block's `links` are pinged more
+    /// often regardless of this setting.
     pub(super) fn ping_interval(
         &mut self,
         value: &Value,
@@ -113,7 +114,7 @@ impl Loader<'_> {
     }
 
     /// Reads the `authorization` of a `block` that accepts only one user. Reports an error and
-    /// returns `None` if it has more.
+    /// returns `None` if the block has several users.
     pub(super) fn link_authorization(
         &mut self,
         block: &str,

@@ -21,7 +21,7 @@ pub(crate) const MAX_PAYLOAD: i32 = 1024 * 1024;
 pub(crate) const MAX_PENDING: i64 = 64 * 1024 * 1024;
 /// Client connections.
 pub(crate) const MAX_CONNECTIONS: i64 = 64 * 1024;
-/// Closed connections remembered.
+/// The number of closed connections that are remembered.
 pub(crate) const MAX_CLOSED_CLIENTS: i64 = 10_000;
 /// Time between pings.
 pub const PING_INTERVAL: Duration = Duration::from_secs(120);
@@ -35,7 +35,7 @@ pub const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) const TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The authentication timeout without TLS. With TLS, it is the handshake timeout plus one second.
 pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Waiting for a TLS handshake with `handshake_first: auto`.
+/// How long to wait for a TLS handshake with `handshake_first: auto`.
 pub(crate) const HANDSHAKE_FIRST_FALLBACK: Duration = Duration::from_millis(50);
 /// Timeout of a write to a connection.
 pub(crate) const WRITE_DEADLINE: Duration = Duration::from_secs(10);
@@ -47,22 +47,22 @@ pub(crate) const LAME_DUCK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) const ROUTE_POOL_SIZE: i64 = 3;
 /// Time between attempts to reach a leafnode remote.
 pub(crate) const LEAFNODE_RECONNECT: Duration = Duration::from_secs(1);
-/// TLS handshake with a leafnode remote.
+/// The timeout of the TLS handshake with a leafnode remote.
 pub(crate) const LEAFNODE_TLS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Waiting for the first INFO of a leafnode remote.
+/// How long to wait for the first INFO of a leafnode remote.
 pub(crate) const LEAFNODE_INFO_WAIT: Duration = Duration::from_secs(1);
-/// Failed first connects between two reports.
+/// The number of failed initial connection attempts between two log reports.
 pub(crate) const CONNECT_ERROR_REPORTS: i64 = 3600;
-/// Failed reconnects between two reports.
+/// The number of failed reconnection attempts between two log reports.
 pub(crate) const RECONNECT_ERROR_REPORTS: i64 = 1;
 /// Timeout of an account lookup.
 pub(crate) const ACCOUNT_FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
 /// The sync interval of stores if none is configured, and the value shown with
 /// `sync_interval: always`.
 pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(120);
-/// Queued JetStream API requests.
+/// The maximum number of queued JetStream API requests.
 pub(crate) const JETSTREAM_REQUEST_QUEUE_LIMIT: i64 = 10_000;
-/// Concurrent disk operations.
+/// The maximum number of concurrent disk operations.
 pub(crate) const JETSTREAM_CONCURRENT_IO: i64 = 4096;
 
 fn default_to<T: PartialEq + Default>(option: &mut T, value: impl Into<T>) {
@@ -152,8 +152,8 @@ impl Options {
         default_to(&mut cluster.pool_size, PoolSize::new(ROUTE_POOL_SIZE));
 
         if cluster.pool_size.connections().is_some() {
-            // The system account gets a route of its own, so that its traffic is never behind
-            // that of others.
+            // The system account gets a route of its own, so that its traffic never queues behind
+            // the traffic of other accounts.
             let system = match self.system_account.as_str() {
                 "" if self.no_system_account => None,
                 "" => Some(DEFAULT_SYSTEM_ACCOUNT),

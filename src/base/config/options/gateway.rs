@@ -35,15 +35,15 @@ pub struct GatewayOptions {
     pub connect_retries: i64,
     /// `connect_backoff`.
     pub connect_backoff: bool,
-    /// `gateways`; the own name may be among them and is ignored.
+    /// `gateways`; an entry with this cluster's own name is ignored.
     pub remotes: Vec<RemoteGatewayOptions>,
     /// `reject_unknown_cluster`.
     pub reject_unknown: bool,
-    /// `ping_interval`; zero takes that of the server.
+    /// `ping_interval`; zero selects the server's value.
     pub ping_interval: Duration,
-    /// `ping_max`; zero takes that of the server.
+    /// `ping_max`; zero selects the server's value.
     pub ping_max: i64,
-    /// `write_deadline`; zero takes that of the server.
+    /// `write_deadline`; zero selects the server's value.
     pub write_deadline: Duration,
     /// `write_timeout`.
     pub write_timeout: WriteTimeout,

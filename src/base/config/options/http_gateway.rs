@@ -11,7 +11,7 @@ use crate::config::text::quote;
 /// The port for clients that speak only HTTP.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HttpGatewayOptions {
-    /// `host`; empty for that of the client port.
+    /// `host`; if empty, the host of the client port is used.
     pub host: String,
     /// `port`.
     pub port: Port,
@@ -22,7 +22,7 @@ pub struct HttpGatewayOptions {
 }
 
 impl HttpGatewayOptions {
-    /// The host to listen on, given that of the client port.
+    /// Returns the host to listen on, given the host of the client port.
     pub fn host_or<'a>(&'a self, client_host: &'a String) -> &'a String {
         if self.host.is_empty() { client_host } else { &self.host }
     }

@@ -25,9 +25,9 @@ pub struct JetStreamOptions {
     pub max_store: StorageLimit,
     /// `sync_interval`.
     pub sync_interval: SyncInterval,
-    /// `allow_sync_override`. The Go server does not have it.
+    /// `allow_sync_override`. The Go server does not have this option.
     pub allow_sync_override: bool,
-    /// `read_consistency`. The Go server does not have it.
+    /// `read_consistency`. The Go server does not have this option.
     pub read_consistency: ReadConsistency,
     /// `domain`.
     pub domain: String,
@@ -47,11 +47,14 @@ pub struct JetStreamOptions {
     pub tpm: TpmOptions,
     /// `max_outstanding_catchup` in bytes; zero takes the default of 32 MiB.
     pub max_catchup: i64,
-    /// `max_catchup_rate` in bytes a second; zero is no limit. The Go server does not have it.
+    /// `max_catchup_rate` in bytes a second; zero is no limit. The Go server does not have this
+    /// option.
     pub max_catchup_rate: Option<usize>,
-    /// `max_working_memory`: the limit of each account in bytes. The Go server does not have it.
+    /// `max_working_memory`: the limit of each account in bytes. The Go server does not have this
+    /// option.
     pub max_working_memory: Option<u64>,
-    /// `max_cache_memory`: the server's budget for caches in bytes. The Go server does not have it.
+    /// `max_cache_memory`: the server's budget for caches in bytes. The Go server does not have
+    /// this option.
     pub max_cache_memory: Option<u64>,
     /// `max_buffered_size` in bytes; zero takes the default of 128 MiB.
     pub max_buffered_size: i64,
@@ -69,8 +72,8 @@ pub struct JetStreamOptions {
     pub meta_compact_sync: bool,
     /// `max_concurrent_io`.
     pub max_concurrent_io: i64,
-    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The Go server does not
-    /// have it.
+    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` means one shard for each processor. The Go server
+    /// does not have this option.
     pub shards: Option<usize>,
 }
 
@@ -78,17 +81,19 @@ pub struct JetStreamOptions {
 /// gigabit link.
 pub const DEFAULT_CATCHUP_RATE: usize = 32 << 20;
 
-/// The maximum number of shards of JetStream. Each has two threads or more, and every list of
-/// streams asks all of them.
+/// The maximum number of JetStream shards. Each shard has at least two threads, and every request
+/// that lists streams queries all shards.
 pub const MAX_SHARDS: usize = 256;
 
 impl JetStreamOptions {
-    /// Bytes that streams may hold in memory; `None` leaves it to the machine.
+    /// Returns the bytes that streams may hold in memory, or `None` if the limit is derived from
+    /// the machine's memory.
     pub fn memory_limit(&self) -> Option<i64> {
         self.max_memory.bytes()
     }
 
-    /// Bytes that streams may hold in files; `None` leaves it to the disk.
+    /// Returns the bytes that streams may hold in files, or `None` if the limit is derived from the
+    /// disk.
     pub fn store_limit(&self) -> Option<i64> {
         self.max_store.bytes()
     }
@@ -199,7 +204,7 @@ impl TpmOptions {
     }
 }
 
-/// What `jetstream` of the server or an account may be.
+/// The description of the values that the key `jetstream` accepts, for the server or an account.
 pub(super) const EXPECTED_JETSTREAM: &str = "Expected map, bool or string to define JetStream";
 
 /// Bounds of `max_concurrent_io`.

@@ -1,7 +1,7 @@
 //! Limits in which zero or a negative number has a meaning of its own.
 //!
-//! Monitoring, the log and other servers get a limit as it was written, so each type keeps even a
-//! negative number that means the same as -1.
+//! Monitoring, the log and other servers show a limit as it was configured. Each type therefore
+//! keeps the exact number, even if it is a negative number that means the same as -1.
 
 /// A limit of an account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,10 +34,10 @@ impl Limit {
 /// How much JetStream may store in memory or in files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StorageLimit {
-    /// Not configured: the size of the machine decides.
+    /// Not configured, so the limit is derived from the size of the machine.
     #[default]
     Unset,
-    /// Configured as -1: the size of the machine decides.
+    /// Configured as -1, so the limit is derived from the size of the machine.
     Dynamic,
     /// Any other number.
     Bytes(i64),
@@ -62,7 +62,8 @@ impl StorageLimit {
         }
     }
 
-    /// Returns the limit to enforce, or `None` if the size of the machine decides.
+    /// Returns the limit to enforce, or `None` if the limit is derived from the size of the
+    /// machine.
     pub fn bytes(self) -> Option<i64> {
         match self {
             StorageLimit::Bytes(bytes) if bytes >= 0 => Some(bytes),

@@ -59,7 +59,7 @@ impl fmt::Display for Port {
 /// What happens when a write deadline passes (`write_timeout`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteTimeout {
-    /// Close clients, retry on routes, gateways and leafnodes.
+    /// Close client connections, but retry the write on routes, gateways and leafnodes.
     #[default]
     Default,
     /// Close the connection.

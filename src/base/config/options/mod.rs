@@ -178,7 +178,7 @@ pub struct Options {
     pub auth_callout: Option<AuthCallout>,
     /// `authorization { oidc {} }`, which the Go server does not have.
     pub oidc: Vec<OidcOptions>,
-    /// `authorization { default_permissions }`; its `users` have them already.
+    /// `authorization { default_permissions }`; already applied to the block's `users`.
     pub default_permissions: Option<Arc<Permissions>>,
     /// `read_permissions`, which the Go server does not have.
     pub read_permissions: bool,

@@ -18,14 +18,15 @@ pub struct OcspOptions {
 /// When certificates are stapled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OcspMode {
-    /// If the certificate asks for it.
+    /// Staple if the certificate requires stapling.
     #[default]
     Auto,
-    /// Always, and stop when revoked.
+    /// Always staple, and stop the server if the certificate is revoked.
     Always,
     /// Never.
     Never,
-    /// If the certificate asks for it, and stop when revoked.
+    /// Staple if the certificate requires stapling, and stop the server if the certificate is
+    /// revoked.
     Must,
 }
 

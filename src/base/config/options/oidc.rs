@@ -26,11 +26,11 @@ pub struct OidcOptions {
     pub issuer: String,
     /// `audience`: a token must name one of them.
     pub audiences: Vec<String>,
-    /// Where its keys come from.
+    /// The source of the provider's keys.
     pub keys: KeySource,
     /// `user_claim`: the claim that names the user.
     pub user_claim: String,
-    /// `rules`; the first that matches counts.
+    /// `rules`; the first matching rule applies.
     pub rules: Vec<OidcRule>,
 }
 
@@ -52,7 +52,7 @@ pub enum KeyLocation {
     Discovery(String),
     /// `jwks_url`.
     Url(String),
-    /// `jwks_file`, and what it held when the configuration was read.
+    /// `jwks_file`, and the file's content at the time when the configuration was read.
     File(String, KeySet),
 }
 
@@ -69,8 +69,8 @@ pub struct OidcRule {
     pub rate_limit: RateLimit,
 }
 
-/// Returns whether keys may be fetched from this URL. An attacker who can modify them in transit
-/// can log in as any user.
+/// Returns whether keys may be fetched from this URL. An attacker who can modify the keys in
+/// transit can log in as any user.
 pub fn is_secure_url(text: &str) -> bool {
     Url::parse(text).is_ok_and(|url| {
         let host = url.hostname();
@@ -171,7 +171,7 @@ impl Loader<'_> {
         let lists =
             rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
         let subjects = lists.flat_map(|list| list.allow.iter().flatten().chain(&list.deny));
-        // A blank would separate a queue group.
+        // A space would start the name of a queue group.
         let is_broken = |text: &&String| !text.split_whitespace().all(is_well_formed);
         if let Some(text) = subjects.chain([&rule.account]).find(is_broken) {
             let text =
@@ -181,7 +181,7 @@ impl Loader<'_> {
         Ok(rule)
     }
 
-    /// Checks what depends on other blocks, once all are read.
+    /// Checks the settings that depend on other blocks, after all blocks have been read.
     pub(super) fn check_oidc(&mut self, options: &Options) {
         let mut fail = |text: String| self.report.errors.push(Diagnostic::general(text));
         let is_operator_mode = !options.operators.is_empty() || !options.trusted_keys.is_empty();
@@ -202,7 +202,8 @@ impl Loader<'_> {
     }
 }
 
-/// Reads a string or a list of strings; numbers and booleans count as they are written.
+/// Reads a string or a list of strings; numbers and booleans are taken as the text that was
+/// written.
 fn texts(value: &Value) -> Result<Vec<String>, Diagnostic> {
     value.as_array().unwrap_or(std::slice::from_ref(value)).iter().map(any_text).collect()
 }

@@ -40,13 +40,14 @@ pub struct OperatorClaims {
 /// Where account JWTs come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccountResolver {
-    /// `MEMORY`: only those in the configuration and those pushed.
+    /// `MEMORY`: only the JWTs that are in the configuration or have been pushed.
     Memory,
     /// `URL(…)`: fetched from a server. The URL ends with a slash.
     Url(String),
-    /// `type: full`: all of them, in a directory, kept in step with the other servers.
+    /// `type: full`: all JWTs, in a directory that is synchronised with the other servers.
     Full(DirectoryResolver),
-    /// `type: cache`: those in use, in a directory, looked up from the other servers.
+    /// `type: cache`: the JWTs that are in use, in a directory. Missing JWTs are requested from the
+    /// other servers.
     Cache(DirectoryResolver),
 }
 
@@ -67,7 +68,7 @@ pub struct DirectoryResolver {
     pub fetch_timeout: Duration,
 }
 
-/// What deleting an account does to its JWT.
+/// The effect that deleting an account has on its JWT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeleteMode {
     /// Deleting is not allowed.
@@ -328,7 +329,7 @@ fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
         if rest.starts_with(')') {
             return url;
         }
-        // Without quotes or space the closing parenthesis is part of what was read.
+        // Without quotes or a space, the closing parenthesis is part of the text that was read.
         url.rsplit_once(')').map_or("", |(url, _)| url)
     });
 

@@ -127,7 +127,7 @@ impl Loader<'_> {
     ) -> Result<(), Diagnostic> {
         let fail = |text: String| Err(Diagnostic::at(value, text));
         match key.to_lowercase().as_str() {
-            // Read before everything else.
+            // This key has already been read, before all other keys.
             "system_account" | "system" => {}
             "listen" => self.listen(value, &mut options.host, &mut options.port),
             "client_advertise" => options.client_advertise = string(value)?,
@@ -188,7 +188,7 @@ impl Loader<'_> {
             "read_permissions" => options.read_permissions = boolean(self.extension(key, value))?,
             "rate_limit" => options.rate_limit = self.rate_limit(value)?,
             "store_dir" | "storedir" => {
-                // JetStream's block can set it as well.
+                // The `jetstream` block can also set this option.
                 if !options.store_dir.is_empty() {
                     return fail("Duplicate 'store_dir' configuration".to_owned());
                 }

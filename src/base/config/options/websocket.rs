@@ -57,7 +57,7 @@ pub struct WebsocketOptions {
     pub compression: bool,
     /// `handshake_timeout`; zero for none.
     pub handshake_timeout: Duration,
-    /// `ping_interval`; zero takes that of the server.
+    /// `ping_interval`; zero selects the server's value.
     pub ping_interval: Duration,
     /// `headers` added to the response of the upgrade.
     pub headers: BTreeMap<String, String>,

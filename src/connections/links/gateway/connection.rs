@@ -319,8 +319,8 @@ impl Gateway {
         }
     }
 
-    /// Handles `RS+` or `RS-`: a change of interest or, in optimistic mode, of the subjects that
-    /// the peer refuses.
+    /// Handles `RS+` or `RS-`, which change the peer's interest. In optimistic mode, they change
+    /// the set of subjects that the peer refuses.
     fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
         let Some(link) = self.link_state.link.as_ref().filter(|link| !link.shown.accepted) else {
             let text = "Received RS+ from gateway on inbound connection";
@@ -421,7 +421,7 @@ impl Gateway {
         self.follow_accounts(io);
         self.peers_changed(io);
 
-        // Connect back to that cluster, and send it the other known gateways.
+        // Dial that cluster in turn, and send it the other known gateways.
         if self.gateways.told_of(&there, false) {
             self.notify_cluster();
         }

@@ -72,7 +72,8 @@ impl GatewayTls {
     /// TLS cannot be used as configured.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, TlsError> {
         let configured = &options.gateway;
-        // `own` is also used to dial discovered clusters, so no configured host name applies to it.
+        // `own` is also used to dial discovered clusters, so it must not carry a configured host
+        // name.
         let own = configured.tls.as_ref();
         let own = own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &[])).transpose()?;
         let mut remotes = HashMap::new();
@@ -95,11 +96,11 @@ impl GatewayTls {
 
 /// The destination of a routed reply subject (`_GR_.`).
 pub enum ReplyRoute<'a> {
-    /// This server; holds the original reply subject.
+    /// The reply is for this server. Holds the original reply subject.
     Here(&'a [u8]),
-    /// Another server of this cluster, reached by this route.
+    /// The reply is for another server of this cluster, which this route leads to.
     There(Arc<Link>),
-    /// No known server of this cluster.
+    /// The reply is for no known server of this cluster.
     Nowhere,
 }
 
@@ -203,7 +204,8 @@ impl Gateways {
         result
     }
 
-    /// Registers an outbound connection. Returns `false` if there already is one to that cluster.
+    /// Registers an outbound connection. Returns `false` if the cluster already has an outbound
+    /// connection.
     pub fn connected(&self, name: &str, link: &Arc<Link>) -> bool {
         let mut state = self.state.lock();
         if state.outbound.contains_key(name) {
@@ -264,8 +266,8 @@ impl Gateways {
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
         others
             .map(|(name, gateway_urls)| Info {
-                // A server without gateway support interprets this id as a server that it need not
-                // connect to.
+                // A server without gateway support interprets this id as the id of a server that
+                // needs no new connection.
                 server_id: format!("GW{own}"),
                 gateway: name.clone(),
                 gateway_urls,

@@ -1,4 +1,4 @@
-//! The restrictions that remotes have.
+//! Reports the restrictions that apply to the traffic of leafnode remotes.
 
 use nats_base::config::options::leafnode::RemoteLeafOptions;
 use nats_base::credentials::credentials;

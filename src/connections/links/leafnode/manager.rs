@@ -102,8 +102,8 @@ fn identity(options: &RemoteLeafOptions) -> (Vec<String>, &str, &str, &str) {
     (urls, &options.local_account, &options.credentials, options.nkey.expose())
 }
 
-/// Whether a connection survives a change of its remote's block. TLS changes affect only new
-/// handshakes, and the connection handles compression changes itself.
+/// Returns whether a connection can stay open after its remote's configuration has changed. TLS
+/// changes affect only new handshakes, and the connection handles compression changes itself.
 fn keeps_connection(old: &RemoteLeafOptions, new: &RemoteLeafOptions) -> bool {
     let apart = |options: &RemoteLeafOptions| RemoteLeafOptions {
         tls: None,
@@ -130,7 +130,8 @@ fn settings_of(options: &RemoteLeafOptions) -> RemoteSettings {
 }
 
 impl Remote {
-    /// The remote's first URL if it is a WebSocket URL, in which case all its URLs are.
+    /// Returns the remote's first URL if that URL is a WebSocket URL. All URLs of the remote are
+    /// then WebSocket URLs.
     pub fn websocket(&self) -> Option<&Url> {
         self.options.urls.first().filter(|url| url.is_websocket())
     }
@@ -457,7 +458,8 @@ impl Leafnodes {
     }
 }
 
-/// The connect timeout of a remote: its own, else that of the `leafnodes` block, else the default.
+/// Returns the connect timeout of a remote: the remote's own setting, otherwise the setting of the
+/// `leafnodes` block, otherwise the default.
 fn dial_timeout(options: &Options, remote: &RemoteLeafOptions) -> Duration {
     let configured = [remote.dial_timeout, options.leafnode.dial_timeout];
     configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT)

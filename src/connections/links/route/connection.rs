@@ -383,8 +383,8 @@ impl LinkInput for Route {
                 let server = &self.link_state.server;
                 if !self.interest.subscribe(server.core(), &established.link, account, &what) {
                     if server.gateways().is_some() {
-                        // A remote cluster learns this whole cluster's interest from the one server
-                        // it dials, so that server needs the account.
+                        // A remote cluster learns the interest of this whole cluster from the
+                        // single server that it dials, so that server needs the account.
                         self.interest.fetch_account(server.core(), account);
                     }
                     let account = String::from_utf8_lossy(account);

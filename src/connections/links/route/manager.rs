@@ -273,7 +273,7 @@ impl Cluster {
                     log_notice!(server.core().log, "Cluster name updated to {name}");
                     server.core().change_info(|info| info.cluster = name);
                     if let Some(leafnodes) = server.leafnodes() {
-                        // Hubs know this server's interest by the name of its cluster.
+                        // Hubs record this server's interest under the server's cluster name.
                         leafnodes.reconnect_all(server);
                     }
                 }
@@ -402,7 +402,7 @@ impl Cluster {
         self.engine.lock().routes.is_solicited(ConnectionId(id))
     }
 
-    /// Returns what a server of the cluster announced about itself.
+    /// Returns the information that a server of the cluster has announced about itself.
     pub fn peer(&self, server_id: &str) -> Option<Peer> {
         self.engine.lock().routes.peer(server_id).cloned()
     }

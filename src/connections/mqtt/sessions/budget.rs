@@ -1,7 +1,9 @@
-//! How many consumers a session may have, and how much each may deliver ahead of acknowledgements.
+//! Limits the number of a session's consumers, and the number of unacknowledged messages of each
+//! consumer.
 //!
 //! All consumers share the connection's one window, so packet ids do not limit their number. The
-//! budget limits the session's record, and the pending messages that JetStream tracks for it.
+//! budget limits the size of the session's record, and the pending messages that JetStream tracks
+//! for it.
 
 use crate::mqtt::record::MAX_CONSUMERS;
 use jetstream_api::config::ConsumerConfig;
@@ -19,7 +21,7 @@ pub(super) struct ConsumerBudget {
 }
 
 impl ConsumerBudget {
-    /// The budget of a session that has these consumers.
+    /// Creates the budget of a session that already has these consumers.
     pub(super) fn beside<'a>(existing: impl Iterator<Item = &'a ConsumerConfig>) -> ConsumerBudget {
         let mut budget = ConsumerBudget { consumers: MAX_CONSUMERS, ack_pending: FULL_ACK_PENDING };
         existing.for_each(|it| budget.spend(u16::try_from(it.max_ack_pending).unwrap_or(u16::MAX)));

@@ -15,7 +15,7 @@ pub(super) const MARKER_MS: u64 = 1_000;
 /// deleted early.
 pub(super) const MAX_MARKERS: usize = 65_536;
 
-/// What a request is for.
+/// The purpose of a JetStream request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The response is ignored.
@@ -34,13 +34,13 @@ pub(super) enum Purpose {
     AckFloor(u64),
     /// Removing the consumers or messages of a previous session.
     Remove,
-    /// Waiting until a stream has received what this server published before.
+    /// Waiting until a stream has received the messages that this server published earlier.
     Barrier,
-    /// Looking up a consumer of the record, by its index among the needed ones.
+    /// Looking up a consumer of the record. Holds its index in the list of needed consumers.
     Verify(usize),
     /// A lookup for the name of a shared subscription's consumer.
     GroupName(usize),
-    /// Creating a consumer, by its index among the needed ones.
+    /// Creating a consumer. Holds its index in the list of needed consumers.
     Create(usize),
     /// Looking up the last retained message that a filter matches.
     LastRetained(usize),

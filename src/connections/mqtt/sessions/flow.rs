@@ -1,8 +1,8 @@
 //! One job for a session, from its first JetStream request to the outcome sent to its connection.
 //!
 //! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the
-//! session loads the record first and stores it last, on the condition that the stored record is
-//! still the one it loaded.
+//! session loads the record first and stores it last, on the condition that the stored record has
+//! not changed since the job loaded it.
 
 use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
@@ -53,8 +53,8 @@ enum JobPhase {
 struct NeededConsumer {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
-    /// The consumer's key in the record; empty for shared subscriptions, whose consumers follow
-    /// from group and filter.
+    /// The consumer's key in the record; empty for shared subscriptions, whose consumer names are
+    /// derived from the group and the filter.
     sid: String,
     config: ConsumerConfig,
     stream: &'static str,
@@ -85,7 +85,8 @@ pub(super) struct Flow {
     /// The index in `needed` under which each consumer is requested, by name. A packet may repeat a
     /// filter any number of times.
     requested: BTreeMap<String, usize>,
-    /// Stream and name of the new consumers, which nobody owns until the record is stored.
+    /// The stream and name of each new consumer. No session owns these consumers until the record
+    /// is stored.
     created: Vec<(&'static str, String)>,
     granted: Vec<SubscribeOutcome>,
     found: Vec<bool>,
@@ -175,9 +176,9 @@ impl Flow {
         }
     }
 
-    /// Handles the news that another server has stored the record with this sequence. A CONNECT
-    /// that has already stored its own record would see no further conflict, and has no connection
-    /// yet that could be superseded, so it fails here.
+    /// Handles the notice that another server has stored the record with this sequence. A CONNECT
+    /// that has already stored its own record fails here: it would see no further conflict, and it
+    /// has no established connection that could be superseded.
     pub(super) fn noticed(&mut self, sequence: u64) {
         if self.stage == JobPhase::LoadingIds && sequence > self.sequence {
             self.fail("a remote connection has the same client ID".to_owned());
@@ -277,7 +278,8 @@ impl Flow {
                 }
             }
             Purpose::Verify(at) => {
-                // Other failures, as during an election, do not show that the consumer is gone.
+                // Other failures, such as a failure during an election, do not prove that the
+                // consumer is gone.
                 if response.is_err_and(|failure| failure.is(code::CONSUMER_NOT_FOUND))
                     && let Some(needed) = self.needed.get(at)
                 {
@@ -344,8 +346,9 @@ impl Flow {
         };
         let sequence = message.seq;
         let ids = HeldIds::decode(&message.payload()).unwrap_or_else(|| {
-            // Resume the session like a session of a Go server, which has no held ids. A refusal
-            // would last until a clean start, which discards all the session's messages.
+            // Resume the session like a session of a Go server, which has no held ids. If the
+            // session were refused, the client could connect only with a clean start, which
+            // discards all the session's messages.
             let text = format!("Ignoring invalid packet ids at sequence {sequence} of {SESSIONS}");
             context.effect(Effect::Log(super::Level::Warn, text));
             HeldIds::default()
@@ -353,7 +356,7 @@ impl Flow {
         self.ids = StoredIds { ids, sequence };
     }
 
-    /// Resumes the job, all of whose requests are answered.
+    /// Resumes the job after all of its requests have been answered.
     pub(super) fn step(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         let connection = self.job.connection;
         if let Task::Left(leave) = &mut self.job.work {
@@ -603,7 +606,7 @@ impl Flow {
         }
     }
 
-    /// Removes everything of a session but its record.
+    /// Removes all stored state of a session except its record.
     fn clear(&mut self, record: &Record, context: &mut SessionContext) {
         for consumer in record.cons.values() {
             let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
@@ -613,8 +616,8 @@ impl Flow {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
             self.ask(context, Purpose::Remove, request);
         }
-        // A packet id of the new session must not find the message of an old one. A forged record
-        // may have the client id of another session.
+        // A packet id of the new session must not match a staged message of an old session. A
+        // forged record may contain the client id of another session.
         if IdHash::of(&record.id) == self.hash {
             let staged = format!("{}*", staging_prefix(&record.id));
             self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
@@ -686,7 +689,8 @@ impl Flow {
         });
     }
 
-    /// Returns the index of the next needed consumer, unless that one is requested already.
+    /// Returns the index of the next needed consumer, unless that consumer has been requested
+    /// already.
     fn first_request(&mut self, config: &ConsumerConfig) -> Option<usize> {
         let at = self.needed.len();
         let first = *self.requested.entry(config.durable_name.clone()).or_insert(at);
@@ -708,8 +712,8 @@ impl Flow {
         all
     }
 
-    /// Creates a consumer of the record again if it is gone. It is looked up first, because in a
-    /// cluster every creation is a proposal to the meta group.
+    /// Recreates a consumer of the record if the consumer no longer exists. The consumer is looked
+    /// up first, because in a cluster every creation is a proposal to the meta group.
     fn verify(
         &mut self,
         context: &mut SessionContext,
@@ -842,7 +846,8 @@ impl Flow {
                 if wanted.qos > 0 {
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
                     let configs = self.groups.rename(settings.shared(group, &wanted.filter));
-                    // All members must ask for the same configuration, so it is never reduced.
+                    // All members of the group must request the same configuration, so the limit is
+                    // never reduced.
                     let admit = |_| budget.admit(settings.max_ack_pending).map(drop);
                     if !is_counted && let Err(text) = configs.iter().try_for_each(admit) {
                         refuse(self, text);
@@ -952,7 +957,8 @@ impl Flow {
                     record.cons.insert(sid, config);
                 }
             } else if is_new && !sid.is_empty() {
-                // The filter's other consumer was refused, or this one may exist after a timeout.
+                // The filter's other consumer was refused, or the request timed out and this
+                // consumer may exist anyway.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
                 self.ask(context, Purpose::Nothing, request);
             }
@@ -1146,9 +1152,9 @@ impl Flow {
             return FlowStep::Done;
         }
 
-        // The streams still have the backlog, but also messages that only other sessions have not
-        // acknowledged. QoS 2 must not repeat those messages, and the members of a group must agree
-        // on the consumer's configuration.
+        // The streams still contain this session's backlog, but they also contain messages that
+        // this session has acknowledged and other sessions have not. QoS 2 must not repeat those
+        // messages, and the members of a group must agree on the consumer's configuration.
         let mut lost: Vec<(&ConsumerConfig, &'static str, bool)> = Vec::new();
         for (filter, qos) in &record.subs {
             let own = parts(filter).into_iter().filter_map(|(sid, _)| record.cons.get(&sid));
@@ -1294,7 +1300,7 @@ impl Flow {
             (JobPhase::Loaded, None) => FlowStep::Done,
             _ => {
                 session.sequence = self.sequence;
-                // Add a second, because the record stores whole seconds.
+                // Add one second, because the record stores whole seconds.
                 ms.map_or(FlowStep::Done, |ms| FlowStep::ExpiresIn(ms + 1000))
             }
         }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 /// The name prefix of the old per-session streams.
 const SESSION_PREFIX: &str = "$MQTT_sess_";
-/// The one subject of retained messages.
+/// The single subject under which older servers stored all retained messages.
 const RETAINED_SUBJECT: &str = "$MQTT.rmsgs";
 /// The number of attempts for a step that gets no response.
 const ATTEMPTS: u8 = 3;
@@ -59,8 +59,8 @@ pub(super) fn steps_for_retained(config: &Value) -> Vec<MigrationStep> {
     if let Some(last) = last.as_object_mut() {
         last.insert("max_msgs_per_subject".to_owned(), one_each);
     }
-    // Set the per-subject limit last: while all messages share one subject, it would keep only one
-    // of them.
+    // Set the per-subject limit last: while all messages share one subject, the limit would keep
+    // only one message.
     vec![MigrationStep::Configure(first), MigrationStep::Next(0), MigrationStep::Configure(last)]
 }
 

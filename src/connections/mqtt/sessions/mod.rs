@@ -5,10 +5,10 @@
 //! ([`Sessions::tick`], at [`Sessions::next_deadline`]), and carries out the [`Effect`]s
 //! ([`Sessions::poll_effect`]) after each call.
 //!
-//! Session state is stored in JetStream; the engine only knows who is connected. An offline session
-//! therefore takes no memory, and every change begins by loading the record. Jobs for one client id
-//! run one at a time. At most [`MAX_REQUESTED`] requests are in flight and the rest are queued, so
-//! that thousands of devices can connect at once.
+//! Session state is stored in JetStream; the engine tracks only which clients are connected. An
+//! offline session therefore takes no memory, and every change begins by loading the record. Jobs
+//! for one client id run one at a time. At most [`MAX_REQUESTED`] requests are in flight and the
+//! rest are queued, so that thousands of devices can connect at once.
 //!
 //! Invariants: a connection gets its session only after the previous connection has left; two jobs
 //! never work on one session at the same time.
@@ -52,7 +52,7 @@ use timers::Timers;
 /// How long after a takeover a client id counts as flapping, and how long a flapping client waits
 /// for its rejection.
 const JAIL_MS: u64 = 1_000;
-/// How long a new connection waits for the old one of the same client id to leave.
+/// How long a new connection waits for the old connection with the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
 /// The memory limit for the delayed wills of an account. A will that does not fit is published
 /// immediately.
@@ -141,7 +141,7 @@ pub struct Connect {
     pub ends: bool,
     /// The expiry interval in seconds of a session that outlives its connection; `None` for never.
     pub expiry: Option<u32>,
-    /// The client has a will that a takeover does not simply discard, as is the case in MQTT 5.
+    /// The client has a will that must be published or cancelled at a takeover, as MQTT 5 requires.
     pub has_will: bool,
 }
 
@@ -153,8 +153,8 @@ pub struct Subscribe {
     /// Whether the record must be updated. No update is needed if the session ends with its
     /// connection and has no consumers, or if a resumed session asks only for retained messages.
     pub recorded: bool,
-    /// The maximum number of unacknowledged messages that the client accepts. Its new consumers
-    /// deliver no more than that.
+    /// The maximum number of unacknowledged messages that the client accepts. The session's new
+    /// consumers deliver at most this many messages ahead of acknowledgements.
     pub receive_maximum: u16,
 }
 
@@ -234,8 +234,8 @@ pub enum Outcome {
     Failed(String),
     /// The client id is flapping between connections: the connection ends.
     Flapping,
-    /// The connection's successor on another server may have published already, so it is too late
-    /// for the will.
+    /// The connection's successor on another server may have published already, so the will must no
+    /// longer be published.
     Superseded,
     /// The result of a SUBSCRIBE.
     Subscribed {
@@ -315,7 +315,7 @@ pub enum Level {
     Warn,
 }
 
-/// What the driver has to do.
+/// An action that the driver must carry out.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Send a request to JetStream; pass the id back with the response.
@@ -338,10 +338,11 @@ pub enum Effect {
     DeleteMarker(u64),
     /// Publish a will that is due.
     Publish(Vec<PreparedMessage>),
-    /// Send a message about a session to the server with that hash. If nobody receives a request,
-    /// pass [`Takeover::Done`] to [`Sessions::takeover`].
+    /// Send a message about a session to the server with that hash. If a request has no responders,
+    /// the driver passes [`Takeover::Done`] to [`Sessions::takeover`].
     Takeover(String, IdHash, Takeover),
-    /// Tell [`Sessions::probed`] whether replies of JetStream reach the server with that hash.
+    /// Check whether JetStream replies can reach the server with this hash, and report the result
+    /// to [`Sessions::probed`].
     Probe(IdHash),
     /// Write to the log.
     Log(Level, String),
@@ -354,14 +355,15 @@ struct Session {
     connection: Option<u64>,
     /// The stream sequence of the record, while a client is connected.
     sequence: u64,
-    /// A new connection waits for this one to leave.
+    /// Set while a new connection waits for the current connection to leave.
     evicting: Option<u64>,
     /// The last CONNECT has stored an expiry interval.
     has_expiry: bool,
     /// The last CONNECT has set [`Record::watched`](super::record::Record::watched).
     is_watched: bool,
     will: Option<Box<PendingWill>>,
-    /// For [`Task::SaveRetained`], or for a takeover that runs before it.
+    /// The update that [`Task::SaveRetained`] will store, unless a takeover runs first and stores
+    /// the update.
     retained: Option<Box<Update>>,
     jobs: VecDeque<Job>,
     flow: Option<Box<Flow>>,
@@ -403,8 +405,8 @@ enum Task {
     Rest {
         expiry: Option<u32>,
     },
-    /// End the session or start its expiry, if the record of a lost connection still has this
-    /// sequence.
+    /// End the session of a lost connection or start its expiry, provided that the record still has
+    /// this sequence.
     Adopt {
         sequence: u64,
     },
@@ -621,7 +623,7 @@ impl Sessions {
 
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
-            // The new connection decides what becomes of the session.
+            // The new connection's CONNECT determines whether the session continues.
             session.evicted();
             if leave.has_disconnected {
                 // The same client has reconnected quickly; this is not a case of two clients
@@ -652,7 +654,7 @@ impl Sessions {
         } else {
             return;
         };
-        // This runs before the jobs of connections that wait for the session.
+        // Run this job before the jobs of connections that wait for the session.
         session.jobs.push_front(Job { connection, work });
     }
 
@@ -703,8 +705,9 @@ impl Sessions {
         }
     }
 
-    /// The sequence in a publish acknowledgement, unless it is from another domain: the streams on
-    /// the other side of a leafnode reply too, with unrelated sequences.
+    /// Returns the sequence in a publish acknowledgement, unless the acknowledgement is from
+    /// another domain: the streams on the other side of a leafnode reply too, with unrelated
+    /// sequences.
     fn stored_sequence(&self, json: &[u8]) -> Option<u64> {
         let response = ApiResponse::read(json).ok()?;
         let domain = self.context.settings.session_domain.trim_end_matches('.');
@@ -749,7 +752,8 @@ impl Sessions {
         self.sweep();
     }
 
-    /// Another server has stored the record of a session: a client of that id is connected there.
+    /// Handles the notice that another server has stored a session's record, which means that the
+    /// client is connected to that server.
     pub fn noticed(&mut self, hash: IdHash, json: &[u8], now: u64) {
         self.context.now = now;
         let Some(sequence) = self.stored_sequence(json) else { return };
@@ -913,8 +917,8 @@ enum FlowStep {
     Continue,
     /// The flow has done its work.
     Done,
-    /// The first connection must leave in favour of the second, or of a connection on another
-    /// server.
+    /// The first connection must close, so that the second connection, or a connection on another
+    /// server, can take the session.
     Evict(u64, Option<u64>),
     /// The flow waits for [`Takeover::Done`].
     TakesOver,
@@ -941,7 +945,8 @@ impl Session {
         }
     }
 
-    /// Drops connection and will, because a client on another server already has the session.
+    /// Drops the connection and its will, because a client on another server already owns the
+    /// session.
     fn supersede(&mut self, context: &mut SessionContext) {
         self.will = None;
         if let Some(old) = self.connection.take() {

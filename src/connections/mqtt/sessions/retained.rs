@@ -2,7 +2,7 @@
 //!
 //! Each subscription queries JetStream, which has the latest state across servers and restarts. A
 //! literal filter takes one request; a wildcard filter first lists the matching subjects. Messages
-//! go to the connection in batches, as fast as it accepts them.
+//! go to the connection in batches, as fast as the connection accepts them.
 
 use super::context::{Purpose, SessionContext};
 use super::{ApiResponse, Failure};
@@ -84,7 +84,7 @@ impl RetainedMessages {
         let sequence = match response.map(|response| response.message) {
             Ok(Some(message)) => message.seq,
             Err(failure) if failure.is(code::NO_MESSAGE) => 0,
-            // Any message may belong to the snapshot.
+            // The lookup has failed, so assume that any message may belong to the snapshot.
             _ => u64::MAX,
         };
         let last = self.last.entry(at).or_default();
@@ -141,7 +141,7 @@ impl RetainedMessages {
             return;
         };
         self.has_failed |= response.is_err();
-        // Without a list there is nothing to send, which is no reason to end the connection.
+        // Without a list there is nothing to send, but the connection can stay open.
         let Ok(response) = response else { return };
         let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
         let next = offset + subjects.len() as u64;
@@ -151,7 +151,7 @@ impl RetainedMessages {
         self.subjects.extend(subjects.into_keys().map(|subject| (at, subject)));
     }
 
-    /// Handles a loaded message. Returns a warning to log if that fails.
+    /// Handles a loaded message. Returns a warning to log if the message cannot be used.
     pub(super) fn loaded(
         &mut self,
         at: usize,
@@ -170,8 +170,8 @@ impl RetainedMessages {
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
         match RetainedMessage::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {
-                // A removal marker that was copied from another stream, or whose server stopped
-                // before deleting it.
+                // The message is a removal marker. It was copied from another stream, or the server
+                // that wrote it stopped before deleting it.
                 if retained.origin == context.settings.server {
                     context.delete_marker_later(stored.seq);
                 }

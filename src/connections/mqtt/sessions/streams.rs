@@ -66,7 +66,7 @@ fn config(name: &str, domain: &str, replicas: usize) -> StreamConfig {
 }
 
 impl Sessions {
-    /// Whether the streams are there.
+    /// Returns whether the streams exist.
     pub(super) fn has_streams(&self) -> bool {
         matches!(self.streams, Streams::Ready)
     }

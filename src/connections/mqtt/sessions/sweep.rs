@@ -1,7 +1,6 @@
 //! Background sweeps over an account's streams. Connections, timers and unfinished jobs are lost
-//! when their server stops, so sweeps remove the sessions, consumers and retained messages that the
-//! lost work would have removed. The first sweep also recreates the consumers that a restart has
-//! lost.
+//! when their server stops, so sweeps remove the sessions, consumers and retained messages that are
+//! left behind as a result. The first sweep also recreates the consumers that a restart has lost.
 //!
 //! Invariant: sweeps have one request in flight, and at most [`MAX_JOBS`] running jobs. A response
 //! contains one message, one info or one page of names.
@@ -19,8 +18,8 @@ use crate::mqtt::retained::RetainedMessage;
 use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The maximum number of sessions that a sweep works on at a time. It is low, so that clients have
-/// priority.
+/// The maximum number of sessions that a sweep works on at a time. The limit is low, so that
+/// clients have priority.
 pub(super) const MAX_JOBS: usize = 16;
 /// The interval of the periodic sweeps; long, because they read whole streams.
 pub(super) const INTERVAL_MS: u64 = 15 * 60 * 1000;
@@ -48,7 +47,7 @@ enum Pass {
     Forbidden(Walk, PublishCheck),
 }
 
-/// What a pass over the records collects.
+/// The information that a pass over the session records collects.
 #[derive(Default)]
 struct Findings {
     /// This is the pass that follows the lookup of the streams.
@@ -66,8 +65,8 @@ pub(super) struct Sweeps {
     awaits_response: bool,
     /// The sessions that were given jobs.
     working: Vec<IdHash>,
-    /// Clients must wait, because the messages that they published would not be kept for the lost
-    /// consumers.
+    /// Clients must wait until the lost consumers are recreated, because messages published before
+    /// then would not be kept for those consumers.
     pub holds_clients: bool,
     /// The other servers that have connections, each with the number of consecutive sweeps in which
     /// it was unreachable.
@@ -212,7 +211,7 @@ impl Sessions {
         match self.sweeps.passes.pop_front() {
             Some(Pass::Records(walk, Findings { is_first, mut owners, origins })) => {
                 owners.has_failed = walk.has_failed();
-                // After a failure, this server may be the one that is cut off.
+                // After a failure, this server itself may be cut off, instead of the other server.
                 self.sweeps.absences = if owners.has_failed { BTreeMap::new() } else { origins };
                 if is_first {
                     self.admit_clients();
@@ -257,7 +256,8 @@ impl Sessions {
         let token = rest.and_then(|rest| rest.strip_prefix(settings.session_domain.as_str()));
         let owner = token.and_then(|token| token.strip_suffix(HELD_IDS_SUFFIX));
         if let Some(hash) = owner.and_then(|owner| IdHash::parse(owner.as_bytes())) {
-            // A Go server, or version 0.1.0, leaves held ids behind when it ends their session.
+            // A Go server, or version 0.1.0 of this server, does not delete the held ids when it
+            // ends a session.
             if !findings.is_first && !self.sessions.contains_key(&hash) {
                 self.start_jobs(hash, vec![Task::DropIds { sequence: message.seq }]);
             }
@@ -319,7 +319,7 @@ impl Sessions {
         if findings.origins.len() < MAX_ORIGINS {
             findings.origins.insert(origin, absences);
         }
-        // Only a periodic sweep has just probed the server.
+        // Only a periodic sweep has a fresh probe result for the server.
         absences >= ABSENCES && !findings.is_first
     }
 }

@@ -1,10 +1,10 @@
 //! The messages that two servers exchange when a client moves from one server to the other.
 //!
-//! The old server has an MQTT 5 will. It must cancel it, or publish it before the new connection
-//! publishes anything: a retained "offline" must not replace the new "online". So the new server
-//! sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that reply
-//! does not arrive in time, the new server stores the session's record anyway, and the old server
-//! drops the will when it sees the new record.
+//! If the old server holds an MQTT 5 will, it must cancel the will, or publish the will before the
+//! new connection publishes anything: a retained "offline" must not replace the new "online". So
+//! the new server sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If
+//! that reply does not arrive in time, the new server stores the session's record anyway, and the
+//! old server drops the will when it sees the new record.
 //!
 //! A session with consumers waits in the same way. The consumers resend unacknowledged messages
 //! when their interest returns, so the subscriptions of the two connections must not overlap.
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Takeover {
-    /// Close the session's connection and settle its will.
+    /// Close the session's connection, and publish or cancel its will.
     Request {
         /// The hash of the new server.
         server: String,

@@ -1245,7 +1245,7 @@ fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
         let is_member = hosting == Hosting::Cluster;
         assert_eq!(world.streams.consumers.len(), if is_member { 1 } else { 3 });
 
-        // The server was only partitioned away, and its clients would no longer receive anything.
+        // The server was only partitioned, and its clients would stop receiving messages.
         world.sessions = origin;
         world.sweep(1);
         world.expelled.sort_unstable();

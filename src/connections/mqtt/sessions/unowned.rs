@@ -139,7 +139,7 @@ impl ConsumerSweep {
         request
     }
 
-    /// The session that a consumer is named after, if any.
+    /// Returns the session whose hash is in the consumer's name, if any.
     fn session_of(&self, name: &str) -> Option<IdHash> {
         let (first, last) = name.rsplit_once('_')?;
         if self.stream == MESSAGES {
@@ -149,7 +149,8 @@ impl ConsumerSweep {
         }
     }
 
-    /// Takes a session's consumers off the page, and compares them with its record.
+    /// Removes a session's consumers from the page of names, and compares them with the session's
+    /// record.
     fn compare(&mut self, hash: IdHash, response: Result<ApiResponse, Failure>) {
         let count = self.names.iter().take_while(|it| self.session_of(it) == Some(hash)).count();
         let mut unowned: BTreeSet<String> = self.names.drain(..count).collect();
@@ -175,7 +176,8 @@ impl ConsumerSweep {
         }
     }
 
-    /// Deletes a consumer without a session, or corrects the inactive threshold of a shared one.
+    /// Deletes a consumer without a session, or corrects the inactive threshold of a shared
+    /// consumer.
     fn change_of(&self, name: &str, info: ApiResponse, settings: &Settings) -> Option<Request> {
         let mut config: ConsumerConfig = serde_json::from_value(info.config?).ok()?;
         if config.durable_name != name || !config.deliver_subject.starts_with(PREFIX) {

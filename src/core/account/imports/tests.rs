@@ -36,7 +36,8 @@ fn text(bytes: Vec<u8>) -> String {
 
 #[test]
 fn messages_of_a_stream_have_the_subject_of_the_import() {
-    // subject, prefix, to, subject published by the exporter, subject delivered to the importer
+    // Columns: subject, prefix, to, subject published by the exporter, subject delivered to the
+    // importer.
     for (subject, prefix, to, published, delivered) in [
         ("foo", "", "", "foo", "foo"),
         ("foo", "", "bar.baz", "foo", "bar.baz"),
@@ -55,7 +56,7 @@ fn messages_of_a_stream_have_the_subject_of_the_import() {
 
 #[test]
 fn subscriptions_get_a_shadow_only_if_the_imported_stream_can_match_them() {
-    // subject, prefix, to, subscription in the importer, shadow in the exporter
+    // Columns: subject, prefix, to, subscription in the importer, shadow in the exporter.
     for (subject, prefix, to, here, there) in [
         ("foo", "", "", "foo", Some("foo")),
         ("foo", "", "bar", "bar", Some("foo")),
@@ -103,7 +104,8 @@ fn service_target(subject: &str, to: &str, published: &str) -> (String, String) 
 
 #[test]
 fn requests_have_the_subject_of_the_service() {
-    // there, here, subscribed, published, target
+    // Columns: the exporter's subject, the local subject, the subscribed subject, the published
+    // subject, and the expected target.
     for (subject, to, here, published, target) in [
         ("req", "req", "req", "req", "req"),
         ("req", "my.req", "my.req", "my.req", "req"),

@@ -169,7 +169,8 @@ fn export_terms_determine_which_accounts_may_import() {
         token_required,
         ..ExportAuth::default()
     };
-    // terms, importer, subject, exactly that export, activated, may
+    // Columns: the export's conditions, the importer, the subject, whether the subject equals the
+    // export's subject, whether the import is activated, and whether the import is allowed.
     for (terms, importer, subject, exact, activated, may) in [
         (terms(&[], 0, false), "A", "x", true, false, true),
         (terms(&["A", "B"], 0, false), "B", "x", true, false, true),

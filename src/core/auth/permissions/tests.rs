@@ -29,7 +29,7 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 
 #[test]
 fn publishing_follows_allow_then_deny() {
-    // allow, deny, subject, allowed
+    // Columns: allow list, deny list, subject, and whether the subject is allowed.
     type Row = (Option<&'static [&'static str]>, &'static [&'static str], &'static str, bool);
     let table: &[Row] = &[
         (None, &[], "anything", true),
@@ -68,7 +68,8 @@ fn an_added_denial_acts_like_a_configured_denial_and_affects_only_that_copy() {
 
 #[test]
 fn subscribing_follows_allow_then_deny_with_queue_groups() {
-    // allow, deny, subject, queue, allowed
+    // Columns: allow list, deny list, subject, queue group, and whether the subscription is
+    // allowed.
     type Row = (&'static [&'static str], &'static [&'static str], &'static str, &'static str, bool);
     let table: &[Row] = &[
         (&[], &[], "foo", "", true),
@@ -135,7 +136,8 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
         (&[">"], &["foo"], "foo", "bar", false),
         (&[">"], &["foo"], "bar", "", true),
         (&[">"], &[">"], "foo", "bar", false),
-        // A denial for one group leaves the others denied.
+        // An entry that denies one queue group does not cancel a plain deny entry for the other
+        // groups.
         (&[">"], &["admin.>", "> restricted"], "admin.ledger", "workers", false),
     ];
     for &(allow, deny, subject, queue, allowed) in table {
@@ -150,7 +152,8 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
 
 #[test]
 fn wildcard_subscriptions_that_overlap_denied_subjects_are_detected() {
-    // deny, subject, queue?, reached
+    // Columns: deny list, subject, whether there is a queue group, and whether denied messages can
+    // match.
     let table: &[(&[&str], &str, bool, bool)] = &[
         (&["foo.bar"], "foo.*", false, true),
         (&["foo.bar"], ">", false, true),

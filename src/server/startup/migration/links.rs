@@ -1,8 +1,9 @@
 //! Checks certificates with the verifier of the handshakes.
 //!
-//! The check opens no connection, so it has only this server's certificates. It shows them to a
-//! peer that is assumed to have the same `ca_file`. In a rolling replacement one working direction
-//! hides a refusal in the other, until the last server is replaced.
+//! The check opens no connection, so it knows only this server's certificates. It verifies them as
+//! a peer with the same `ca_file` would. The check matters because, during a rolling replacement, a
+//! link that works in one direction hides a refusal in the other direction until the last server is
+//! replaced.
 
 use super::{NoteKind, Notes, tls_blocks};
 use jiff::Timestamp;
@@ -52,7 +53,8 @@ struct LinkPort<'a> {
 }
 
 impl LinkPort<'_> {
-    /// Checks the names under which peers dial this server. `urls` are those of its own cluster.
+    /// Checks the names under which peers dial this server. `urls` are the URLs of this server's
+    /// cluster.
     fn check_names<'a>(
         &self,
         urls: impl Iterator<Item = &'a Url>,

@@ -110,7 +110,8 @@ fn write_sample(out: &mut String, name: &str, labels: &str, value: impl Display)
 }
 
 impl Families {
-    /// No families yet. `prefix` replaces the first part of their names unless it is empty.
+    /// Creates an empty set of families. Unless `prefix` is empty, it replaces the first part of
+    /// the family names.
     pub(super) fn new(prefix: &str) -> Families {
         let mut prefix = name_part(prefix);
         // A metric name cannot begin with a digit.
@@ -129,7 +130,7 @@ impl Families {
         (name, &mut family.or_insert_with(new).samples)
     }
 
-    /// A gauge with labels as [`labelled`] makes them.
+    /// Adds a gauge whose labels were formatted by [`labelled`].
     pub(super) fn gauge(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
         let (name, samples) = self.family(prefix, rest, "gauge");
         write_sample(samples, &name, labels, value);

@@ -126,7 +126,7 @@ pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool
     }
 
     let Some(handle) = running(server) else { return };
-    // Without the labels of the meta leader, which would end the series at each election.
+    // Omit the labels of the meta leader, because they would start a new series at each election.
     let own = [("server_id", name), ("server_name", name)];
     if let Some(bytes) = free_disk(&handle) {
         families.gauge(PREFIX, "server_disk_free_bytes", &labelled(&own), bytes);
@@ -192,7 +192,7 @@ fn stream(
     server: &str,
     consumers_left: &mut usize,
 ) {
-    // A single server has no leader in its infos, and leads everything.
+    // The infos of a single server name no leader, because that server leads everything.
     let leads = |info: &Value| info["cluster"].is_null() || text(info, "/cluster/leader") == server;
     let own = [
         ("is_stream_leader", flag(leads(detail))),

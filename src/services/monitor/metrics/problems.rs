@@ -1,5 +1,5 @@
-//! The metrics of the list of problems, and of the consumers with the largest backlogs. Their
-//! number does not grow with that of streams or consumers.
+//! The metrics of the list of problems, and of the consumers with the largest backlogs. The number
+//! of these metrics does not grow with the number of streams or consumers.
 
 use super::families::labelled;
 use super::jetstream::PREFIX;
@@ -7,7 +7,7 @@ use super::{SERVER_PREFIX, Scrape};
 use crate::monitor::problems::Report;
 use jetstream_api::problem::Kind;
 
-/// The most problems of one kind that have a series of their own.
+/// The maximum number of problems of one kind that have a series of their own.
 const MAX_OF_KIND: usize = 50;
 
 pub(super) fn all(figures: &mut Scrape, report: &Report) {

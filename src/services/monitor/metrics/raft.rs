@@ -42,7 +42,7 @@ pub(super) fn all(
     let mut groups = Vec::new();
     let mut degraded = Vec::new();
     let mut repairs = RepairCounts::default();
-    // One shard after the other, so that every scrape shows the same groups.
+    // Query the shards in a fixed order, so that every scrape shows the same groups.
     for shard in 0..handle.shard_count() {
         let budgets = budgets.clone();
         let response = handle.call_shard(shard, move |member, now, _| {
@@ -114,7 +114,8 @@ fn group(families: &mut Families, report: &GroupReport, server: &str) {
     }
 
     for peer in &report.peers {
-        // Only the leader reports on replicas, so that each has one series in the whole cluster.
+        // Only the leader reports on replicas, so that each replica has one series in the whole
+        // cluster.
         let (Some(lag), Some(silence)) = (peer.lag, peer.silence) else { continue };
         let labels = with(("peer", &peer.name));
         families.gauge(PREFIX, "replica_lag_entries", &labels, lag);

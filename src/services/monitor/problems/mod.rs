@@ -1,5 +1,5 @@
-//! The one list of this server's problems, which the status page, the system account, the metrics
-//! and the log all show (docs/runbook.md).
+//! The single list of this server's problems, which the status page, the system account, the
+//! metrics and the log all show (docs/runbook.md).
 //!
 //! The thread `problems` runs a [`survey`] every few seconds, and its [`tracker`] turns persistent
 //! findings into problems. Readers get the latest list, so requests cause no work for the shards.
@@ -25,23 +25,23 @@ use tracker::Tracker;
 const PAUSE_PER_ASSET: Duration = Duration::from_millis(1);
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// In a cluster the readiness probe costs more than the rest of a survey. While it passes, it has a
-/// longer pause.
+/// In a cluster the readiness probe costs more than the rest of a survey. While the probe succeeds,
+/// it therefore runs less often.
 const PROBE_PAUSE_PER_ASSET: Duration = Duration::from_millis(10);
 const MAX_PROBE_PAUSE: Duration = Duration::from_secs(5 * 60);
-/// The most problems in one reply.
+/// The maximum number of problems in one reply.
 const MAX_LISTED: usize = 200;
 
 /// A problem as it appears in documents. It carries its own texts, so that a server can show a kind
 /// of problem that only a newer server knows.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Problem {
-    /// Equal in the reports of all servers that see the same problem.
+    /// The problem's id, which is the same in the reports of all servers that see the problem.
     pub id: String,
     pub kind: String,
     pub severity: Severity,
     pub owner: Owner,
-    /// The server that reports it.
+    /// The server that reports the problem.
     pub server: String,
     #[serde(flatten)]
     pub place: Location,
@@ -62,7 +62,7 @@ pub(crate) struct Problem {
 pub(crate) struct Affected {
     #[serde(flatten)]
     pub place: Location,
-    /// False if its other replicas still serve it.
+    /// `false` if the other replicas still serve the stream or consumer.
     pub unavailable: bool,
 }
 
@@ -123,12 +123,13 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// The list for the operator: of one account, or everything if the name is empty.
+    /// Returns the list for the operator, restricted to one account unless the name is empty.
     pub(crate) fn for_operator(&self, account: &str) -> ProblemList {
         self.list(|place| account.is_empty() || place.account == account)
     }
 
-    /// The list for the users of an account: only its own problems, without their details.
+    /// Returns the list for the users of an account, which has only that account's problems,
+    /// without their details.
     pub(crate) fn for_tenant(&self, account: &str) -> ProblemList {
         let mut list = self.list(|place| !account.is_empty() && place.account == account);
         for problem in &mut list.problems {

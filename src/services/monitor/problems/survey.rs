@@ -77,7 +77,8 @@ impl Survey {
         let interventions = core.account_registry().interventions();
         self.findings.extend(core.stats.failures.check(interventions, super::wall_clock()));
         if server.monitor.problems.has_reload_failed.load(Ordering::Relaxed) {
-            // The error may quote a secret of the file, and the status page has no login.
+            // The error may quote a secret from the configuration file, and the status page has no
+            // login.
             let cause = "The server still runs with its previous configuration.";
             self.findings.push(Finding::new(Kind::ReloadFailed, cause));
         }
@@ -105,7 +106,7 @@ impl Survey {
 
         let Some(leafnodes) = server.connections().leafnodes() else { return };
         for remote in leafnodes.unconnected() {
-            // A whole URL may have a password.
+            // Do not show the whole URL, which may contain a password.
             let hosts: Vec<&str> =
                 remote.options.urls.iter().map(|url| url.host.as_str()).collect();
             let account = &remote.options.local_account;

@@ -31,8 +31,9 @@ impl Tracker {
         Tracker { server, tracked: BTreeMap::new() }
     }
 
-    /// Takes the findings of a survey, and returns the lines for the log. Of findings with the same
-    /// kind and place, the first counts. A survey that is not complete ends no problem.
+    /// Takes the findings of a survey, and returns the lines for the log. If several findings have
+    /// the same kind and place, only the first is used. An incomplete survey does not end any
+    /// problem.
     pub(super) fn update(
         &mut self,
         findings: Vec<Finding>,
@@ -69,8 +70,8 @@ impl Tracker {
     }
 
     /// Returns the problems in an order that can be truncated anywhere: round-robin over kinds and
-    /// accounts, starting with the server's own problems. So no account can hide the problems of
-    /// another.
+    /// accounts, starting with the server's own problems. No account can therefore hide the
+    /// problems of another account.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let mut counts = BTreeMap::<(Kind, &str), usize>::new();
         let mut ranked = Vec::new();

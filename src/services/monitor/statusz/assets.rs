@@ -1,8 +1,9 @@
 //! The rows of streams and consumers.
 //!
-//! The assignments say what exists and where, so an asset has a row even if all of its servers are
-//! down. Its figures come only from the server that reports itself as its leader: a follower does
-//! not know a consumer's backlog, or how far the other replicas are.
+//! The assignments define which assets exist and on which servers, so an asset has a row even if
+//! all of its servers are down. An asset's figures come only from the server that reports itself as
+//! the asset's leader, because a follower knows neither a consumer's backlog nor the progress of
+//! the other replicas.
 
 use super::Condition;
 use super::gather::GatheredData;
@@ -26,17 +27,17 @@ const BEHIND_SILENCE_NANOS: u64 = 3_000_000_000;
 /// An asset that was created within this time need not have a leader yet. Clients create consumers
 /// all the time, and each would raise an alert.
 const NEW: Duration = Duration::from_secs(5);
-/// The most subjects of one row.
+/// The maximum number of subjects in one row.
 const MAX_SUBJECTS: usize = 10;
-/// The most characters that are shown of a subject.
+/// The maximum number of characters that are shown of a subject.
 const MAX_SUBJECT_CHARS: usize = 200;
-/// The most origins of one row.
+/// The maximum number of origins in one row.
 const MAX_ORIGINS: usize = 10;
 
 /// A stream (`F` is [`StreamFigures`]) or a consumer ([`ConsumerFigures`]).
 #[derive(Serialize)]
 pub(super) struct AssetRow<F> {
-    /// The account's id, and its name for people; they differ in operator mode.
+    /// The account's id and its display name, which differ in operator mode.
     pub account: String,
     pub account_name: String,
     pub stream: String,
@@ -66,7 +67,7 @@ impl<F> AssetRow<F> {
 pub(super) struct ReplicaRow {
     pub name: String,
     role: Role,
-    /// The entries that it lacks; only the leader knows.
+    /// The number of log entries that the replica lacks. Only the leader knows this number.
     lag: Option<u64>,
 }
 
@@ -80,7 +81,8 @@ enum Role {
     Unknown,
 }
 
-/// A bounded part of a configuration. Limits of 0 or less mean none; durations are nanoseconds.
+/// A size-limited excerpt of a configuration. A limit of 0 or less means unlimited, and durations
+/// are in nanoseconds.
 #[derive(Clone, Serialize)]
 pub(super) struct AssetSettings {
     /// The first subjects of a stream, or filters of a consumer.
@@ -99,7 +101,7 @@ enum KindSettings {
         max_messages: i64,
         max_bytes: i64,
         max_age: i64,
-        /// The name of the stream that it mirrors.
+        /// The name of the stream that this stream mirrors.
         mirror: Option<String>,
         source_count: usize,
     },
@@ -195,9 +197,9 @@ impl AssetSettings {
 /// Account, stream and name.
 type AssetKey<'a> = (&'a str, &'a str, &'a str);
 
-/// All that is known of one asset. `T` is a server's report of it.
+/// All information about one asset. `T` is the type of a server's report on the asset.
 struct Evidence<'a, T> {
-    /// The peers in the asset's assignment, and how many it should have.
+    /// The peers in the asset's assignment, and the configured number of replicas.
     assigned: Option<(Vec<String>, usize)>,
     /// See [`NEW`].
     is_new: bool,
@@ -229,7 +231,8 @@ impl<T> Default for Evidence<'_, T> {
 }
 
 impl<T> Evidence<'_, T> {
-    /// The asset's peers: the assigned ones, or else all that the reports name.
+    /// Returns the asset's assigned peers or, without an assignment, all peers that the reports
+    /// name.
     fn peers(&self) -> Vec<&str> {
         let mut peers: Vec<&str> = match &self.assigned {
             Some((peers, _)) => peers.iter().map(String::as_str).collect(),
@@ -299,8 +302,8 @@ impl<T> Evidence<'_, T> {
         let offline_voters = with_role(Role::Offline).filter(|it| has_vote(&it.name)).count();
         let lacks_quorum = 2 * offline_voters >= voters;
         let state = if leader.is_some() && lacks_quorum {
-            // The leader takes several seconds to notice and step down, and commits nothing
-            // meanwhile.
+            // The leader takes several seconds to notice the lost quorum and step down, and commits
+            // nothing in the meantime.
             problems.insert(0, "no quorum".to_owned());
             Condition::Unavailable
         } else if leader.is_some() {
@@ -327,7 +330,7 @@ fn role_of(seen: &Replica) -> Role {
     }
 }
 
-/// The assets of one gathering, before they become rows.
+/// The assets of one snapshot, before they are converted to rows.
 #[derive(Default)]
 pub(super) struct Assets<'a> {
     streams: BTreeMap<AssetKey<'a>, Evidence<'a, reports::Stream>>,
@@ -424,8 +427,8 @@ impl<'a> Assets<'a> {
         rows
     }
 
-    /// The rows of consumers: those without figures first, then those that are behind, the largest
-    /// backlog first.
+    /// Returns the rows of consumers: first the consumers without figures, then the consumers that
+    /// are behind, ordered by descending backlog.
     pub(super) fn consumer_rows(
         &self,
         servers: &[ServerRow],
@@ -496,7 +499,7 @@ impl<'a> Assets<'a> {
 }
 
 impl<F> AssetRow<F> {
-    /// Whether it is a consumer that does not keep up.
+    /// Returns whether this row is a consumer that does not keep up.
     pub(super) fn is_behind(&self) -> bool {
         matches!(self.state, Condition::Behind | Condition::Stalled)
     }

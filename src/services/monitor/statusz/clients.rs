@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 /// The number of connections shown.
 const SHOWN: usize = 10;
 
-/// The busiest connections, and the counters of all for the next sample.
+/// The busiest connections, and the counters of all connections for the next sample.
 pub(super) struct Clients {
     pub busiest: Vec<Client>,
     at: Instant,

@@ -1,9 +1,10 @@
 //! Asks the servers of the cluster for their monitoring documents, with the requests of the system
 //! account.
 //!
-//! The servers are this one, those that it has routes to, and the members of its meta group. Each
-//! is asked by its id: a ping would also reach every leafnode that shares the system account. A
-//! first round fetches totals, and the second asks only for the details that fit the bounds below.
+//! The queried servers are this server, the servers to which it has routes, and the members of its
+//! meta group. Each server is addressed by its id, because a ping would also reach every leafnode
+//! that shares the system account. The first round fetches totals, and the second round requests
+//! only the details that fit the bounds below.
 
 use super::assets::AssetSettings;
 use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
@@ -23,12 +24,13 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The most servers that are asked.
+/// The maximum number of servers that are queried.
 const MAX_SERVERS: usize = 64;
-/// The most accounts, streams, consumers and leafnodes that one server is asked for. Each takes up
-/// to about 1 kB.
+/// The maximum number of accounts, streams, consumers and leafnodes that are requested from one
+/// server. Each item takes up to about 1 kB.
 const MAX_ITEMS_OF_SERVER: usize = 25_000;
-/// The most accounts, streams, consumers and leafnodes that all servers together are asked for.
+/// The maximum number of accounts, streams, consumers and leafnodes that are requested from all
+/// servers together.
 const MAX_ITEMS: usize = 100_000;
 /// How long a server has for the replies of one round, plus [`TIMEOUT_PER_ITEM`].
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +49,8 @@ pub(super) struct GatheredData {
     pub items: usize,
 }
 
-/// The documents of one server. Each is `None` if it was not asked for or did not come in time.
+/// The documents of one server. A document is `None` if it was not requested or did not arrive in
+/// time.
 #[derive(Default)]
 pub(super) struct ServerReport {
     /// Empty if the server cannot be reached.
@@ -95,7 +98,8 @@ impl Plan {
     }
 }
 
-/// A document that is on its way from another server, or that this server makes when it is needed.
+/// A document that has been requested from another server, or that this server will render when it
+/// is needed.
 enum PendingDocument<'a> {
     Remote(PendingReply),
     Local(Box<dyn FnOnce() -> Option<Vec<u8>> + 'a>),
@@ -116,8 +120,8 @@ impl PendingDocument<'_> {
     }
 }
 
-/// Requests a document from another server; for this server, `own` makes it. `None` without a
-/// system account.
+/// Requests a document from another server. For this server, `own` renders the document. Returns
+/// `None` without a system account.
 fn ask<'a, T: Serialize>(
     server: &ServerServices,
     report: &ServerReport,
@@ -198,8 +202,8 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut ServerReport]) ->
         let items = u32::try_from(plan.items).unwrap_or(u32::MAX);
         let deadline = Instant::now() + TIMEOUT + TIMEOUT_PER_ITEM * items;
 
-        // Configurations are left out: their size is up to the clients, and the assignments have
-        // them.
+        // Do not request configurations: clients control their size, and the assignments already
+        // contain them.
         let details =
             json!({ "streams": true, "consumer": plan.consumers, "limit": MAX_ITEMS_OF_SERVER });
         let details = ("JSZ", &*details.to_string());
@@ -240,8 +244,8 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut ServerReport]) ->
     MAX_ITEMS - budget
 }
 
-/// This server's streams, read like those of the others. A single server has no assignments, and
-/// adds the settings.
+/// Returns this server's streams in the same form as the streams of other servers. A single server
+/// has no assignments, so it adds the settings.
 fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
     let config = running(server)?.settings().clustered.is_none();
     let requested =

@@ -1,5 +1,5 @@
-//! The rows of gateways and leafnodes: the connections of each server, and the configured ones that
-//! it lacks.
+//! The rows of gateways and leafnodes: the connections of each server, and the configured
+//! connections that are missing.
 
 use super::Condition;
 use super::gather::ServerReport;
@@ -34,7 +34,7 @@ pub(super) struct LinkFigures {
     pub sent: u64,
 }
 
-/// The links of all servers, the missing ones first.
+/// Returns the links of all servers, with the missing links first.
 pub(super) fn rows(reports: &BTreeMap<String, ServerReport>) -> Vec<LinkRow> {
     let mut rows = Vec::new();
     for (server, report) in reports {

@@ -2,13 +2,13 @@
 //!
 //! * [`gather`] asks the servers for their monitoring documents, of which [`reports`] reads a part;
 //! * [`snapshot`] joins them into rows of [`servers`], [`assets`] (streams and consumers) and
-//!   [`links`], and adds this server's [`clients`] and the [`problems`] of all;
+//!   [`links`], and adds this server's [`clients`] and the [`problems`] of all servers;
 //! * [`selection`] filters, sorts and cuts the rows for one request.
 //!
-//! The port has no login, so requests never decide how much work the cluster does: all of them are
-//! answered from one cached snapshot. One thread at a time gathers the next one, only while there
-//! are requests, and after a pause that grows with the size of the last one. A figure that no
-//! server has reported is `null`.
+//! The port has no login, so requests must not determine how much work the cluster does. All
+//! requests are answered from one cached snapshot. One thread at a time gathers the next snapshot,
+//! and only while requests arrive. The pause between two snapshots grows with the size of the
+//! previous snapshot. A figure that no server has reported is `null`.
 
 mod assets;
 mod clients;
@@ -73,7 +73,7 @@ enum Condition {
     Paused,
     /// A consumer has more pending messages than it delivers within a few seconds.
     Behind,
-    /// A consumer has pending messages, and no client asks for them or acknowledges.
+    /// A consumer has pending messages, but no client is requesting or acknowledging messages.
     Stalled,
     /// The server that has the information has not reported.
     Unknown,
@@ -110,8 +110,8 @@ impl SnapshotCache {
         }
     }
 
-    /// The latest snapshot, or `None` if the first one is not ready in time. Starts a gathering if
-    /// one is due.
+    /// Returns the latest snapshot, or `None` if the first snapshot is not ready in time. Starts
+    /// gathering a new snapshot if one is due.
     fn snapshot(&self, server: &Arc<ServerServices>) -> Option<Arc<Snapshot>> {
         let mut cache = self.cache.lock();
         let begins = cache.begin(Instant::now());
@@ -145,7 +145,7 @@ fn renew(server: &ServerServices, previous: Option<&Snapshot>) {
 pub(crate) const NOT_READY: &str = "The figures are still being gathered";
 
 /// Returns the JSON for a query, or `None` if the first snapshot is not ready in time. See
-/// `docs/monitoring-a-cluster.md` for the parameters. It waits for the thread `system`.
+/// `docs/monitoring-a-cluster.md` for the parameters. The call waits for the thread `system`.
 ///
 /// # Errors
 /// Returns the body of the 400 response.

@@ -1,7 +1,8 @@
 //! The problems of the whole cluster, merged from the lists of its servers.
 //!
-//! Go servers keep no list, and our servers wait a moment before they report an outage. The page
-//! therefore adds the problems that its own rows show, and marks the rows that have problems.
+//! Go servers keep no list of problems, and servers of this implementation report an outage only
+//! after a short delay. The page therefore adds the problems that its own rows show, and marks the
+//! rows that have problems.
 //!
 //! Invariants: a problem is listed once, however many servers report it, and the outages that an
 //! offline server causes are part of that server's problem.
@@ -17,15 +18,15 @@ use jetstream_util::time::Timestamp;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The most streams and consumers that the problem of an offline server names.
+/// The maximum number of streams and consumers that the problem of an offline server lists.
 const MAX_AFFECTED: usize = 20;
 
-/// The problems of one gathering.
+/// The problems of one snapshot.
 pub(super) struct ClusterProblems<'a> {
     gathered: &'a GatheredData,
     /// The name of this server.
     own: &'a str,
-    /// When the problems of the previous gathering began, by id.
+    /// The start time of each problem of the previous snapshot, by id.
     began: HashMap<&'a str, Timestamp>,
     by_id: BTreeMap<String, Problem>,
 }
@@ -104,8 +105,8 @@ impl<'a> ClusterProblems<'a> {
         }
     }
 
-    /// Adds the finding about a stream or consumer to the problems of its offline servers, or else
-    /// as a problem of its own.
+    /// Attaches a finding about a stream or consumer to the problems of the asset's offline
+    /// servers. If there are none, the finding becomes a problem of its own.
     fn add_asset<F>(&mut self, row: &AssetRow<F>, finding: Finding) {
         let id_of = |finding| Problem::new(finding, "", Timestamp::ZERO).id;
         let unavailable = row.state == Condition::Unavailable;
@@ -181,8 +182,8 @@ fn gap_in(report: &ServerReport) -> Option<&'static str> {
     }
 }
 
-/// Shows the worst problem of each server, stream and consumer in its row. `problems` has the worst
-/// first.
+/// Shows the worst problem of each server, stream and consumer in its row. `problems` must be
+/// sorted with the most severe problem first.
 pub(super) fn mark_rows(
     problems: &[Problem],
     servers: &mut [ServerRow],

@@ -38,7 +38,7 @@ pub(super) struct Extension {
     /// The number of syncs since the start, and their total time in nanoseconds.
     pub syncs: (u64, u64),
     pub certificate_days: Option<i64>,
-    /// `None` from a server that keeps no such list.
+    /// `None` if the server keeps no list of problems.
     pub problems: Option<ProblemList>,
     /// See [`History::rates`](crate::monitor::history::History::rates).
     pub traffic: Vec<[f64; 4]>,
@@ -260,7 +260,8 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// The leader of the meta group, unless too few members are online for it to commit anything.
+    /// Returns the leader of the meta group, unless too few members are online for the leader to
+    /// commit.
     pub(super) fn meta_leader(&self) -> Option<&str> {
         // If there is a leader, the list omits the reporting server.
         let online = 1 + self.replicas.iter().filter(|replica| !replica.offline).count();
@@ -276,7 +277,7 @@ pub(super) struct Replica {
     pub offline: bool,
     /// The replica has not joined the group yet.
     pub pending: bool,
-    /// Nanoseconds since the leader heard from it.
+    /// Nanoseconds since the leader last heard from this peer.
     pub active: u64,
     pub lag: u64,
 }

@@ -1,7 +1,8 @@
 //! The parameters of `/statusz`, and the part of a snapshot that they select.
 //!
-//! The filters apply to all lists, so that the view of a server, stream or consumer is one request.
-//! Order and paging apply to the list that `list` names; the others show their first rows.
+//! The filters apply to all lists, so that the view of a server, stream or consumer needs only one
+//! request. Order and paging apply to the list that `list` names; the other lists show their first
+//! rows.
 
 use super::assets::{AssetRow, ConsumerRow, StreamRow};
 use super::clients::Client;

@@ -26,7 +26,7 @@ pub(super) struct ServerRow {
 #[derive(Serialize)]
 pub(super) struct ServerFigures {
     id: String,
-    /// The version of NATS that it speaks.
+    /// The NATS version with which the server is compatible.
     version: String,
     /// `Go 2.15.3`, or `Rust` with the version of this implementation.
     implementation: String,
@@ -39,7 +39,8 @@ pub(super) struct ServerFigures {
     pub connections: u64,
     subscriptions: u64,
     slow_consumers: u64,
-    /// Days until its first certificate expires; negative once it has.
+    /// The days until the server's first certificate expires; negative if the certificate has
+    /// expired.
     certificate_days: Option<i64>,
     /// Per second: messages and bytes from clients, messages and bytes to clients.
     pub rates: Option<[f64; 4]>,
@@ -52,7 +53,7 @@ pub(super) struct Storage {
     /// How many replicas of streams and of consumers the server has.
     streams: usize,
     consumers: usize,
-    /// The bytes of its streams in files, and their limit.
+    /// The bytes of the server's streams with file storage, and the limit for these bytes.
     pub bytes: u64,
     max_bytes: i64,
     pub free_disk: Option<u64>,

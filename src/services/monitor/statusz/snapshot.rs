@@ -1,4 +1,4 @@
-//! The rows of one gathering, their totals, and the problems that decide the page's badge.
+//! The rows of one snapshot, their totals, and the problems that determine the page's status badge.
 
 use super::assets::{Assets, ConsumerRow, StreamRow};
 use super::clients::Clients;
@@ -27,7 +27,7 @@ pub(super) struct Snapshot {
     pub clients: Clients,
 }
 
-/// The part of the document that no parameter changes.
+/// The part of the document that does not depend on the request's parameters.
 #[derive(Serialize)]
 pub(super) struct Summary {
     /// The name of this server, and that of its cluster, which may be empty.
@@ -77,8 +77,8 @@ impl Snapshot {
         let links = links::rows(&gathered.servers);
         let clients = Clients::sample(server.core(), previous.map(|it| &it.clients));
 
-        // Prefer this server's view of the meta group, or use another server's if this one is not a
-        // member.
+        // Prefer this server's view of the meta group, and use another server's view if this server
+        // is not a member.
         let mut reports: Vec<&ServerReport> = gathered.servers.values().collect();
         reports.sort_by_key(|report| !report.is_own);
         let meta = reports.iter().find_map(|report| report.totals.as_ref()?.meta_cluster.as_ref());

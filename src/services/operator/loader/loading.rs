@@ -1,9 +1,10 @@
 //! Loads accounts, and the accounts that they import from, without blocking.
 //!
-//! A [`Load`] is one requested account. Each account that it needs has one [`LookUp`] at a time,
-//! shared between loads. Local resolvers answer at once, a URL resolver through
-//! [`Fetches`](crate::operator::resolver::fetches::Fetches), and other NATS servers by
-//! messages. When a load has all its claims, they are applied, exporters first.
+//! A [`Load`] is the loading of one requested account. Each account that the load needs has at most
+//! one [`LookUp`] at a time, which all loads share. Local resolvers answer immediately, a URL
+//! resolver answers through [`Fetches`](crate::operator::resolver::fetches::Fetches), and other
+//! NATS servers answer with messages. When a load has all its claims, the claims are applied,
+//! exporters first.
 
 use super::requests;
 use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, FetchCallback, SLOW_FETCH, unix_now};
@@ -28,7 +29,7 @@ use std::time::Instant;
 /// lookup by trying to log in.
 const MAX_MISSING: usize = 16_384;
 
-/// What to do when a load has finished.
+/// The action to take when a load has finished.
 pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
     Notify(FetchCallback),
@@ -44,7 +45,7 @@ pub(super) enum OnLoaded {
 #[derive(Default)]
 struct Load {
     name: String,
-    /// For pushed claims, the number of the update; only the latest one is applied.
+    /// For pushed claims, the number of the update; only the latest update is applied.
     update: Option<u64>,
     /// The verified claims collected so far.
     fetched: Vec<(AccountClaims, String)>,
@@ -92,8 +93,8 @@ pub(super) struct LoadTable {
     pub(super) bootstrapping: bool,
 }
 
-/// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no
-/// streams.
+/// A new account whose stored streams JetStream is opening. The account's logins wait, because the
+/// clients would otherwise find no streams.
 pub(super) struct OpeningAccount {
     load: u64,
     account: Arc<Account>,
@@ -239,8 +240,8 @@ impl AccountLoader {
         Ok(())
     }
 
-    /// Handles another server's response to a lookup. An empty one is ignored, since other servers
-    /// may have the claims.
+    /// Handles another server's response to a lookup. An empty response is ignored, since other
+    /// servers may have the claims.
     pub(super) fn lookup_response(&mut self, message: &ReceivedMessage<'_>) {
         if message.body.is_empty() {
             return;
@@ -308,7 +309,8 @@ impl AccountLoader {
             log_debug!(log, "{line}");
         }
 
-        // The health check must tell the streams of an expired account from streams that are lost.
+        // The health check must distinguish the streams of an expired account from streams that are
+        // lost.
         let is_expired = |token: &String| has_expired(&self.operators, name, token, unix_now());
         if self.server.jetstream().is_some()
             && !self.is_loaded(name)
@@ -335,7 +337,8 @@ impl AccountLoader {
         self.loading.found.push_back((name.to_owned(), verified));
     }
 
-    /// Passes lookup results to the loads. The lookups that they start next may complete at once.
+    /// Passes lookup results to the loads. The loads may then start further lookups, which may
+    /// complete immediately.
     fn report_loads(&mut self) {
         while let Some((name, found)) = self.loading.found.pop_front() {
             let Some(look_up) = self.loading.look_ups.remove(&name) else { continue };

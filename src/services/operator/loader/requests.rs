@@ -17,9 +17,9 @@ use parser::compat::quote::quote;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// Accounts whose claims are sent to another server in one turn.
+/// The maximum number of accounts whose claims are sent to another server in one turn.
 const PACKED_IN_A_TURN: usize = 32;
-/// The most pack requests served at a time.
+/// The maximum number of pack requests that are served at a time.
 const MAX_PACKING: usize = 64;
 
 const UPDATE_OF_ACCOUNT: u64 = 1;
@@ -188,8 +188,8 @@ impl AccountLoader {
         self.apply_stored(&of, Some(replied)).err().map(|()| outcome)
     }
 
-    /// Stores claims. Returns their account and the response text, or as `Err` the final outcome if
-    /// they must not be applied.
+    /// Stores claims. Returns their account and the response text. If the claims must not be
+    /// applied, returns the final outcome as `Err`.
     fn store_update(
         &mut self,
         account: Option<&str>,

@@ -1,8 +1,9 @@
 //! Fetches the claims that were pushed while this server was down or cut off.
 //!
-//! A full directory compares itself with that of one other server. A cache looks up its accounts.
+//! A full resolver compares its directory with the directory of one other server. A cache resolver
+//! looks up each of its accounts.
 //!
-//! Invariant: claims that arrive this way never replace newer ones.
+//! Invariant: claims that arrive this way never replace newer claims.
 
 use super::{AccountLoader, Resolver, unix_now};
 use nats_base::jwt::decode_generic;
@@ -25,8 +26,9 @@ const PAUSES_AFTER_LINK: [Duration; 4] = [
 /// again.
 const PAUSE_AFTER_REPLY: Duration = Duration::from_secs(1);
 
-/// Our extension: the subject on which a server of that cluster replies. A request on
-/// [`PACK_SUBJECT`] stays in its own cluster, all of which may have missed a push.
+/// An extension of this server: the subject on which a server of the given cluster replies. A
+/// request on [`PACK_SUBJECT`] stays in its own cluster, and that whole cluster may have missed a
+/// push.
 pub(super) fn pack_subject_of(cluster: &str) -> String {
     format!("{PACK_SUBJECT}.{cluster}")
 }
@@ -47,7 +49,8 @@ impl Schedule {
         self.next.map(|next| self.not_before.map_or(next, |at| at.max(next)))
     }
 
-    /// Schedules the next round. `interval` is that of the directory, if it has one.
+    /// Schedules the next round. `interval` is the directory's synchronisation interval, if it has
+    /// one.
     pub(super) fn advance(&mut self, now: Instant, interval: Option<Duration>) {
         let pause = self.pauses.next().copied().into_iter().chain(interval).min();
         self.next = pause.map(|pause| now + pause);
@@ -84,7 +87,7 @@ impl AccountLoader {
     }
 
     /// Requests the claims of a nearby server and of a server behind a gateway. A server whose
-    /// claims have this hash sends none.
+    /// claims have the given hash sends no claims.
     fn request_packs(&mut self, hash: &[u8]) {
         let reply = self.sync_inbox.clone();
         self.request(PACK_SUBJECT.as_bytes(), reply.as_bytes(), hash);
@@ -96,7 +99,8 @@ impl AccountLoader {
         }
     }
 
-    /// Looks up the cached accounts, and those that are still loaded after their eviction.
+    /// Looks up the cached accounts, and the accounts that are still loaded although the cache has
+    /// evicted them.
     fn request_cached(&mut self, cached: Vec<String>) {
         let loaded = self.server.core().accounts().into_iter().filter(|it| it.trust().is_some());
         let names: BTreeSet<String> = loaded.map(|it| it.name.clone()).chain(cached).collect();
@@ -108,13 +112,13 @@ impl AccountLoader {
     }
 
     /// Handles a reply to [`AccountLoader::request_cached`]. A server without the claims sends an
-    /// empty one.
+    /// empty reply.
     pub(super) fn refresh_response(&mut self, message: &ReceivedMessage<'_>) {
         let token = String::from_utf8_lossy(message.body);
         let Ok(new) = decode_generic(&token) else { return };
         self.sync.record_reply(Instant::now());
 
-        // The directory cannot compare with claims that it has evicted.
+        // The directory cannot compare new claims with claims that it has evicted.
         let name = &new.base.subject;
         let trust = self.server.core().account(name).and_then(|account| account.trust());
         if trust.is_none_or(|old| old.issued_at < new.base.issued_at) {

@@ -4,9 +4,10 @@
 //! is written under a temporary name and renamed, so a crash leaves the old or the new version. An
 //! update or deletion is durable before it is acknowledged.
 //!
-//! Claims are untrusted input. They are stored only under a valid account public key, since any
-//! other name could be a path, and only if a trusted operator issued them: other claims would
-//! replace good ones and lock the account's users out after the next start.
+//! Claims are untrusted input. They are stored only under a valid account public key, because any
+//! other name could be a path. They are also stored only if a trusted operator issued them, because
+//! untrusted claims would replace valid claims and lock the account's users out after the next
+//! start.
 
 use super::ResolverError;
 use crate::operator::claims::jetstream_limits;
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Expired claims are looked for at most this often, in seconds.
+/// The maximum interval between two checks for expired claims, in seconds.
 const LONGEST_CHECK: i64 = 60;
 /// The expiry time of an entry that never expires.
 const NEVER: i64 = i64::MAX;
@@ -49,14 +50,14 @@ pub struct Directory {
     /// The trusted operator keys.
     trusted: BTreeSet<String>,
     limit: usize,
-    /// Whether it is a cache, which evicts the least recently used entry when full. With `ttl`, it
-    /// also drops entries unused for that many seconds.
+    /// Whether the directory is a cache, which evicts the least recently used entry when full. With
+    /// `ttl`, it also drops entries unused for that many seconds.
     evicts: bool,
     ttl: Option<i64>,
     delete: DeleteMode,
-    /// Time between synchronisations; a cache has none.
+    /// The interval between synchronisations; `None` for a cache.
     pub interval: Option<Duration>,
-    /// How long other servers are waited for.
+    /// How long to wait for other servers.
     pub fetch_timeout: Duration,
     entries: BTreeMap<String, StoredJwt>,
     uses: u64,
@@ -195,8 +196,8 @@ impl Directory {
         true
     }
 
-    /// Stores claims unless the existing ones are the same or newer. Returns whether it stored
-    /// them.
+    /// Stores claims unless the existing claims are the same or newer. Returns whether the claims
+    /// were stored.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -222,8 +223,8 @@ impl Directory {
         self.put(account, token, &new, now)
     }
 
-    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the
-    /// existing ones.
+    /// Stores explicitly pushed claims, regardless of their age. Returns whether they differ from
+    /// the existing claims.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -261,8 +262,8 @@ impl Directory {
         Ok(true)
     }
 
-    /// Deletes the claims of accounts; missing ones count as deleted. Returns the deleted accounts,
-    /// and the errors for the others.
+    /// Deletes the claims of accounts; missing claims count as deleted. Returns the deleted
+    /// accounts, and the errors for the other accounts.
     pub fn delete(&mut self, accounts: &[String]) -> (Vec<String>, Vec<String>) {
         if !self.allows_delete() {
             let refused = accounts.iter().map(|_| "store is not set up to for delete".to_owned());
@@ -278,7 +279,7 @@ impl Directory {
             }
         }
 
-        // Deleted accounts must not be back after a power loss.
+        // Deleted accounts must not reappear after a power loss.
         if !deleted.is_empty()
             && let Err(e) = self.disk.sync_dir(&self.path)
         {
@@ -333,7 +334,7 @@ impl Directory {
         self.ttl.map_or(LONGEST_CHECK, |ttl| (ttl / 2).clamp(1, LONGEST_CHECK))
     }
 
-    /// A hash of all claims, whatever their order.
+    /// Returns a hash of all claims that does not depend on their order.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         let mut all = [0; 32];

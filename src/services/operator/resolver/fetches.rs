@@ -7,10 +7,10 @@ use nats_base::thread_pool::{Order, ThreadPool};
 use std::io;
 use std::sync::Arc;
 
-/// The most concurrent fetches; each takes a thread for at most 1.9 s.
+/// The maximum number of concurrent fetches. Each fetch occupies a thread for at most 1.9 s.
 const MAX_THREADS: usize = 1024;
-/// The most queued fetches; beyond that the oldest one fails. Connections wait only a few seconds
-/// anyway.
+/// The maximum number of queued fetches. Beyond this number the oldest fetch fails, because
+/// connections wait only a few seconds anyway.
 const MAX_WAITING: usize = 4096;
 
 /// Receives an account's name and the result of its fetch.

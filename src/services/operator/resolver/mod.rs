@@ -1,5 +1,5 @@
-//! The account resolvers. Only the loader uses them, and it may block on the disk. A URL resolver
-//! is queried through [`fetches`], and other NATS servers by the loader itself.
+//! The account resolvers. Only the loader uses the resolvers, so they may block on the disk. A URL
+//! resolver is queried through [`fetches`], and other NATS servers by the loader itself.
 
 pub(crate) mod directory;
 pub(crate) mod fetches;
@@ -165,8 +165,8 @@ impl Resolver {
         }
     }
 
-    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the
-    /// existing ones.
+    /// Stores explicitly pushed claims, regardless of their age. Returns whether they differ from
+    /// the existing claims.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -179,8 +179,8 @@ impl Resolver {
         }
     }
 
-    /// Stores claims; a directory accepts only newer ones. Returns whether they differ from the
-    /// existing ones.
+    /// Stores claims; a directory accepts only newer claims. Returns whether they differ from the
+    /// existing claims.
     ///
     /// # Errors
     /// Returns a message for the sender.

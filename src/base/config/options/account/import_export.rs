@@ -1,7 +1,7 @@
 //! Parses `exports` and `imports`.
 //!
-//! The key that makes an entry a stream or a service may appear anywhere in it, so an entry is read
-//! completely before it is validated.
+//! The key that makes an entry a stream or a service may appear anywhere in the entry, so an entry
+//! is read completely before it is validated.
 
 use super::{
     AccountOptions, ResponseType, ServiceExport, ServiceImport, ServiceLatency, StreamExport,

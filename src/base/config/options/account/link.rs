@@ -1,7 +1,8 @@
 //! Matches imports with exports.
 //!
-//! The accounts of a running server repeat this with their own data structures. The configuration
-//! does it to reject imports without a matching export, unauthorized imports, and cycles.
+//! A running server repeats this resolution with its own data structures. The configuration loader
+//! resolves imports in order to reject imports without a matching export, unauthorized imports, and
+//! cycles.
 
 use super::cycle::{self, NumberedAccount};
 use super::subject_index::SubjectIndex;
@@ -74,7 +75,7 @@ impl LinkedImports {
     }
 }
 
-/// What an account exports, by subject.
+/// The exports of an account, indexed by subject.
 struct Exports {
     streams: SubjectIndex,
     services: SubjectIndex,
@@ -257,7 +258,7 @@ impl Linker<'_> {
 
         let name = self.name(importer);
         if position > 0 {
-            // An exact match names no account in that place.
+            // An exact match has the wildcard at the token position, and so names no account.
             let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
             return exact.is_none() && subject.split('.').nth(index) == Some(name);
         }

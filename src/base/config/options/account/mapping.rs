@@ -64,7 +64,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// A destination, or `None` after reporting an error. A wrong type ends all mappings.
+    /// Reads a destination, or returns `None` after reporting an error. A value of the wrong type
+    /// ends the parsing of all mappings.
     fn map_destination(&mut self, value: &Value) -> Result<Option<MapDestination>, Diagnostic> {
         match parse_destination(value) {
             Err(error) if error.is_wrong_type() => Err(error.wrong_type_of_block(value)),
@@ -141,7 +142,7 @@ impl Mapping {
     /// The mapping as an account applies it.
     ///
     /// # Errors
-    /// The reason why it cannot be applied.
+    /// The mapping cannot be applied.
     pub fn resolve(&self) -> Result<SubjectMapping, InvalidMapping> {
         let destinations: Vec<_> = self
             .destinations

@@ -15,7 +15,7 @@ use jetstream_api::rate_limit::RateLimit;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The account of users that belong to no other one.
+/// The account of all users that belong to no other account.
 pub const GLOBAL_ACCOUNT: &str = "$G";
 /// The name of the system account if none is configured.
 pub const DEFAULT_SYSTEM_ACCOUNT: &str = "$SYS";
@@ -31,7 +31,7 @@ pub struct AccountOptions {
     pub limits: AccountLimits,
     /// `rate_limit`, which the Go server does not have.
     pub rate_limit: RateLimit,
-    /// `jetstream`; `None` if the account may not use it.
+    /// `jetstream`; `None` if the account may not use JetStream.
     pub jetstream: Option<JetStreamAccountLimits>,
     /// `jetstream { cluster_traffic: owner }`: replication traffic belongs to this account.
     pub owns_cluster_traffic: bool,
@@ -49,19 +49,19 @@ pub struct AccountOptions {
     pub service_imports: Vec<ServiceImport>,
     /// `msg_trace`: where traces of messages go; empty if nowhere.
     pub trace_destination: String,
-    /// Percentage of messages with a trace header from outside that are traced, 0..100.
+    /// The percentage (0 to 100) of messages with an external trace header that are traced.
     pub trace_sampling: u8,
 }
 
 impl AccountOptions {
-    /// An account with nothing but a name.
+    /// Creates an account that has only a name.
     #[must_use]
     pub fn new(name: impl Into<String>) -> AccountOptions {
         AccountOptions { name: name.into(), ..AccountOptions::default() }
     }
 }
 
-/// `limits {}` of an account; 0 allows none.
+/// `limits {}` of an account. A limit of 0 allows nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AccountLimits {
     /// `max_connections`.
@@ -112,7 +112,7 @@ pub struct MapDestination {
     pub subject: String,
     /// Percentage of messages, 0..100.
     pub weight: u8,
-    /// Only in the cluster of this name; empty for all.
+    /// The cluster in which this destination applies; empty for all clusters.
     pub cluster: String,
 }
 
@@ -209,7 +209,8 @@ pub enum ResponseType {
 /// Where latency measurements of a service go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceLatency {
-    /// Percentage of requests measured, 1..100; 0 measures those whose headers ask for it.
+    /// The percentage (1 to 100) of requests that are measured. With 0, only the requests whose
+    /// headers ask for a measurement are measured.
     pub sampling: u8,
     /// The subject of the measurements.
     pub subject: String,

@@ -44,7 +44,7 @@ pub struct LeafNodeOptions {
     pub no_advertise: bool,
     /// `reconnect_interval`.
     pub reconnect_interval: Duration,
-    /// `dial_timeout` of all remotes; zero takes the default of one second.
+    /// `dial_timeout` of all remotes; zero selects the default of one second.
     pub dial_timeout: Duration,
     /// `compression` of accepted connections.
     pub compression: CompressionOptions,
@@ -52,11 +52,11 @@ pub struct LeafNodeOptions {
     pub min_version: String,
     /// `isolate_leafnode_interest`.
     pub isolate_interest: bool,
-    /// `ping_interval`; zero takes that of the server.
+    /// `ping_interval`; zero selects the server's value.
     pub ping_interval: Duration,
-    /// `ping_max`; zero takes that of the server.
+    /// `ping_max`; zero selects the server's value.
     pub ping_max: i64,
-    /// `write_deadline`; zero takes that of the server.
+    /// `write_deadline`; zero selects the server's value.
     pub write_deadline: Duration,
     /// `write_timeout`.
     pub write_timeout: WriteTimeout,
@@ -82,7 +82,8 @@ pub struct LeafUser {
 pub struct RemoteLeafOptions {
     /// `urls`.
     pub urls: Vec<Url>,
-    /// `account` on this side; empty until validated means the global account.
+    /// `account` on this side. An empty name means the global account, until validation fills it
+    /// in.
     pub local_account: String,
     /// `credentials`: path of a credentials file, expanded.
     pub credentials: String,
@@ -102,7 +103,7 @@ pub struct RemoteLeafOptions {
     pub deny_exports: Vec<String>,
     /// `first_info_timeout`.
     pub first_info_timeout: Duration,
-    /// `dial_timeout`; zero takes that of the listener block.
+    /// `dial_timeout`; zero selects the value of the `leafnodes` block.
     pub dial_timeout: Duration,
     /// `compression`.
     pub compression: CompressionOptions,

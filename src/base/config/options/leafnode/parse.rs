@@ -155,7 +155,8 @@ impl LeafNodeOptions {
     }
 }
 
-/// Older leafnodes do not tell their version, so a lower bound would refuse them all.
+/// Checks `min_version`. Leafnodes before 2.8.0 do not report their version, so a lower minimum
+/// would refuse all of them.
 pub(crate) fn check_min_version(version: &str) -> Result<(), String> {
     if !version_at_least(version, 0, 0, 0) {
         return Err("invalid leafnode's minimum version: invalid semver".to_owned());

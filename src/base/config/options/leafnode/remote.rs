@@ -320,7 +320,7 @@ fn expand_path(environment: &dyn Environment, path: &str) -> Result<String, Stri
         let (name, remaining) = shell_name(after);
         match name {
             Some(name) => expanded.push_str(&variable(name)),
-            // Malformed braces are swallowed; a dollar sign before anything else stays.
+            // Malformed braces are dropped. A dollar sign before any other character is kept.
             None if after.starts_with('{') => {}
             None => expanded.push('$'),
         }

@@ -9,8 +9,8 @@ use crate::tls::TlsError;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A `tls {}` block with the files it names already read. Building a TLS configuration from it,
-/// which is where certificates and keys are decoded, is the transport's work.
+/// A `tls {}` block, with the contents of the files that it names. The transport builds a TLS
+/// configuration from the block, and only then decodes the certificates and keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TlsOptions {
     /// `cert_file`.
@@ -22,8 +22,8 @@ pub struct TlsOptions {
     /// `verify`, also set by `verify_and_map` and `verify_cert_and_check_known_urls`: peers must
     /// present a certificate that verifies. Always set for clusters and gateways.
     pub verify: bool,
-    /// `verify: optional`: peers need no certificate, but one that they present must verify.
-    /// `verify` overrides it.
+    /// `verify: optional`: peers need no certificate, but a certificate that they present must be
+    /// valid. `verify` overrides this setting.
     pub verify_optional: bool,
     /// `verify_and_map`: the certificate names the user.
     pub verify_and_map: bool,
@@ -58,7 +58,7 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Whether peers are asked for a certificate. Those that they present are verified.
+    /// Whether peers are asked for a certificate. Any certificate that a peer presents is verified.
     #[must_use]
     pub fn requests_certificates(&self) -> bool {
         self.verify || self.verify_optional
@@ -76,7 +76,7 @@ impl TlsOptions {
 /// A certificate chain with its private key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CertificatePair {
-    /// Where the chain was read.
+    /// The file from which the chain was read.
     pub cert_file: String,
     /// Where the key was read.
     pub key_file: String,
@@ -149,7 +149,7 @@ pub struct CipherSuite {
     pub name: &'static str,
     /// The IANA number.
     pub id: u16,
-    /// Whether it takes `allow_insecure_cipher_suites` to use it.
+    /// Whether the suite requires `allow_insecure_cipher_suites`.
     pub insecure: bool,
 }
 

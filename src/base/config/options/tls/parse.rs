@@ -224,7 +224,8 @@ fn pinned_certs(options: &mut TlsOptions, value: &Value) -> Result<(), Diagnosti
     Ok(())
 }
 
-/// Certificate stores exist on another operating system only, so this is always an error.
+/// Returns the error text for `cert_store`. The setting is always an error, because certificate
+/// stores exist only on Windows.
 fn certificate_store(value: &Value) -> String {
     let store = value.as_text().unwrap_or_default().to_lowercase();
     match store.as_str() {

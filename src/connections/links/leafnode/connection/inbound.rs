@@ -330,8 +330,9 @@ impl Leaf {
         self.replace_others();
     }
 
-    /// Whether the peer may publish auth callout requests. A user may not, as on the client port. A
-    /// dialed hub, and a peer with the leafnode block's own credentials, do not count as users.
+    /// Returns whether the peer may publish auth callout requests. As on the client port, a peer
+    /// that logged in as a user may not. A dialed hub is not a user, and neither is a peer that
+    /// logged in with the credentials of the leafnode block.
     pub(super) fn may_request_callouts(&self, account: &Account) -> bool {
         !self.login.has_begun() || !self.link_state.server.core().has_callout_service(account)
     }

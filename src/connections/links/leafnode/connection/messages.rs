@@ -31,7 +31,8 @@ impl Leaf {
             }
         } else if !out.allow_interest(what.subject, what.queue) {
             if out.allow_interest(what.subject, None) {
-                // Only the queue group is denied. The Go server keeps such a connection too.
+                // Only the queue group is denied. The Go server also keeps the connection open in
+                // this case.
                 return;
             }
             return self.violation(io, "Subscription", what.subject);
@@ -172,8 +173,8 @@ impl LinkInput for Leaf {
         let server = &state.server;
         let account = &established.account;
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        // A remembered route attracts every message that is published on the reply subject, so a
-        // spoke needs full permissions for that subject.
+        // The server remembers the route of a reply subject, and then sends every message on that
+        // subject along the route. A spoke therefore needs full permissions for the subject.
         let is_foreign = |subject: &[u8]| {
             !Sender::Leafnode.may_use_reply(subject)
                 || !established.rules.taken.allow_message(subject)
@@ -274,7 +275,7 @@ impl LinkInput for Leaf {
         };
 
         if let Some((routed, cluster)) = way_back {
-            // Without a gateway to that cluster, the peer knows the rest of the route.
+            // If this server has no gateway to that cluster, the peer knows the rest of the route.
             let gateway = if is_trusted { server.gateway_to(cluster) } else { None };
             let link = gateway.unwrap_or_else(|| established.link.clone());
             let request = is_trusted.then_some(message.routed_by());
@@ -284,7 +285,8 @@ impl LinkInput for Leaf {
         if let Some(gateways) = server.gateways()
             && let Some(way) = routed_reply(message.routed_by())
         {
-            // A reply to a request from another cluster, or from another server of this one.
+            // The message is a reply to a request from another cluster, or from another server of
+            // this cluster.
             let route = if fanout.needs_local_delivery(account, way.subject) {
                 ReplyRoute::Here(way.subject)
             } else {

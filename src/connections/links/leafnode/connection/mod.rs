@@ -69,7 +69,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The timer that ends the wait for a peer which may begin with TLS.
+/// The timer that ends the wait for a peer that may start with a TLS handshake.
 const TIMER_GREET: u8 = 4;
 /// The timer for the expiry of the JWT of the peer's user.
 const TIMER_EXPIRY: u8 = 5;
@@ -118,7 +118,8 @@ struct EstablishedLeaf {
     /// `read_permissions` applies to the peer's user.
     checks_reads: bool,
     trust: trust::PeerTrust,
-    /// The lower one of the account's and the user's limits; negative for none.
+    /// The lower of the account's and the user's subscription limits; negative if there is no
+    /// limit.
     max_subscriptions: i64,
     /// The reply subjects that count as the hub's interest; see [`responses`].
     reply_interest: BTreeSet<Box<[u8]>>,
@@ -128,8 +129,8 @@ struct EstablishedLeaf {
 struct AccountBinding {
     account: Arc<Account>,
     rules: rules::Rules,
-    /// The user's permissions, if they allow responses to subjects that it may not otherwise
-    /// publish to.
+    /// The user's permissions, if they allow responses on subjects to which the user may not
+    /// otherwise publish.
     responses: Option<Arc<Permissions>>,
     responses_to_hub: Option<delivery_filter::DeliveryFilter>,
     hub: bool,
@@ -215,7 +216,8 @@ fn max_payload(server: &ServerCore, account: &Account, login: &Login) -> i32 {
     limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
 }
 
-/// This server's cluster name, which none of its leafnodes may share; empty if it has none.
+/// Returns this server's cluster name, or an empty string. No leafnode of this server may have the
+/// same cluster name.
 fn named_cluster(server: &ServerConnections) -> String {
     match server.cluster() {
         Some(_) => server.core().info().cluster.clone(),
@@ -223,8 +225,8 @@ fn named_cluster(server: &ServerConnections) -> String {
     }
 }
 
-/// The cluster name that this server sends as a leafnode. A server without one uses its server
-/// name.
+/// The cluster name that this server sends as a leafnode. A server without a cluster name uses its
+/// server name.
 fn own_cluster(server: &ServerConnections) -> String {
     let options = server.core().options();
     if server.cluster().is_some() {
@@ -267,7 +269,8 @@ impl Leaf {
         link_state.rules.max_payload = i64::from(options.max_payload);
         link_state.host = dialed.as_ref().map(|dialed| dialed.endpoint.address.clone());
         if dialed.is_none() {
-            // Room for the longest CONNECT, and for what the peer sends along with it.
+            // Allow for the longest CONNECT, and for the commands that the peer sends together with
+            // the CONNECT.
             link_state.input_budget.set(link_state.rules.max_control_line.saturating_mul(2));
         }
 
@@ -483,9 +486,9 @@ impl Leaf {
             return;
         }
 
-        // A single server that dials has its own JetStream unless it was told to extend; otherwise
-        // the meta group would not know that server, and the server would answer every request a
-        // second time.
+        // A standalone server that dials a hub runs its own JetStream, unless it is configured to
+        // extend the hub's JetStream. Otherwise the meta group would not know the standalone
+        // server, and every request would be answered twice.
         let can_share = if options.jetstream.enabled {
             options.is_clustered() || options.may_extend_domain()
         } else {
@@ -517,9 +520,9 @@ impl Leaf {
         let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
         if self.dialed.is_none() && !is_system {
-            // As in the Go server, the dialing side decides whether it uses this server's JetStream
-            // API. It does so if it has an empty `default_js_domain`, a setting that this side need
-            // not have.
+            // As in the Go server, the dialing side decides whether to use this server's JetStream
+            // API. The dialing side uses the API if its `default_js_domain` is empty. This server
+            // does not need the same setting.
             rules.told = told;
         }
 
@@ -546,8 +549,8 @@ impl Leaf {
         let options = self.link_state.server.core().options();
         let own = &options.jetstream.domain;
         let is_separate = if own.is_empty() {
-            // Without any domain, only the side that dials knows whether it uses or extends the
-            // other's JetStream.
+            // If neither side has a domain, only the dialing side knows whether it uses or extends
+            // the other side's JetStream.
             (self.dialed.is_some() || !domain.is_empty())
                 && options.mqtt.js_domain.is_empty()
                 && !options.default_js_domain.contains_key(&account.name)
@@ -634,8 +637,8 @@ impl Leaf {
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(server.core(), &account);
         let mappings = account.mappings();
-        // Hubs of the same cluster must know that this is a leafnode's interest in order to isolate
-        // the leafnode.
+        // To isolate the leafnode, the other hubs of this cluster must know that the interest comes
+        // from a leafnode.
         let origin = if link.cluster.is_empty() && hub {
             UNNAMED_ORIGIN.into()
         } else {
@@ -750,7 +753,7 @@ impl Leaf {
                 log_error!(self.link_state, "{text}");
                 self.link_state.close(io, ClosedState::ReadError);
             }
-            // The peer has begun with TLS in time; `secured` greets it.
+            // The peer has started a TLS handshake in time, so `secured` will send the INFO.
             TIMER_GREET if self.link_state.is_in_tls_handshake() => {}
             TIMER_GREET if self.stage == LeafPhase::Securing => self.greet(io),
             TIMER_EXPIRY => {

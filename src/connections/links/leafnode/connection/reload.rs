@@ -52,8 +52,8 @@ impl Leaf {
         }
         self.apply_account(io);
 
-        // An auth callout has replaced the peer's credentials, so a second login would fail. The
-        // trust in a proxy is checked only by a login.
+        // An auth callout has replaced the peer's credentials, so a second login would fail.
+        // However, only a login checks whether a proxy is still trusted.
         let is_from_callout = self.login.user().is_some() && self.login.options.jwt.is_empty();
         if self.login.has_begun() && (!is_from_callout || self.shared.proxy_key().is_some()) {
             let step = self.login.renew(&self.shared);
@@ -67,8 +67,8 @@ impl Leaf {
             == permissions.map(Permissions::configured)
     }
 
-    /// Returns whether the same user would get different rules now. Both sides build their rules at
-    /// login, so the peer must then reconnect.
+    /// Returns whether the reload has changed the rules for the logged-in user. Both sides build
+    /// their rules at login, so the peer must then reconnect.
     pub(super) fn has_stale_rules(&self) -> bool {
         let is_strict = self.link_state.server.core().options().read_permissions;
         if self.permissions.is_some() && is_strict != self.is_strict {

@@ -26,7 +26,7 @@ pub(super) fn check_request(
     Ok(confined.is_some().then(|| OwnedMessage::new(header, body)))
 }
 
-/// The subject that is left when gateways have removed their routing prefixes.
+/// Returns the subject without the routing prefixes that gateways remove.
 fn destination(mut subject: &[u8]) -> &[u8] {
     while let Some(way) = routed_reply(subject) {
         subject = way.subject;

@@ -1,9 +1,9 @@
 //! The dialing side of `allow_responses` for a leafnode's user.
 //!
-//! A hub announces no interest in subjects that the user may not publish to, which include the
-//! reply subjects of the hub's requests. So the hub's INFO has the user's response limits, and the
-//! leafnode treats each such reply subject as the hub's interest for as long as responses are
-//! permitted. The hub still checks every response.
+//! A hub does not announce interest in subjects to which the user may not publish, and these
+//! include the reply subjects of the hub's own requests. The hub's INFO therefore carries the
+//! user's response limits. The leafnode treats each such reply subject as interest of the hub for
+//! as long as responses are permitted. The hub still checks every response.
 
 use super::*;
 use ::sublist::subject::is_valid_subject;
@@ -39,8 +39,8 @@ fn interest_in<'a>(subject: &'a [u8], origin: &'a [u8]) -> Interest<'a> {
 }
 
 impl Leaf {
-    /// Allows responses to a message from the hub to be sent back, if only `allow_responses`
-    /// permits them.
+    /// Lets responses to a message from the hub be sent back, in the case that only
+    /// `allow_responses` permits these responses.
     #[inline]
     pub(super) fn expect_responses(&mut self, io: &mut Io<'_>, message: &link::Message<'_>) {
         let Some(established) = &mut self.established else { return };

@@ -279,7 +279,8 @@ impl Leaf {
         }
     }
 
-    /// Stops sending messages that are so large that the dialed server would close the link.
+    /// Stops sending messages that exceed the dialed server's size limit, because that server would
+    /// close the link.
     fn limit_payloads(&self, info: &Info) {
         if let Some(established) = &self.established
             && let Some(limit) = cluster_links::leafnodes::handshake::payload_limit(info)

@@ -42,7 +42,7 @@ impl PeerTrust {
             return sender;
         }
 
-        // A peer can claim any id, so its address must be the same too.
+        // A peer can claim any server id, so also compare the IP addresses.
         let shares_system = server.leafnodes_of(system).iter().any(|other| {
             other.shown.server_id == link.shown.server_id
                 && other.shown.peer.ip() == link.shown.peer.ip()

@@ -123,7 +123,7 @@ fn loading_and_updating_keep_claims_in_a_full_cache() {
     assert!(cache.load(&one.id, NOW).is_some());
     cache.save(&three.id, &three.token(NOW, 0), NOW).unwrap();
     assert_eq!(files(dir.path()), sorted(&[&one, &three]));
-    // Now the first is the oldest, until it is issued again.
+    // Now the first account is the oldest, until its claims are issued again.
     cache.save(&one.id, &one.token(NOW + 20, NOW + 21), NOW).unwrap();
     cache.save(&two.id, &two.token(NOW, 0), NOW).unwrap();
     assert_eq!(files(dir.path()), sorted(&[&one, &two]));
