@@ -2,10 +2,10 @@
 //! by framing or compression. Layers are stacked; TLS, if used, is below all of them.
 //!
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
-//! it: input goes up through the layers in place, in the read buffer, and one flush of the egress
-//! queue goes down through them as chunks, so that payload need not be copied. Only the owner
-//! writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), unless it
-//! has a [`Framer`].
+//! the layers. Input passes up through the layers in place, in the read buffer. Each flush of the
+//! egress queue passes down through the layers as chunks, so that payloads need not be copied. Only
+//! the owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)),
+//! unless it has a [`Framer`].
 //!
 //! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs
 //! to the reactor. A connection without layers pays one check of an empty option per read and per
@@ -27,8 +27,9 @@ pub(crate) const FLUSH_BYTES: usize = 256 * 1024;
 /// The number of plain bytes that are encoded for one connection before other connections get their
 /// turn: compressing this much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
-/// Encoding that is slower than this counts as more bytes of a turn. The sender of the bytes
-/// decides how well they compress or convert.
+/// If encoding takes longer than this per byte, the elapsed time is converted into additional bytes
+/// of the turn. This is needed because the sender of the bytes controls how expensive they are to
+/// compress or convert.
 const NANOS_PER_BYTE: u128 = 4;
 /// Encoding fewer plain bytes than this is not timed, because reading the clock would cost too
 /// much.
@@ -39,8 +40,8 @@ pub(crate) const TIMED_BYTES: usize = 4 * 1024;
 pub struct Decoded {
     /// Bytes for the next layer, from the front of the buffer.
     pub filled: usize,
-    /// The layer holds decoded bytes that did not fit, and must be called again with nothing
-    /// received.
+    /// The layer holds decoded bytes that did not fit, and must be called again with `received` set
+    /// to 0.
     pub more: bool,
     /// The layer has output for the peer: call [`Layer::encode`] soon.
     pub responses: bool,
@@ -64,10 +65,10 @@ pub trait Layer: Send {
     /// the result at the front of `buffer`. The whole buffer may be used.
     ///
     /// # Errors
-    /// Returns a message for the log if the bytes are invalid. Bytes decoded before the error must
+    /// Returns the reason if the bytes are invalid. Bytes decoded before the error must
     /// be returned by an earlier call, with [`Decoded::more`] set; [`Layer::close`] reports the
     /// error to the peer.
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String>;
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError>;
 
     /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that
     /// are no longer needed go to `recycle`.
@@ -84,10 +85,16 @@ pub trait Layer: Send {
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged);
 }
 
-/// A layer rejected the peer's input.
+/// The reason why a layer rejected the peer's input.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct LayerError(pub(crate) String);
+pub enum LayerError {
+    /// The input breaks a rule that the layer checks itself. The text describes the violation.
+    #[error("{0}")]
+    Rejected(&'static str),
+    /// The layer's decoder or decompressor failed.
+    #[error("{0}")]
+    Decoder(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
 
 /// The result of a flush.
 #[derive(Debug)]
@@ -110,7 +117,7 @@ pub(crate) struct Layers {
     /// A bit mask of the layers that hold decoded bytes.
     unread: u32,
     /// The peer's close or protocol error, reported after all decoded bytes have been passed on.
-    end: Option<Result<(), Box<str>>>,
+    end: Option<Result<(), Box<LayerError>>>,
     close_reason: Option<Box<CloseReason>>,
     /// Encoded chunks that the socket did not accept, and how many bytes of the first chunk it did
     /// accept.
@@ -192,9 +199,9 @@ impl Layers {
                         self.end.get_or_insert(Ok(()));
                     }
                 }
-                Err(text) => {
+                Err(error) => {
                     self.unread = 0;
-                    self.end = Some(Err(text.into()));
+                    self.end = Some(Err(Box::new(error)));
                     return (self.take_end(), true);
                 }
             }
@@ -212,9 +219,7 @@ impl Layers {
 
     fn take_end(&mut self) -> io::Result<usize> {
         match self.end.take() {
-            Some(Err(text)) => {
-                Err(io::Error::new(io::ErrorKind::InvalidData, LayerError(text.into())))
-            }
+            Some(Err(error)) => Err(io::Error::new(io::ErrorKind::InvalidData, *error)),
             _ => Ok(0),
         }
     }
@@ -230,8 +235,8 @@ impl Layers {
         std::mem::take(&mut self.encode_time)
     }
 
-    /// Takes chunks from the egress queue and encodes them. Returns how much of [`TURN_BYTES`] that
-    /// has used; no chunks mean that nothing is to be sent.
+    /// Takes chunks from the egress queue and encodes them. Returns the part of [`TURN_BYTES`] that
+    /// the encoding has used. If `chunks` stays empty, there is nothing to send.
     pub(crate) fn take(
         &mut self,
         egress: &Egress,

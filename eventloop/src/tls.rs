@@ -1,4 +1,5 @@
-//! TLS on a connection: what the owning reactor does between its socket and its state machine.
+//! TLS on a connection: the work that the owning reactor does between the socket and the state
+//! machine.
 //!
 //! Only the owner touches a session, so a connection with TLS is in
 //! [`WriteMode::Owner`](crate::WriteMode::Owner). The working memory for encrypted bytes
@@ -9,7 +10,7 @@
 //! Invariants:
 //! - the session holds no plaintext between two calls, and every whole record has been processed;
 //! - the session is always given the bytes that it has not released, from their start, because it
-//!   keeps offsets into them; a failed session is given none;
+//!   keeps offsets into them; a failed session is given no further bytes;
 //! - plaintext leaves the egress queue only while no encrypted bytes wait for the socket, so that
 //!   the pending encrypted bytes are bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
 //! - `unsettled` counts the plaintext that corresponds to the encrypted bytes that are not written
@@ -39,7 +40,7 @@ const RECORD_BYTES: usize = 16 * 1024;
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// A TLS session that has not begun yet.
-// The variants differ in size, but each lives in a box of its own soon after.
+// The variants differ in size, but the session is boxed soon after it is created.
 #[allow(clippy::large_enum_variant)]
 pub enum TlsSession {
     /// The peer connected to this side.
@@ -103,7 +104,7 @@ impl Side for UnbufferedClientConnection {
     }
 }
 
-/// Bytes on their way to the socket. The memory is initialised once and kept at its length.
+/// Bytes that wait to be written to the socket. The memory is initialised once and never truncated.
 #[derive(Default)]
 struct Outgoing {
     memory: Vec<u8>,
@@ -159,7 +160,7 @@ impl Decrypted<'_> {
 struct Processed {
     /// The number of bytes consumed.
     used: usize,
-    /// The peer has ended its side.
+    /// The peer has closed its side of the session.
     ended: bool,
     result: Result<(), Error>,
 }
@@ -212,8 +213,8 @@ fn process<S: Side>(
         };
         done.used += discard;
 
-        // After a failure, call the session only to get its alert: while it has output, it does not
-        // reread the bytes that it failed on.
+        // After a failure, call the session only to get its alert. As long as the session has
+        // output, it does not reread the bytes that caused the failure.
         let more = if done.result.is_err() { side.has_output() } else { more };
         if !more {
             return done;
@@ -240,7 +241,7 @@ fn with_traffic<S: Side, R>(
             }
             Ok(ConnectionState::EncodeTlsData(data)) => encode(data, outgoing),
             Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
-            // Reported only once, and the read path has already seen it.
+            // The session reports this state only once, and the read path has already seen it.
             Ok(ConnectionState::PeerClosed) => {}
             _ => return None,
         }
@@ -285,9 +286,56 @@ fn close_notify<S: Side>(side: &mut S, incoming: &mut Vec<u8>, outgoing: &mut Ou
     });
 }
 
+/// The progress of a session's handshake, as the reactor knows it.
+///
+/// ```text
+/// Handshaking ------------------------------+--> Established
+///      |                                    |
+///      +--> HandshakingOnAnotherThread -----+
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The reactor runs the steps of the handshake.
+    Handshaking,
+    /// The steps of the handshake may block, so another thread runs them; see [`Handshake`].
+    HandshakingOnAnotherThread,
+    /// [`Tls::just_established`] has reported the end of the handshake.
+    Established,
+}
+
+/// Whether a session has failed. A session can fail in any [`Phase`], and never encrypts again
+/// after a failure.
+///
+/// ```text
+/// Working --> Failed --> FailureReported
+/// ```
+enum Health {
+    /// The session has not failed.
+    Working,
+    /// The read path reports this error after the plaintext that preceded the failure.
+    Failed(Error),
+    /// The read path has reported the error.
+    FailureReported,
+}
+
+impl Health {
+    /// Returns the error of a failed session, unless the error has been reported already.
+    fn take_error(&mut self) -> Option<Error> {
+        if matches!(self, Health::Working) {
+            return None;
+        }
+        match std::mem::replace(self, Health::FailureReported) {
+            Health::Failed(error) => Some(error),
+            Health::Working | Health::FailureReported => None,
+        }
+    }
+}
+
 /// A TLS session over a connection's socket.
 pub(crate) struct Tls {
     session: TlsSession,
+    phase: Phase,
+    health: Health,
     /// Received bytes that do not form a complete record yet, or that were read before the session
     /// began.
     incoming: Vec<u8>,
@@ -302,22 +350,15 @@ pub(crate) struct Tls {
     staged: Staged,
     /// Bytes of the first chunk of `staged` that are encrypted already.
     head: usize,
-    /// Plaintext bytes encrypted but not all written.
+    /// The number of plaintext bytes that are encrypted, but whose ciphertext is not completely
+    /// written yet.
     unsettled: usize,
     /// The socket was full the last time.
     blocked: bool,
-    /// The handshake's end was announced.
-    established: bool,
-    /// The peer has ended its side.
+    /// The peer has closed its side of the session.
     ended: bool,
-    /// The session's error, still to be reported.
-    failed: Option<Error>,
-    /// The session has failed: it is not used any more.
-    dead: bool,
     /// Send `close_notify` once everything is written.
     closing: bool,
-    /// Handshake steps may block, and run on another thread.
-    elsewhere: bool,
 }
 
 /// A TLS session in the middle of its handshake, with input from the peer. A thread that may block
@@ -354,7 +395,7 @@ impl Handshake {
 pub(crate) struct TlsRead {
     /// The number of plaintext bytes, 0 for the end of the stream, or the error.
     pub plaintext: io::Result<usize>,
-    /// Another read may bring more without another event.
+    /// Another read may return more bytes even without a new readiness event.
     pub more: bool,
     /// The next handshake step must run on another thread.
     pub elsewhere: bool,
@@ -370,6 +411,8 @@ impl Tls {
     pub(crate) fn new(session: TlsSession) -> Tls {
         Tls {
             session,
+            phase: Phase::Handshaking,
+            health: Health::Working,
             replay: false,
             incoming: Vec::new(),
             plaintext: Vec::new(),
@@ -379,12 +422,8 @@ impl Tls {
             head: 0,
             unsettled: 0,
             blocked: false,
-            established: false,
             ended: false,
-            failed: None,
-            dead: false,
             closing: false,
-            elsewhere: false,
         }
     }
 
@@ -395,9 +434,9 @@ impl Tls {
         }
     }
 
-    /// Makes the handshake steps run on another thread.
+    /// Makes the handshake steps run on another thread. Call it before the first read.
     pub(crate) fn step_elsewhere(&mut self) {
-        self.elsewhere = true;
+        self.phase = Phase::HandshakingOnAnotherThread;
     }
 
     /// Sets the bytes that were read before the session began.
@@ -416,9 +455,11 @@ impl Tls {
 
     /// Returns `true` once, when the handshake has just completed.
     pub(crate) fn just_established(&mut self) -> bool {
-        let now = !self.established && !self.session().is_handshaking();
-        self.established |= now;
-        now
+        if self.phase == Phase::Established || self.session().is_handshaking() {
+            return false;
+        }
+        self.phase = Phase::Established;
+        true
     }
 
     /// Reads the socket once, and writes the decrypted plaintext to `into`.
@@ -439,7 +480,7 @@ impl Tls {
             return TlsRead::of(Ok(n), true);
         }
 
-        if let Some(e) = self.failed.take() {
+        if let Some(e) = self.health.take_error() {
             return TlsRead::of(Err(broken(e)), false);
         }
         if self.ended {
@@ -458,7 +499,7 @@ impl Tls {
         incoming.resize(INCOMING_BYTES, 0);
         let before = self.incoming.len();
         if before >= INCOMING_BYTES {
-            // No message of the protocol is that long.
+            // No valid TLS message is that long.
             let e = Error::InvalidMessage(InvalidMessage::HandshakePayloadTooLarge);
             return TlsRead::of(Err(broken(e)), false);
         }
@@ -468,8 +509,8 @@ impl Tls {
         let mut more = replay;
         let mut read = 0;
         if !replay {
-            // Records are longer than their plaintext, so reading this much never overflows a block
-            // by much.
+            // Records are longer than their plaintext, so the plaintext of this read exceeds a
+            // block only slightly, if at all.
             let room = into.len().max(RECORD_BYTES).min(INCOMING_BYTES - before);
             match socket.read(&mut incoming[before..before + room]) {
                 Ok(0) => return TlsRead::of(Ok(0), false),
@@ -485,7 +526,7 @@ impl Tls {
         }
 
         let filled = before + read;
-        if self.elsewhere && self.session().is_handshaking() {
+        if self.phase == Phase::HandshakingOnAnotherThread && self.session().is_handshaking() {
             self.incoming = incoming.get(..filled).unwrap_or_default().to_vec();
             return TlsRead {
                 plaintext: Err(io::ErrorKind::WouldBlock.into()),
@@ -495,9 +536,10 @@ impl Tls {
         }
 
         let n = self.process(&mut incoming[..filled], into);
-        let more = more || !self.plaintext.is_empty() || self.failed.is_some() || self.ended;
+        let has_error = matches!(self.health, Health::Failed(_));
+        let more = more || !self.plaintext.is_empty() || has_error || self.ended;
         if n == 0 {
-            if let Some(e) = self.failed.take() {
+            if let Some(e) = self.health.take_error() {
                 return TlsRead::of(Err(broken(e)), false);
             }
             if self.ended {
@@ -523,8 +565,7 @@ impl Tls {
         self.incoming = incoming.get(done.used..).unwrap_or_default().to_vec();
         self.ended = done.ended;
         if let Err(e) = done.result {
-            self.dead = true;
-            self.failed = Some(e);
+            self.health = Health::Failed(e);
         }
         n
     }
@@ -583,7 +624,7 @@ impl Tls {
                 buffers.outgoing.memory = memory;
             }
 
-            if self.dead {
+            if !matches!(self.health, Health::Working) {
                 // Nothing can be encrypted any more; the read path reports the error.
                 return Flushed::Done;
             }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::egress::{HOLD_ABOVE_BYTES, Recovery, Staged};
-use crate::layer::{CloseReason, Decoded, Layer, TIMED_BYTES};
+use crate::layer::{CloseReason, Decoded, Layer, LayerError, TIMED_BYTES};
 use crate::tls::Handshake;
 use std::net::SocketAddr;
 
@@ -191,11 +191,11 @@ fn a_reader_beyond_its_limit_is_closed_and_its_publisher_is_not() {
     assert_eq!(rig.ask(publisher, "on\n"), "on\n");
 }
 
-/// A layer that changes nothing, and takes a measurable time for that.
+/// A layer that leaves the bytes unchanged, but takes a measurable time to encode them.
 struct Unchanged;
 
 impl Layer for Unchanged {
-    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, LayerError> {
         Ok(Decoded { filled, ..Decoded::default() })
     }
 

@@ -1,6 +1,6 @@
 //! A parsed certificate, for verifying its chain and checking its status.
 
-use super::signature::{self, PublicKey, SignatureKind};
+use super::signature::{self, PublicKey, SignatureError, SignatureKind};
 use crate::tls::extensions::Extensions;
 use crate::tls::{certificates, dn, syntax};
 use data_encoding::BASE64;
@@ -31,7 +31,7 @@ pub struct Certificate {
     pub serial: Vec<u8>,
     /// The subject's key.
     pub key: PublicKey,
-    /// The addresses of responders that know the status, whatever their scheme.
+    /// The addresses of the responders that know the certificate's status, with any URL scheme.
     pub responders: Vec<String>,
     /// The certificate may sign certificates.
     pub is_ca: bool,
@@ -57,7 +57,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Takes a certificate apart; `None` if it is malformed.
+    /// Parses a certificate. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
         if !syntax::is_certificate(der) {
@@ -126,11 +126,11 @@ impl Certificate {
     ///
     /// # Errors
     /// Returns the reason why the signature is not valid.
-    pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), &'static str> {
+    pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), SignatureError> {
         signature::check(self.signature_kind, &issuer.key, &self.signed, &self.signature)
     }
 
-    /// Whether it is valid at that time, in seconds since the epoch.
+    /// Returns whether the certificate is valid at the given time, in seconds since the epoch.
     #[must_use]
     pub fn is_valid_at(&self, now: i64) -> bool {
         (self.validity.0..=self.validity.1).contains(&now)

@@ -21,6 +21,8 @@ pub mod response;
 pub(crate) mod signature;
 pub mod staple;
 
+pub use signature::SignatureError;
+
 use crate::config::options::Options;
 use crate::config::options::tls::OcspPeerOptions;
 use crate::logging::Logger;
@@ -140,8 +142,8 @@ impl Ocsp {
         self.check_peer(("Client", REJECTED), options, chains)
     }
 
-    /// Checks the OCSP status of a peer's certificates. May wait for responders. Events call the
-    /// peer `kind`.
+    /// Checks the OCSP status of a peer's certificates. May wait for responders. `kind` is the name
+    /// for the peer in events.
     ///
     /// # Errors
     /// The text `rejected`, if the peer is refused.

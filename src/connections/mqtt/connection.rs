@@ -1,9 +1,10 @@
 //! A connection that speaks MQTT: the state machine between packets and the delivery path.
 //!
-//! One reactor owns the connection. It owns a [`Client`] for everything it shares with other
-//! clients: TLS, login, account, permissions and monitoring. When it needs JetStream (for its
-//! session after CONNECT, for SUBSCRIBE and for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an
-//! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
+//! One reactor owns the connection. The connection owns a [`Client`] for the features that all
+//! clients share: TLS, login, account, permissions and monitoring. The connection needs JetStream
+//! to load its session after CONNECT, and for SUBSCRIBE and UNSUBSCRIBE. It then pauses
+//! ([`Io::pause`]) until an [`Event`] arrives. [Publishing](super::publish) pauses the connection
+//! while a stream has no leader.
 
 use super::held_requests::HeldRequests;
 use super::id_writer::IdWriter;
@@ -70,7 +71,8 @@ pub enum Event {
     Outcome(Outcome),
     /// A message of a shared subscription waits for room in the window.
     SharedQueued,
-    /// A PUBREL waits for the confirmation of an acknowledgement on this subject, if there is one.
+    /// A PUBREL has been queued. If a subject is given, the PUBREL waits until JetStream confirms
+    /// the acknowledgement on that subject.
     PubrelQueued(PacketId, Option<Box<[u8]>>),
     /// JetStream has confirmed an acknowledgement that a PUBREL waited for.
     AckConfirmed,
@@ -98,6 +100,12 @@ pub struct ReactorContext<'a> {
 }
 
 /// The phase of a connection.
+///
+/// ```text
+/// AwaitsConnect --> LoggingIn --> AwaitsSession --> Open --> Disconnected
+///       |               |               |            |
+///       +---------------+---------------+------------+-----> Closing
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum MqttPhase {
     /// Waiting for CONNECT.
@@ -108,8 +116,11 @@ enum MqttPhase {
     AwaitsSession,
     /// Connected and accepting packets.
     Open,
-    /// Closing: the client has been sent the reason, or must not be sent one.
+    /// The connection is closing. The client has been sent the reason, or must not be sent a
+    /// reason.
     Closing,
+    /// The connection is closing because the client has sent DISCONNECT.
+    Disconnected,
 }
 
 /// The state of the final reads of a connection whose session is being taken over.
@@ -160,7 +171,7 @@ pub(super) struct Will {
 pub struct Connection {
     pub(super) client: Client,
     pub(super) service: Arc<MqttService>,
-    stage: MqttPhase,
+    phase: MqttPhase,
     pub(super) peer: Option<Box<ClientProfile>>,
     pub(super) session: Option<Arc<Session>>,
     /// Tick of the last packet.
@@ -176,12 +187,13 @@ pub struct Connection {
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
-    /// Live messages of finished SUBSCRIBEs are held back behind retained messages that wait for
-    /// the window.
+    /// Live messages for completed SUBSCRIBEs are held back, because retained messages are still
+    /// waiting for room in the window.
     pub(super) holds_live: bool,
-    /// A snapshot of retained messages is loaded, and its end is not reported yet.
+    /// A snapshot of retained messages has been loaded, and its completion has not been reported to
+    /// the session engine yet.
     pub(super) has_snapshots: bool,
-    /// Stores the held packet ids; `None` unless the connection has the session.
+    /// Stores the held packet ids. `None` unless the connection owns the session.
     pub(super) id_writer: Option<IdWriter>,
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
@@ -189,8 +201,6 @@ pub struct Connection {
     draining: Option<DrainState>,
     /// The session had earlier connections, which may have left staged messages.
     is_resumed: bool,
-    /// The client has sent DISCONNECT.
-    has_disconnected: bool,
     pub(super) trace: bool,
 }
 
@@ -209,7 +219,7 @@ impl Connection {
         Connection {
             client,
             service,
-            stage: MqttPhase::AwaitsConnect,
+            phase: MqttPhase::AwaitsConnect,
             peer: None,
             session: None,
             last_input: io.now,
@@ -226,7 +236,6 @@ impl Connection {
             awaited: None,
             draining: None,
             is_resumed: false,
-            has_disconnected: false,
             trace: false,
         }
     }
@@ -244,7 +253,7 @@ impl Connection {
         self.peer.as_ref().map_or(Version::V311, |peer| peer.version)
     }
 
-    /// Runs `act` on the client, then applies the consequences for MQTT.
+    /// Runs `act` on the client, and then updates the MQTT state to match the client's new state.
     pub(crate) fn with_client(
         &mut self,
         io: &mut Io<'_>,
@@ -265,21 +274,29 @@ impl Connection {
         self.follow(io);
     }
 
-    /// Reacts if the client has just logged in or begun to close.
+    /// Advances the MQTT phase if the client has just logged in or has begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
-        match (self.client.login_state(), self.stage) {
+        match (self.client.login_state(), self.phase) {
             (LoginState::Closing(reason), _) => self.send_close_reason(io, reason_of(reason)),
             (LoginState::LoggedIn, MqttPhase::LoggingIn) => self.request_session(io),
             _ => {}
         }
     }
 
+    /// Enters [`MqttPhase::Closing`], unless the client has already sent DISCONNECT.
+    fn begin_closing(&mut self) {
+        if self.phase != MqttPhase::Disconnected {
+            self.phase = MqttPhase::Closing;
+        }
+    }
+
     /// Sends the client the reason for closing, if its protocol version has a packet for that.
     fn send_close_reason(&mut self, io: &mut Io<'_>, reason: Reason) {
-        let stage = std::mem::replace(&mut self.stage, MqttPhase::Closing);
+        let phase = self.phase;
+        self.begin_closing();
         let version = self.version();
-        match (stage, version) {
-            (MqttPhase::AwaitsConnect | MqttPhase::Closing, _) => {}
+        match (phase, version) {
+            (MqttPhase::AwaitsConnect | MqttPhase::Closing | MqttPhase::Disconnected, _) => {}
             (MqttPhase::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
             (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, Version::V5) => {
@@ -313,7 +330,7 @@ impl Connection {
     /// The size limit for incoming packets.
     fn max_packet_bytes(&self) -> Option<usize> {
         let payload = usize::try_from(self.client.max_payload()).ok()?;
-        match self.stage {
+        match self.phase {
             MqttPhase::AwaitsConnect => Some(payload),
             _ => Some(payload.saturating_add(ROOM_BYTES)),
         }
@@ -321,7 +338,7 @@ impl Connection {
 
     /// Whether packet handling is suspended.
     pub(super) fn is_waiting(&self) -> bool {
-        !matches!(self.stage, MqttPhase::AwaitsConnect | MqttPhase::Open)
+        !matches!(self.phase, MqttPhase::AwaitsConnect | MqttPhase::Open)
             || self.staged.holds_packets()
             || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
@@ -364,7 +381,7 @@ impl Connection {
             && !io.is_closing()
             && !self.is_waiting()
         {
-            if self.stage == MqttPhase::AwaitsConnect
+            if self.phase == MqttPhase::AwaitsConnect
                 && let Err(error) = expect_connect(rest)
             {
                 self.refuse_packet(io, &error);
@@ -377,10 +394,10 @@ impl Connection {
                         self.wait_for_retained(io);
                         break;
                     }
-                    if self.stage == MqttPhase::Open && self.makes_room_for(context, io, packet) {
+                    if self.phase == MqttPhase::Open && self.makes_room_for(context, io, packet) {
                         break;
                     }
-                    if is_limited && self.stage == MqttPhase::Open && !self.within_rate(io, packet)
+                    if is_limited && self.phase == MqttPhase::Open && !self.within_rate(io, packet)
                     {
                         more = true;
                         break;
@@ -437,7 +454,7 @@ impl Connection {
         io: &mut Io<'_>,
         frame: Frame<'_>,
     ) {
-        if self.stage == MqttPhase::AwaitsConnect {
+        if self.phase == MqttPhase::AwaitsConnect {
             return self.connect(io, frame);
         }
 
@@ -511,7 +528,7 @@ impl Connection {
         let names = self.service.names(&server.options(), self.client.account());
         self.peer = Some(Box::new(ClientProfile::new(&connect, client_id, assigned, will, names)));
         self.has_no_local = connect.is_bridge;
-        self.stage = MqttPhase::LoggingIn;
+        self.phase = MqttPhase::LoggingIn;
 
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
         let credentials = ConnectOptions {
@@ -531,7 +548,7 @@ impl Connection {
 
     #[cold]
     fn refuse_connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>, error: &PacketError) {
-        // The protocol level follows the protocol name.
+        // In the packet, the protocol level comes directly after the protocol name.
         let speaks_v5 = frame.body.get(..7) == Some(b"\0\x04MQTT\x05");
         match error.connack {
             _ if speaks_v5 => encode::connack(io.reply(), false, error.reason as u8, &[]),
@@ -547,7 +564,7 @@ impl Connection {
             return;
         }
 
-        self.stage = MqttPhase::AwaitsSession;
+        self.phase = MqttPhase::AwaitsSession;
         let server = self.shared().server.clone();
         let account = self.client.account().clone();
         let Some(peer) = &mut self.peer else { return };
@@ -621,7 +638,7 @@ impl Connection {
                 let text = format!("unable to connect: {text}");
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
-            Outcome::Failed(text) if self.stage == MqttPhase::AwaitsSession => {
+            Outcome::Failed(text) if self.phase == MqttPhase::AwaitsSession => {
                 self.cannot_connect(io, &text);
             }
             Outcome::Failed(text) => {
@@ -654,7 +671,7 @@ impl Connection {
         let reactors = self.service.reactors.clone();
         let queues = self.service.queues(self.client.account());
         self.session = Some(Session::new(shared, reactors, peer, limit, queues));
-        self.stage = MqttPhase::Open;
+        self.phase = MqttPhase::Open;
         self.is_resumed = present;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
@@ -706,8 +723,7 @@ impl Connection {
             }
         }
 
-        self.has_disconnected = true;
-        self.stage = MqttPhase::Closing;
+        self.phase = MqttPhase::Disconnected;
         self.client.close(io, ClosedState::ClientClosed);
     }
 
@@ -724,7 +740,7 @@ impl Connection {
 
     fn takeover_timer(&mut self, io: &mut Io<'_>) {
         // A connection that waits for JetStream is not being read, which does not count as silence.
-        let is_unread = self.stage == MqttPhase::Open && self.is_waiting();
+        let is_unread = self.phase == MqttPhase::Open && self.is_waiting();
         if let Some(draining) = &mut self.draining
             && (std::mem::take(&mut draining.has_input) || is_unread)
             && draining.checks < MAX_TAKEOVER_CHECKS
@@ -756,7 +772,7 @@ impl Connection {
         io.arm(TIMER_SHARED, check_interval_ms(self.service.ack_wait_ms()));
     }
 
-    /// Returns messages that have waited too long for the window to their groups.
+    /// Returns messages to their groups if they have waited too long for room in the window.
     fn shared_timer(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         let Some(session) = &self.session else { return };
         let ack_wait_ms = self.service.ack_wait_ms();
@@ -774,7 +790,7 @@ impl Connection {
     }
 
     fn keep_alive_timer(&mut self, io: &mut Io<'_>) {
-        let limit = match (&self.peer, self.stage) {
+        let limit = match (&self.peer, self.phase) {
             (_, MqttPhase::AwaitsConnect) => CONNECT_MS,
             (Some(peer), MqttPhase::Open) => peer.keep_alive_ms,
             _ => return,
@@ -794,8 +810,8 @@ impl Connection {
 
         log_debug!(self.shared(), "Keep alive: nothing received for {idle} ms");
         self.send_close_reason(io, Reason::KeepAliveTimeout);
-        // The Go server records a read timeout. That state skips the flush, but an MQTT 5 client
-        // must get its DISCONNECT.
+        // The Go server records a read timeout. That close reason skips the final flush, but an
+        // MQTT 5 client must get its DISCONNECT.
         let state = match self.version() {
             Version::V311 => ClosedState::ReadError,
             Version::V5 => ClosedState::StaleConnection,
@@ -832,7 +848,7 @@ impl Connection {
     pub(crate) fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() {
-            self.stage = MqttPhase::Closing;
+            self.begin_closing();
             self.client.close(io, ClosedState::ClientClosed);
         }
     }
@@ -862,7 +878,7 @@ impl Connection {
                 leave.expiry = peer.expiry;
             }
             leave.has_consumers = self.has_consumers;
-            leave.has_disconnected = self.has_disconnected;
+            leave.has_disconnected = self.phase == MqttPhase::Disconnected;
             leave.has_staged = self.staged.is_used || self.is_resumed;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();

@@ -13,7 +13,7 @@
 //!   wildcards treated as ordinary tokens: `foo.*` denies `foo.>`. If a wider subscription is
 //!   allowed, denied messages are filtered out at delivery; see [`super::delivery_filter`].
 
-use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
+use ::sublist::permission_list::{Entry, LimitError, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
     Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
@@ -67,7 +67,7 @@ impl Entries {
     fn allow(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        // An entry that matches a literal subject covers it.
+        // If an entry matches a literal subject, the entry also covers that subject.
         let filter = subject_has_wildcard(subject).then(|| Tokenized::new(subject));
         let covers = |entry: &Arc<PermissionEntry>| {
             filter.as_ref().is_none_or(|filter| {
@@ -86,7 +86,8 @@ impl Entries {
         groups.peek().is_some() && (plain || groups.any(|group| group.members().iter().any(covers)))
     }
 
-    /// Returns whether a plain entry matches, or an entry with this queue group (empty for none).
+    /// Returns whether the subject matches an entry that has no queue group, or an entry with this
+    /// queue group (empty for none).
     fn deny(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
@@ -119,7 +120,7 @@ pub struct Permissions {
     /// The configuration that these permissions were compiled from.
     configured: Configured,
     /// See [`Permissions::excess`].
-    excess: Option<&'static str>,
+    excess: Option<LimitError>,
 }
 
 /// The subjects used by JetStream and by the features built on it.
@@ -149,7 +150,7 @@ impl Permissions {
     }
 
     /// Compiles permissions. Invalid entries are skipped and returned as messages to log;
-    /// permissions that the configuration loader has accepted have none.
+    /// permissions that the configuration loader has accepted contain no invalid entries.
     pub fn compile(configured: &Configured) -> (Permissions, Vec<String>) {
         let mut errors = Vec::new();
         let mut permissions = Permissions {
@@ -199,9 +200,9 @@ impl Permissions {
         Permissions { excess: Some(excess), ..Permissions::compile(&nothing).0 }
     }
 
-    /// Returns the description of the limit that a list in the claims exceeds, if any. Users with
-    /// such claims are refused.
-    pub fn excess(&self) -> Option<&'static str> {
+    /// Returns the limit that a list in the claims exceeds, if any. Users with such claims are
+    /// refused.
+    pub fn excess(&self) -> Option<LimitError> {
         self.excess
     }
 
@@ -321,7 +322,7 @@ impl Permissions {
         } else {
             return true;
         };
-        // A user who is allowed `*.*.orders` must not need the right to `commands` as well.
+        // A user who may read `*.*.orders` must not also need permission for `commands`.
         !self.overlaps_denied(topics) && (!names_mqtt || self.may_subscribe(topics, b""))
     }
 
@@ -374,7 +375,7 @@ fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
 
 /// Checks the limits of each list, parsed as [`Permissions::compile`] parses it. The error names
 /// the limit that a list exceeds.
-fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
+fn check_limits(claimed: &Configured) -> Result<(), LimitError> {
     fn entry((subject, queue): (&str, Option<&str>)) -> Entry {
         Entry { subject: subject.as_bytes().into(), queue: queue.map(|it| it.as_bytes().into()) }
     }

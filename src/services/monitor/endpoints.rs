@@ -51,7 +51,7 @@ fn document(
             // `/connz` and `/routez` are counted only if their parameters are valid.
             let options = ConnzOptions::from_query(query)?;
             count(CountedEndpoint::Connz);
-            Ok(indented(&connz(server, &options)?))
+            Ok(indented(&connz(server, &options).map_err(|error| error.to_string())?))
         }
         "/routez" => {
             let subscriptions = parameters::subscriptions(query)?;
@@ -136,7 +136,7 @@ fn indented(document: &impl Serialize) -> Response {
 }
 
 fn jsz_options(query: &Query) -> Result<JszOptions, String> {
-    // The order decides which of several invalid parameters is reported.
+    // The order of parsing determines which of several invalid parameters is reported.
     let mut requested = RequestedDetails {
         account: query.get("acc").to_owned(),
         accounts: parameters::bool(query, "accounts")?,
