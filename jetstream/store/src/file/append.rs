@@ -9,16 +9,13 @@ use std::sync::Arc;
 use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
-use super::meta::MIN_BLOCK_SIZE;
 use super::record::{DEPENDENT_TIME, NewRecord, RecordKind, stored_len};
-use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
+use super::{FLUSH_THRESHOLD, FileStore};
 use crate::error::{StoreError, StoreResult};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, Stored};
 use jetstream_api::config::StoreCompression;
-use jetstream_api::headers;
-use jetstream_api::types::MAX_SEQUENCE;
-use jetstream_api::types::{MessageTtl, StreamSequence};
-use jetstream_disk::{Durability, OpenMode, is_full, write_new};
+use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
+use jetstream_disk::{OpenMode, is_full};
 use jetstream_util::time::Timestamp;
 
 /// The maximum number of deleted sequences that skips may accumulate in a block before a new block
@@ -28,20 +25,6 @@ const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 /// How often a store that is being written checks that its open file has not been unlinked.
 const LINK_CHECK_NANOS: u64 = 1_000_000_000;
-/// A small block that fills up in less time is followed by a larger block.
-const BUSY_FILL_NANOS: u64 = 1_000_000_000;
-/// A stream that fills no block for this long no longer needs larger blocks.
-const QUIET_NANOS: u64 = 30 * BUSY_FILL_NANOS;
-/// The size up to which the smallest blocks grow.
-const MAX_ADAPTED_BLOCK_SIZE: u64 = 32 * MIN_BLOCK_SIZE;
-
-/// The state of a subject before a message was stored.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct HeldBefore {
-    pub messages: u64,
-    /// As in [`SubjectInfo::last`].
-    pub last: u64,
-}
 
 impl FileStore {
     /// Implements [`crate::Store::store_raw_message`].
@@ -53,8 +36,8 @@ impl FileStore {
         check: DiscardNewCheck,
     ) -> StoreResult<Stored> {
         self.writable()?;
-        self.check_limits_enforced()?;
-        let seq = self.next_sequence(sequence)?;
+        self.overdue_limits.check()?;
+        let seq = self.totals.next_sequence(sequence)?;
         let len = stored_len(message.subject.len(), message.header.len(), message.payload.len());
         let replaced = self.admit(&message, len, check)?;
         if seq != self.totals.last.seq + 1 {
@@ -83,8 +66,11 @@ impl FileStore {
         };
         self.append_record(&record)?;
 
-        let held = self.account_message(&record, len, message.ttl);
-        self.sources.record(message.header, Timestamp::from_nanos(timestamp));
+        let block = self.blocks.back_mut().expect("the record was appended to it");
+        block.count_message(&record, len, message.ttl);
+        self.totals.add_message(Mark { seq, timestamp }, len);
+        let held = self.subjects.add_message(message.subject, seq, block.index);
+        self.sources.positions_mut().record(message.header, Timestamp::from_nanos(timestamp));
         self.effects
             .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes: len });
         self.expiry.on_stored(
@@ -103,7 +89,7 @@ impl FileStore {
             self.enforce_per_subject_on(message.subject, held)
         };
         let enforced = enforced.and_then(|()| self.enforce_stream_limits());
-        self.defer_if_unreadable(enforced)?;
+        self.overdue_limits.defer_if_unreadable(&mut self.effects, enforced)?;
         if self.displacements.has_unrecorded && !self.maintenance.displaced.is_empty() {
             // The message is stored regardless. A later call reports the write error.
             let _ = self.record_displacements(had_unrecorded);
@@ -123,63 +109,6 @@ impl FileStore {
         })
     }
 
-    /// Returns the sequence for the next record. `sequence` is the caller's choice, or 0 if the
-    /// caller has none.
-    fn next_sequence(&self, sequence: u64) -> StoreResult<u64> {
-        let next = self.totals.last.seq.saturating_add(1);
-        if sequence != 0 && sequence != next {
-            return Err(StoreError::SequenceMismatch);
-        }
-        if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
-    }
-
-    /// Adds an appended message to the totals of the block and the stream. Returns the previous
-    /// state of the message's subject.
-    fn account_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) -> HeldBefore {
-        let mark = Mark { seq: record.seq, timestamp: record.timestamp };
-        let block = self.blocks.back_mut().expect("the record was appended to it");
-        if block.raw_len == len {
-            block.file_first = record.seq;
-        }
-        block.file_first = block.file_first.min(record.seq);
-        if block.is_empty() {
-            block.first = mark;
-        } else if record.seq > block.last.seq + 1 {
-            block.deleted.insert_range(block.last.seq + 1..=record.seq - 1);
-        }
-        block.last = mark;
-        block.messages += 1;
-        block.bytes += len;
-
-        if matches!(ttl, MessageTtl::Seconds(_)) {
-            block.ttls += 1;
-        }
-        if !record.header.is_empty() && headers::has_value(record.header, headers::SCHEDULE) {
-            block.schedules += 1;
-        }
-        let index = block.index;
-
-        if self.totals.messages == 0 {
-            self.totals.first = mark;
-        }
-        self.totals.messages += 1;
-        self.totals.bytes += len;
-        self.totals.last = mark;
-
-        if !record.subject.is_empty() {
-            let fresh =
-                SubjectInfo { total: 0, first_block: index, last_block: index, last: record.seq };
-            if let Some((info, _)) = self.subjects.entry_or_insert_with(record.subject, || fresh) {
-                let held = HeldBefore { messages: info.total, last: info.last };
-                info.total += 1;
-                info.last_block = index;
-                info.last = record.seq;
-                return held;
-            }
-        }
-        HeldBefore::default()
-    }
-
     /// Skips a sequence. The skip's timestamp becomes the last timestamp of its block, so it must
     /// not be earlier than a message's timestamp. Otherwise a search by time would miss the block.
     pub(super) fn skip_one(
@@ -189,14 +118,13 @@ impl FileStore {
         now: Timestamp,
     ) -> StoreResult<u64> {
         self.writable()?;
-        let seq = self.next_sequence(sequence)?;
+        let seq = self.totals.next_sequence(sequence)?;
         let last_time = self.totals.last.timestamp;
         let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
         if dates_last && sequence == 0 {
             self.roll_if_earlier(timestamp)?;
         }
-        self.append_record(&NewRecord::skip(seq, timestamp))?;
-        self.account_skips(seq, timestamp);
+        self.append_skip(Mark { seq, timestamp })?;
         Ok(seq)
     }
 
@@ -208,7 +136,7 @@ impl FileStore {
         now: Timestamp,
     ) -> StoreResult<()> {
         self.writable()?;
-        let first = self.next_sequence(sequence)?;
+        let first = self.totals.next_sequence(sequence)?;
         if count == 0 {
             return Ok(());
         }
@@ -223,34 +151,23 @@ impl FileStore {
 
         let last_time = self.totals.last.timestamp;
         let timestamp = if last_time == 0 { now.nanos() } else { last_time };
-        self.append_record(&NewRecord::skip(last, timestamp))?;
-        self.account_skips(last, timestamp);
+        self.append_skip(Mark { seq: last, timestamp })?;
         Ok(())
     }
 
-    fn account_skips(&mut self, last: u64, timestamp: i64) {
-        let mark = Mark { seq: last, timestamp };
-        let block = self.blocks.back_mut().expect("the record was appended to it");
-        block.file_first = block.file_first.min(last);
-        if block.is_empty() {
-            block.last = mark;
-            block.set_empty();
-        } else {
-            block.deleted.insert_range(block.last.seq + 1..=last);
-            block.last = mark;
-        }
-        self.totals.last = mark;
-        if self.totals.messages == 0 {
-            let seq = last + 1;
-            self.totals.first = Mark { seq, timestamp: Timestamp::ZERO.nanos() };
-        }
+    /// Appends a record that skips all sequences up to `last`.
+    fn append_skip(&mut self, last: Mark) -> StoreResult<()> {
+        self.append_record(&NewRecord::skip(last.seq, last.timestamp))?;
+        self.blocks.back_mut().expect("the record was appended to it").count_skip(last);
+        self.totals.skip_to(last);
         self.index.mark_stale();
+        Ok(())
     }
 
     /// Writes a tombstone for a sequence to the last block.
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
-        if self.repeats_indexed_tail(&record) {
+        if self.index.repeats_tail(&self.blocks, &record) {
             // The index would look up to date, and recovery would miss the records between the two
             // copies.
             self.drop_index_file()?;
@@ -258,7 +175,7 @@ impl FileStore {
         }
         self.append_record(&record)?;
         let last = self.blocks.len() - 1;
-        if let Some(target) = self.earlier_block_of(seq, last).map(|block| block.index) {
+        if let Some(target) = self.blocks.earlier_block_of(seq, last).map(|block| block.index) {
             self.reclaimer.pin(self.blocks[last].index, target, 1);
         }
         Ok(())
@@ -267,19 +184,9 @@ impl FileStore {
     /// Returns whether [`FileStore::append_tombstone`] would wait for a sync.
     pub(super) fn tombstone_waits(&self, seq: u64, timestamp: i64) -> bool {
         let record = NewRecord::tombstone(seq, timestamp);
-        self.repeats_indexed_tail(&record)
-            || (self.missing_key().is_some() && !self.last_block_takes(record.encoded_len()))
-    }
-
-    /// Whether a record is identical to the one that marks the end of the last block in an index
-    /// file. Only tombstones can be written twice.
-    fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {
-        if self.index.tails().is_empty() {
-            return false;
-        }
-        let Some(block) = self.blocks.back() else { return false };
-        let encoded = record.encode(&mut Vec::new(), &block.hash);
-        encoded.is_some_and(|checksum| self.index.tails().contains(&checksum))
+        self.index.repeats_tail(&self.blocks, &record)
+            || (self.maintenance.missing_key(&self.keys, &self.blocks).is_some()
+                && !self.last_block_takes(record.encoded_len()))
     }
 
     /// Encodes a record into the last block, rolling it when it is full.
@@ -321,27 +228,9 @@ impl FileStore {
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
         if !self.last_block_takes(len) {
             self.roll()?;
-            self.adapt_block_size();
+            self.block_size.adapt(&self.blocks, self.now);
         }
         Ok(())
-    }
-
-    /// Adapts the size of the smallest blocks to the stream's traffic. Replacing a block costs
-    /// several syncs, so a busy stream with a small `max_bytes` gets larger blocks, whereas a quiet
-    /// one keeps little garbage on the disk.
-    fn adapt_block_size(&mut self) {
-        let Some(filled_at) = &mut self.filled_at else { return };
-        let is_busy = self.now.abs_diff(std::mem::replace(filled_at, self.now)) < BUSY_FILL_NANOS;
-        let has_dropped = self.blocks.front().is_some_and(|first| first.index > 1);
-        let size = if is_busy && has_dropped { self.block_size * 2 } else { self.block_size / 2 };
-        self.block_size = size.clamp(MIN_BLOCK_SIZE, MAX_ADAPTED_BLOCK_SIZE);
-    }
-
-    /// Whether the last block has grown for traffic that has ended, or in an earlier process.
-    pub(super) fn has_oversized_block(&self) -> bool {
-        let Some((last, filled_at)) = self.blocks.back().zip(self.filled_at) else { return false };
-        let is_quiet = self.now.abs_diff(filled_at) >= QUIET_NANOS;
-        last.raw_len > MIN_BLOCK_SIZE && (is_quiet || self.block_size == MIN_BLOCK_SIZE)
     }
 
     /// Starts a new last block if the clock was set back. A search by time assumes that a block's
@@ -358,9 +247,9 @@ impl FileStore {
     /// and the header that a source adds after that check.
     pub(super) fn last_block_takes(&self, len: u64) -> bool {
         self.blocks.back().is_some_and(|block| {
-            fits(block, len, self.block_size)
+            fits(block, len, self.block_size.get())
                 || (self.must_sync_before(len)
-                    && fits(block, len, self.block_size + self.block_size / 8))
+                    && fits(block, len, self.block_size.get() + self.block_size.get() / 8))
         })
     }
 
@@ -372,7 +261,7 @@ impl FileStore {
             return false;
         }
         let mut blocks = self.blocks.iter().rev().peekable();
-        blocks.next_if(|last| fits(last, len, self.block_size));
+        blocks.next_if(|last| fits(last, len, self.block_size.get()));
         blocks.next().is_some_and(|preceding| !self.syncs.is_durable(preceding))
     }
 
@@ -417,48 +306,11 @@ impl FileStore {
     /// Creates the files of a new block.
     fn create_block(&mut self, index: u32) -> StoreResult<Block> {
         self.settle_purge()?;
-        let dir = self.paths.msgs.clone();
+        let dir = self.files.paths().msgs.clone();
         let ahead = self.maintenance.next_key.take().filter(|next| next.index == index);
         self.create_block_in(&dir, index, "blk", ahead.and_then(|next| next.key))
             // A transient error has changed nothing, so the store does not fail.
             .map_err(|error| if error.is_passing() { error } else { self.fail(error) })
-    }
-
-    /// Writes and syncs the key file of a new block in `dir`, if the store is encrypted.
-    pub(super) fn create_key_in(
-        &mut self,
-        dir: &std::path::Path,
-        index: u32,
-    ) -> StoreResult<Option<AssetKey>> {
-        let Some((key, file)) = self.generate_key(index) else { return Ok(None) };
-        let path = dir.join(format!("{index}.key"));
-        self.write_key_file(&path, &file)?;
-        Ok(Some(key))
-    }
-
-    /// Returns a key for a new block and the content of its key file, or `None` if the store is not
-    /// encrypted.
-    pub(super) fn generate_key(&mut self, index: u32) -> Option<(AssetKey, Vec<u8>)> {
-        let context = format!("{}:{index}", self.config.name);
-        let random = &mut self.random;
-        Some(self.encryption.as_ref()?.generate(&context, &mut |bytes| random.fill(bytes)))
-    }
-
-    /// Writes a key file atomically with respect to power loss, because a Go server cannot open a
-    /// store with an empty key file.
-    pub(super) fn write_key_file(
-        &mut self,
-        path: &std::path::Path,
-        file: &[u8],
-    ) -> StoreResult<()> {
-        let written = if self.is_temporary {
-            write_new(self.disk.as_ref(), path, file).inspect(|()| {
-                self.syncs.first_steps().sync_named(self.disk.clone(), path.to_owned())
-            })
-        } else {
-            self.disk.write_atomic(path, file, Durability::Lazy)
-        };
-        written.map_err(|error| disk_error("write", path, &error))
     }
 
     /// Creates the files of a new block in `dir`. The block's file name ends with `suffix`. `key`
@@ -471,12 +323,18 @@ impl FileStore {
         key: Option<AssetKey>,
     ) -> StoreResult<Block> {
         let key = match key {
-            None => self.create_key_in(dir, index)?,
+            None => self.keys.create_key_in(
+                &self.files,
+                &mut self.syncs,
+                &self.config.name,
+                dir,
+                index,
+            )?,
             key => key,
         };
         let path = dir.join(format!("{index}.{suffix}"));
         let mut block = Block::new(index, self.hash_for_block(index), key, self.totals.last);
-        match self.disk.open(&path, OpenMode::CreateTruncate) {
+        match self.files.disk().open(&path, OpenMode::CreateTruncate) {
             Ok(file) => block.file = Some(Arc::from(file)),
             Err(error) => {
                 return Err(match disk_error("create", &path, &error) {
@@ -504,20 +362,20 @@ impl FileStore {
 
         if block.file.is_none() {
             self.settle_purge()?;
-            self.record_new_file();
+            self.syncs.record_new_file(&self.files, &self.blocks);
         }
         self.check_linked()?;
 
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
         self.cache.record_write(block, self.now);
-        let path = self.paths.block(block.index);
-        let mut written = write_pending(self.disk.as_ref(), &path, block);
+        let path = self.files.paths().block(block.index);
+        let mut written = write_pending(self.files.disk().as_ref(), &path, block);
         if written.as_ref().is_err_and(is_full) && !makes_room {
             return Ok(false);
         }
         if written.as_ref().is_err_and(is_full) && self.unlink_early()? {
             let block = self.blocks.back_mut().expect("the last block is never dropped");
-            written = write_pending(self.disk.as_ref(), &path, block);
+            written = write_pending(self.files.disk().as_ref(), &path, block);
         }
 
         if written.as_ref().is_err_and(is_full) && self.erase_instead()? {
@@ -541,31 +399,20 @@ impl FileStore {
 
         let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
         let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
-        let path = self.paths.block(block.index);
+        let path = self.files.paths().block(block.index);
         // Some file systems do not count links, and a purge moves its block into place only when
         // the purge ends.
-        if self.syncs.is_purging() || self.has_file(&path) != Ok(false) {
+        if self.syncs.is_purging() || self.files.has_file(&path) != Ok(false) {
             return Ok(());
         }
         let error = std::io::Error::other("the file was deleted while in use");
         Err(self.fail(disk_error("write", &path, &error)))
     }
 
-    /// Records that the file of a block that was started on a full disk is about to be created.
-    pub(super) fn record_new_file(&mut self) {
-        // If the check fails, the directory is synced again to be safe.
-        let is_new = |block: &Block| {
-            block.written == 0 && self.has_file(&self.paths.block(block.index)) != Ok(true)
-        };
-        if self.blocks.back().is_some_and(is_new) {
-            self.syncs.names_changed();
-        }
-    }
-
     /// Removes the index file, which is about to become stale.
     pub(super) fn drop_index_file(&mut self) -> StoreResult<()> {
         if self.index.is_on_disk() {
-            let path = self.paths.index_db();
+            let path = self.files.paths().index_db();
             self.remove_file(&path)?;
             self.index.removed();
             self.syncs.names_changed();

@@ -14,19 +14,22 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::cache::BlockUse;
+use super::cold::index_search::BlockSearch;
+use super::cold::point_read::Marks;
 use super::encryption::AssetKey;
-use super::index_search::BlockSearch;
 use super::message_table::{MessageTable, Outline};
-use super::point_read::Marks;
 use super::record::{
     Checksum, NamedHash, NewRecord, RawRecord, RecordError, RecordKind, RecordRun,
     trailing_checksum,
 };
 use super::scan::{ScanItem, scan_verified};
-use super::sketch::{self, Sketch, Wanted};
+use super::sketch;
+use super::sketch::{Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
 use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
+use jetstream_api::headers;
+use jetstream_api::types::MessageTtl;
 use jetstream_disk::DiskFile;
 use jetstream_util::work_counter;
 
@@ -371,6 +374,43 @@ impl Block {
         Some(len)
     }
 
+    /// Adds a message of `len` bytes, which was just appended, to the block's accounting.
+    #[inline]
+    pub(super) fn count_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) {
+        let mark = Mark { seq: record.seq, timestamp: record.timestamp };
+        if self.raw_len == len {
+            self.file_first = record.seq;
+        }
+        self.file_first = self.file_first.min(record.seq);
+        if self.is_empty() {
+            self.first = mark;
+        } else if record.seq > self.last.seq + 1 {
+            self.deleted.insert_range(self.last.seq + 1..=record.seq - 1);
+        }
+        self.last = mark;
+        self.messages += 1;
+        self.bytes += len;
+
+        if matches!(ttl, MessageTtl::Seconds(_)) {
+            self.ttls += 1;
+        }
+        if !record.header.is_empty() && headers::has_value(record.header, headers::SCHEDULE) {
+            self.schedules += 1;
+        }
+    }
+
+    /// Adds a skip of all sequences up to `last`, which was just appended, to the block's accounting.
+    pub(super) fn count_skip(&mut self, last: Mark) {
+        self.file_first = self.file_first.min(last.seq);
+        if self.is_empty() {
+            self.last = last;
+            self.set_empty();
+        } else {
+            self.deleted.insert_range(self.last.seq + 1..=last.seq);
+            self.last = last;
+        }
+    }
+
     /// Prepends `content`, the records from file offset `start` on, to the loaded records.
     /// `offsets` has the position of each live message in `content`. Returns `None` and changes
     /// nothing if the block would then lack a live message at or after the first message in
@@ -526,16 +566,16 @@ pub(super) struct Loaded {
 }
 
 /// Reads the subjects of live slots in order. Neighbouring records are usually in the same segment.
-struct Subjects<'a> {
+struct SlotSubjects<'a> {
     content: &'a Content,
     offsets: &'a [u32],
     piece: &'a [u8],
     piece_start: usize,
 }
 
-impl<'a> Subjects<'a> {
-    fn of(content: &'a Content, offsets: &'a [u32]) -> Subjects<'a> {
-        Subjects { content, offsets, piece: &[], piece_start: 0 }
+impl<'a> SlotSubjects<'a> {
+    fn of(content: &'a Content, offsets: &'a [u32]) -> SlotSubjects<'a> {
+        SlotSubjects { content, offsets, piece: &[], piece_start: 0 }
     }
 
     fn at(&mut self, slot: usize) -> Option<&'a [u8]> {
@@ -876,7 +916,7 @@ impl Loaded {
     /// Calls `visit` with each live sequence from `from` on and its subject, in ascending order,
     /// until `visit` returns `false`.
     pub(super) fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
-        let mut subjects = Subjects::of(&self.content, &self.offsets);
+        let mut subjects = SlotSubjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
             let Some(subject) = subjects.at(slot) else { continue };
             self.looked_at += 1;
@@ -895,7 +935,7 @@ impl Loaded {
         wanted: &Wanted,
         matches: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
-        let mut subjects = Subjects::of(&self.content, &self.offsets);
+        let mut subjects = SlotSubjects::of(&self.content, &self.offsets);
         let unknown = || vec![sketch::UNKNOWN; self.offsets.len()];
         let sketches = self.sketches.get_or_insert_with(unknown);
         let start = usize::try_from(from.saturating_sub(self.base)).ok()?;

@@ -25,12 +25,14 @@ use std::ops::Range;
 
 use xxhash_rust::xxh64::xxh64;
 
-use super::FileStore;
 use super::block::Block;
-use super::point_read::{COST_OF_SEEK, Marks};
+use super::cold::point_read::{COST_OF_SEEK, Marks};
 use super::record::{CHECKSUM_LEN, Checksum};
+use super::store_files::StoreFiles;
 use super::summary::SubjectGroups;
-use super::summary_file::{self, corrupt};
+use super::summary_file;
+use super::summary_file::corrupt;
+use crate::read_budget::ReadMeter;
 use jetstream_disk::{DiskFile, OpenMode};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 use jetstream_util::work_counter;
@@ -329,7 +331,8 @@ pub(super) struct IndexEntry<'a> {
 /// Reads the pages of one index. Its methods return `None` if a page is unreadable or invalid, or
 /// if a quick read gives up.
 pub(super) struct IndexReader<'a> {
-    pub store: &'a FileStore,
+    files: &'a StoreFiles,
+    meter: &'a ReadMeter,
     pub block: &'a Block,
     pub index: &'a BlockIndex,
     file: OnceCell<Option<Box<dyn DiskFile>>>,
@@ -338,9 +341,14 @@ pub(super) struct IndexReader<'a> {
 }
 
 impl<'a> IndexReader<'a> {
-    pub(super) fn new(store: &'a FileStore, block: &'a Block, index: &'a BlockIndex) -> Self {
+    pub(super) fn new(
+        files: &'a StoreFiles,
+        meter: &'a ReadMeter,
+        block: &'a Block,
+        index: &'a BlockIndex,
+    ) -> Self {
         let (file, cost, error) = Default::default();
-        IndexReader { store, block, index, file, cost, error }
+        IndexReader { files, meter, block, index, file, cost, error }
     }
 
     /// Returns the reason why a method returned `None`. Does not apply if a quick read gave up.
@@ -419,7 +427,7 @@ impl<'a> IndexReader<'a> {
                 Cow::Borrowed(pages.get(start as usize..(start + len) as usize)?)
             }
             Pages::File(offset) => {
-                let FileStore { disk, paths, meter, .. } = self.store;
+                let (disk, paths, meter) = (self.files.disk(), self.files.paths(), self.meter);
                 // Later extents are close to the first extent, so seeking to them is cheaper.
                 let seek = if self.file.get().is_some() { COST_OF_SEEK / 16 } else { COST_OF_SEEK };
                 meter.spend(seek).ok()?;
@@ -436,7 +444,7 @@ impl<'a> IndexReader<'a> {
     fn pay_for(&self, content: Cow<'a, [u8]>) -> Option<Cow<'a, [u8]>> {
         let cost = content.len() as u64 * COST_OF_BYTE;
         self.cost.set(self.cost.get() + cost);
-        self.store.meter.spend(cost).ok()?;
+        self.meter.spend(cost).ok()?;
         Some(content)
     }
 }

@@ -1,8 +1,8 @@
 //! Rebuilds a block's accounting from its bytes.
 
 use super::block::{Block, MAX_SPAN, Mark};
+use super::cold::point_read::Marks;
 use super::message_table::Outline;
-use super::point_read::Marks;
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
 use super::scan::{ScanItem, scan_verified};
 use jetstream_api::headers;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use super::FileStore;
 use super::block::{Block, SpareTails};
-use super::point_read::{ColdRecord, Marks};
+use super::cold::point_read::{ColdRecord, Marks};
 use super::readahead::{Window, Windows};
 use crate::memory_budget::{MemoryBudget, Purpose};
 use jetstream_util::clock::ClockStep;
@@ -490,14 +490,18 @@ impl BlockCache {
 impl FileStore {
     /// Implements [`crate::Store::release_memory`].
     pub(super) fn release_for_round(&mut self) {
-        self.release_directories();
+        self.cold().release_directories();
         self.cache.count(&self.blocks);
         // In a round, the reader that a block was loaded for may not have had its turn yet.
         let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
-        let missed = self.cache.activity.missed_block.take().filter(|_| is_in_round);
+        let missed = self.cache.activity.missed_block.take();
         // A RAFT log is read only when a member catches up.
         let allowance = if self.is_log { 0 } else { self.cache.allowance() };
-        let keep = missed.filter(|_| allowance > 0).and_then(|it| self.position_of_block(it));
+        let keep = if is_in_round && allowance > 0 {
+            missed.and_then(|index| self.blocks.position_of_block(index))
+        } else {
+            None
+        };
         self.release_to(allowance, keep);
     }
 

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::FileStore;
-use super::block::Block;
 use super::encryption::AssetKey;
 use super::files::read_block;
 use super::lookup::message_of;
 use super::record::{NamedHash, RawRecord, RecordKind};
 use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
+use super::store_files::kept_path;
 use crate::error::{StoreError, StoreResult};
 use crate::frozen::{Frozen, FrozenMessages};
 use crate::message::StoredMessage;
@@ -160,16 +160,20 @@ impl FileStore {
         // A failed backup may be repeated before the maintenance has run.
         self.scrub_suspect();
 
-        let are_kept = self.link_blocks(place, after).is_ok();
+        let are_kept = self.files.link_blocks(&self.blocks, place, after).is_ok();
         if !are_kept {
             // Remove the links made so far.
-            let _ = jetstream_disk::remove_dir_if_exists(self.disk.as_ref(), place);
+            let _ = jetstream_disk::remove_dir_if_exists(self.files.disk().as_ref(), place);
         }
 
         let blocks = self.blocks.iter().filter(|block| !block.is_empty());
         let blocks = blocks.map(|block| FrozenBlock {
             index: block.index,
-            path: if are_kept { kept_path(place, block) } else { self.paths.block(block.index) },
+            path: if are_kept {
+                kept_path(place, block)
+            } else {
+                self.files.paths().block(block.index)
+            },
             key: block.key.clone(),
             hash: block.hash.clone(),
             first: block.first.seq,
@@ -178,29 +182,17 @@ impl FileStore {
             live_messages: block.messages,
         });
 
-        let disk = self.disk.clone();
+        let disk = self.files.disk().clone();
         let messages = VecDeque::new();
         let suspects = self.maintenance.suspects.clone();
         let blocks = blocks.collect();
         let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects };
-        let sources = self.sources.export();
+        let sources = self.sources.positions().export();
         Ok(Frozen {
             state: self.state_without_lists(),
             sources,
-            epochs: self.epochs.record.clone(),
+            epochs: self.epochs.record(),
             messages: Box::new(frozen),
         })
     }
-
-    fn link_blocks(&self, place: &Path, after: u64) -> std::io::Result<()> {
-        self.disk.create_dir_all(place)?;
-        let mut blocks = self.blocks.iter().filter(|it| !it.is_empty() && it.last.seq > after);
-        blocks.try_for_each(|block| {
-            self.disk.hard_link(&self.paths.block(block.index), &kept_path(place, block))
-        })
-    }
-}
-
-fn kept_path(place: &Path, block: &Block) -> PathBuf {
-    place.join(format!("{}.blk", block.index))
 }

@@ -6,12 +6,9 @@
 
 use super::FileStore;
 use super::block::{Block, Mark};
-use super::meta::MIN_BLOCK_SIZE;
-use super::purge::each_record;
-use super::reclaimer::{Scope, Tombstones, URGENT_BYTES};
-use super::record::{DEPENDENT_TIME, NewRecord, RecordKind};
+use super::kept_records::KeptRecords;
+use super::reclaimer::Scope;
 use crate::error::{StoreError, StoreResult};
-use jetstream_util::work_counter;
 
 /// The maximum number of block bytes that one tick reads before the store is returned to the
 /// stream.
@@ -20,30 +17,7 @@ const BYTES_PER_TICK: u64 = 32 << 20;
 /// syncs.
 const MIN_BYTES_PER_BLOCK: u64 = 1 << 20;
 
-/// The records of a block that a rewrite keeps.
-#[derive(Default)]
-struct KeptRecords {
-    content: Vec<u8>,
-    /// A skip record marks where the block ends.
-    ends_in_skip: bool,
-    /// Whether the block has no other records, so that a rewrite would remove nothing.
-    is_everything: bool,
-}
-
 impl FileStore {
-    /// The block before `position` whose file may have a record of `seq`.
-    pub(super) fn earlier_block_of(&self, seq: u64, position: usize) -> Option<&Block> {
-        let found = self.position_at_or_after(seq);
-        self.blocks.get(found).filter(|block| found < position && block.file_first <= seq)
-    }
-
-    /// Requests a pass if any block is worth a rewrite.
-    pub(super) fn look_for_garbage(&mut self) {
-        if self.is_last_worth_closing() || self.next_to_compact(0, Scope::All).is_some() {
-            self.reclaimer.request(Scope::All);
-        }
-    }
-
     /// Continues the requested pass, if that is due.
     pub(super) fn reclaim(&mut self, now: i64) -> StoreResult<()> {
         let Some((_, scope)) = self.reclaimer.next_pass(now).filter(|(due, _)| *due <= now) else {
@@ -67,7 +41,7 @@ impl FileStore {
             return Err(error);
         }
         if !matches!(error, StoreError::NoSpace(_) | StoreError::Exhausted(_)) {
-            self.warn(format!("Could not compact a message block: {error}"));
+            self.effects.warn(format!("Could not compact a message block: {error}"));
         }
         Ok(())
     }
@@ -77,21 +51,25 @@ impl FileStore {
     fn compact_blocks(&mut self, scope: Scope) -> StoreResult<bool> {
         self.unlink_unneeded()?;
         let mut outcome = Ok(());
-        if scope == Scope::All && self.is_last_worth_closing() {
+        if scope == Scope::All
+            && self.reclaimer.is_last_worth_closing(&self.blocks, &self.block_size, self.now)
+        {
             self.index.mark_stale();
             outcome = self.roll();
             self.unlink_unneeded()?;
         }
 
         let mut spent = 0;
-        while let Some(position) = self.next_to_compact(self.reclaimer.lowest_untried(), scope) {
+        while let Some(position) =
+            self.reclaimer.next_to_compact(&self.blocks, self.reclaimer.lowest_untried(), scope)
+        {
             self.writable()?;
             if spent >= BYTES_PER_TICK {
                 return Ok(false);
             }
 
             let Block { index, raw_len, bytes, .. } = self.blocks[position];
-            let compacted = self.check_room_for(bytes).and_then(|()| {
+            let compacted = self.files.check_room_for(bytes).and_then(|()| {
                 spent += raw_len.max(MIN_BYTES_PER_BLOCK);
                 self.compact_block(position, scope)
             });
@@ -105,26 +83,6 @@ impl FileStore {
             }
         }
         outcome.map(|()| true)
-    }
-
-    fn is_last_worth_closing(&self) -> bool {
-        let tolerated = if self.has_oversized_block() { MIN_BLOCK_SIZE } else { URGENT_BYTES };
-        self.blocks.back().is_some_and(|last| self.reclaimer.is_worth_closing(last, tolerated))
-    }
-
-    /// The position of the first block from number `lowest` on that is worth a rewrite.
-    fn next_to_compact(&self, lowest: u32, scope: Scope) -> Option<usize> {
-        let start = self.blocks.partition_point(|block| block.index < lowest);
-        (start..self.blocks.len().saturating_sub(1))
-            .find(|position| self.reclaimer.is_worth_rewriting(&self.blocks[*position], scope))
-    }
-
-    /// Fails if a rewrite would only take the last free bytes from other writers.
-    fn check_room_for(&self, bytes: u64) -> StoreResult<()> {
-        match self.disk.free_bytes(&self.paths.dir) {
-            Some(free) if free < bytes => Err(StoreError::NoSpace("no room to compact".into())),
-            _ => Ok(()),
-        }
     }
 
     pub(super) fn unlink_unneeded(&mut self) -> StoreResult<()> {
@@ -143,8 +101,9 @@ impl FileStore {
         let kept = self.read_kept(position)?;
 
         let block = &self.blocks[position];
-        let stays = !block.is_empty() || self.has_needed_tombstones(position);
-        if kept.is_everything {
+        let stays =
+            !block.is_empty() || self.reclaimer.has_needed_tombstones(&self.blocks, position);
+        if kept.is_everything() {
             self.reclaimer.record_clean(block);
         } else if stays && self.reclaimer.is_worth_rewriting(block, scope) {
             self.write_kept(position, kept)?;
@@ -176,57 +135,14 @@ impl FileStore {
         }
         let content = self.blocks[position].content()?;
 
-        let block = &self.blocks[position];
-        let last = self.totals.last;
-        let mut kept = KeptRecords::default();
-        let mut tombstones = Tombstones::new();
-        let mut previous = 0;
-        let mut had_last = false;
-        let mut keeps_last = false;
-        each_record(&content, &block.hash, |raw, bytes| {
-            work_counter::count(1);
-            had_last |= raw.seq == last.seq;
-            // Tombstones and skips are re-encoded, because a record that has overwritten a message
-            // is as long as that message.
-            match raw.kind {
-                RecordKind::Message => {
-                    let is_repeated = raw.seq <= previous;
-                    previous = previous.max(raw.seq);
-                    if is_repeated || !block.is_live(raw.seq) {
-                        return;
-                    }
-                    kept.content.extend_from_slice(bytes);
-                    keeps_last |= raw.seq == last.seq;
-                }
-                RecordKind::Tombstone => {
-                    let Some(target) = self.earlier_block_of(raw.seq, position) else { return };
-                    if !self.reclaimer.is_pinned_by(block.index, target) {
-                        return;
-                    }
-                    *tombstones.entry(target.index).or_default() += 1;
-                    // The message on which the tombstone depended is durable now. Corruption of the
-                    // record that precedes the tombstone in the new file must not void it.
-                    let is_dependent = raw.timestamp == DEPENDENT_TIME;
-                    let time = if is_dependent { target.last.timestamp } else { raw.timestamp };
-                    let tombstone = NewRecord::tombstone(raw.seq, time);
-                    tombstone.encode(&mut kept.content, &block.hash);
-                    keeps_last |= raw.seq == last.seq;
-                }
-                RecordKind::Erased if raw.seq == block.last.seq && !block.is_live(raw.seq) => {
-                    NewRecord::skip(raw.seq, raw.timestamp).encode(&mut kept.content, &block.hash);
-                    kept.ends_in_skip = true;
-                    keeps_last |= raw.seq == last.seq && raw.timestamp == last.timestamp;
-                }
-                RecordKind::Erased => {}
-            }
-        });
-
-        if had_last && !keeps_last {
-            // Otherwise the stream might reuse its last sequence after a restart.
-            NewRecord::tombstone(last.seq, last.timestamp).encode(&mut kept.content, &block.hash);
-        }
-        kept.is_everything = kept.content == content;
-        self.reclaimer.record_read(block.index, &tombstones);
+        let kept = KeptRecords::select(
+            &self.blocks,
+            &self.reclaimer,
+            position,
+            &content,
+            self.totals.last,
+        );
+        self.reclaimer.record_read(self.blocks[position].index, kept.tombstones());
         Ok(kept)
     }
 
@@ -236,10 +152,11 @@ impl FileStore {
         self.drop_index_file()?;
         self.index.mark_stale();
         let is_last = position + 1 == self.blocks.len();
-        self.rewrite_block(position, kept.content, !is_last)?;
+        let ends_in_skip = kept.ends_in_skip();
+        self.rewrite_block(position, kept.into_content(), !is_last)?;
 
         let block = &mut self.blocks[position];
-        if !is_last && !kept.ends_in_skip {
+        if !is_last && !ends_in_skip {
             pull_back_last(block);
         }
         block.file_first = block.first.seq;

@@ -1,18 +1,18 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
-use super::index_search::Prepared;
+use super::cold::index_search::Prepared;
 use super::last_sequences::SubjectEntry;
 use super::lookup::{Candidate, LOADED_DISCOUNT, MAX_REQUESTED, visit_matches};
 use super::remove::LAST_BLOCK_IS_BOUND;
+use super::subjects::Subjects;
 use super::{FileStore, SubjectInfo};
-use crate::deletes::{DeleteBlock, ReplicatedState};
+use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, ReadMeter};
 use crate::{MAX_DELETED_LISTED, Pending};
-use jetstream_api::types::{LostStreamData, SimpleState, StreamSequence, StreamState};
-use sublist::stree::SubjectTree;
+use jetstream_api::types::{SimpleState, StreamSequence, StreamState};
 
 impl FileStore {
     /// The count and the first and last sequence of the matches at or after `start`.
@@ -54,12 +54,12 @@ impl FileStore {
         // A consumer that is nearly caught up counts again after each purge and rollup.
         let is_near_end = self.totals.last.seq.saturating_sub(start) < MAX_REQUESTED as u64;
         let mut candidates = if is_near_end {
-            let Some(few) = self.few_candidates(filter)? else {
+            let Some(few) = self.subjects.few_candidates(&self.meter, filter)? else {
                 return self.count_matches(start, filter);
             };
             few
         } else {
-            self.candidates(filter)?
+            self.subjects.candidates(&self.meter, filter)?
         };
         let total: u64 = candidates.iter().map(|one| one.total).sum();
         if start <= self.totals.first.seq || total == 0 {
@@ -70,7 +70,7 @@ impl FileStore {
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
 
-        let middle = self.position_at_or_after(start);
+        let middle = self.blocks.position_at_or_after(start);
         let Some(middle_block) = self.blocks.get(middle).map(|block| block.index) else {
             return Ok(0);
         };
@@ -113,7 +113,7 @@ impl FileStore {
     /// fewer messages to check than subjects that match the filter.
     fn count_matches(&mut self, start: u64, filter: &SubjectFilter) -> StoreResult<u64> {
         let mut count = 0;
-        for position in self.position_at_or_after(start)..self.blocks.len() {
+        for position in self.blocks.position_at_or_after(start)..self.blocks.len() {
             let block = &self.blocks[position];
             let messages = block.live_from(start);
             if messages == 0 {
@@ -165,18 +165,16 @@ impl FileStore {
         let prefix = filter.literal_prefix();
         let spans_middle =
             |info: &SubjectInfo| (info.first_block..=info.last_block).contains(&middle);
-        let is_candidate =
-            |meter: &ReadMeter, subjects: &SubjectTree<SubjectInfo>, subject: &[u8]| {
-                subject.starts_with(prefix)
-                    && meter.matches(filter, subject)
-                    && (index == middle || subjects.find(subject).is_some_and(spans_middle))
-            };
+        let is_candidate = |meter: &ReadMeter, subjects: &Subjects, subject: &[u8]| {
+            subject.starts_with(prefix)
+                && meter.matches(filter, subject)
+                && (index == middle || subjects.find(subject).is_some_and(spans_middle))
+        };
         let (len, was_loaded) = (block.raw_len, block.is_loaded());
-        if !was_loaded {
-            let is_counted = |store: &FileStore, subject: &[u8]| {
-                is_candidate(&store.meter, &store.subjects, subject)
-            };
-            let counted = self.count_in_index(position, (filter, candidates), start, is_counted)?;
+        if !was_loaded && let Some(block_index) = self.index_for_search(position)? {
+            let search = (filter, candidates);
+            let counted =
+                self.cold().count_in_index(position, &block_index, search, start, is_candidate)?;
             if let Some(count) = counted {
                 return Ok(count);
             }
@@ -240,7 +238,7 @@ impl FileStore {
         }
 
         let start_block =
-            self.blocks.get(self.position_at_or_after(start)).map_or(0, |block| block.index);
+            self.blocks.get(self.blocks.position_at_or_after(start)).map_or(0, |block| block.index);
         let mut total = 0;
         let mut undecided: Vec<SubjectEntry> = Vec::new();
         filter.visit(&self.subjects, |subject, info| {
@@ -263,7 +261,7 @@ impl FileStore {
         let mut state = self.state_without_lists();
         if state.num_deleted > 0 {
             let held = self.totals.first.seq..=self.totals.last.seq;
-            let blocks = self.delete_blocks();
+            let blocks = self.blocks.delete_blocks(&self.totals);
             let listed = blocks.iter().flat_map(DeleteBlock::iter).filter(|seq| held.contains(seq));
             state.deleted = listed.take(MAX_DELETED_LISTED).collect();
             state.deleted.sort_unstable();
@@ -271,54 +269,7 @@ impl FileStore {
                 state.num_deleted = state.deleted.len() as u64;
             }
         }
-        if !self.lost.is_empty() {
-            let sequences: Vec<u64> = self.lost.sequences.iter().copied().collect();
-            state.lost = Some(LostStreamData {
-                messages: (!sequences.is_empty()).then_some(sequences),
-                bytes: self.lost.bytes,
-            });
-        }
+        state.lost = self.lost.to_state();
         state
-    }
-
-    /// Returns the deleted sequences between the first and the last sequence. Gaps between blocks
-    /// become ranges, and deletes within blocks become sets.
-    pub(super) fn delete_blocks(&self) -> Vec<DeleteBlock> {
-        let mut found = Vec::new();
-        let mut previous = self.totals.first.seq.saturating_sub(1);
-        for block in self.blocks.iter().filter(|block| !block.is_empty()) {
-            if block.first.seq > previous + 1 {
-                found.push(DeleteBlock::Range {
-                    first: previous + 1,
-                    count: block.first.seq - previous - 1,
-                });
-            }
-            if !block.deleted.is_empty() {
-                found.push(DeleteBlock::Set(block.deleted.clone()));
-            }
-            previous = block.last.seq;
-        }
-        if previous < self.totals.last.seq && self.totals.messages > 0 {
-            found.push(DeleteBlock::Range {
-                first: previous + 1,
-                count: self.totals.last.seq - previous,
-            });
-        }
-        found
-    }
-
-    /// The binary state for replication.
-    pub(super) fn replicated_state(&self, failed: u64) -> Vec<u8> {
-        let totals = &self.totals;
-        ReplicatedState {
-            messages: totals.messages,
-            bytes: totals.bytes,
-            first: StreamSequence::new(totals.first.seq),
-            last: StreamSequence::new(totals.last.seq),
-            failed,
-            deleted: self.delete_blocks(),
-            ..ReplicatedState::default()
-        }
-        .encode()
     }
 }

@@ -3,14 +3,19 @@
 //! A changed record is part of the next sync, and goes through the journal with the messages of
 //! that sync.
 
-use super::FileStore;
-use super::files::disk_error;
-use crate::epochs::EpochRecord;
-use crate::error::StoreResult;
-use jetstream_disk::{Disk, DiskJob, Durability, SideFile};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+use super::effects::Effects;
+use super::files::disk_error;
+use super::index_state::IndexState;
+use super::source_file::SourceFile;
+use super::store_files::StoreFiles;
+use super::sync_order::SyncOrder;
+use crate::epochs::EpochRecord;
+use crate::error::StoreResult;
+use jetstream_disk::{Disk, DiskJob, Durability, SideFile};
 
 /// With less free space than this, a sync must not depend on writing the file, because the sync
 /// itself may be what frees space.
@@ -19,12 +24,12 @@ const NEEDED_ROOM: u64 = 1 << 20;
 /// The epoch record of a file store, and the progress of saving it.
 #[derive(Debug, Default)]
 pub(super) struct EpochFile {
-    pub(super) record: Option<Arc<EpochRecord>>,
+    record: Option<Arc<EpochRecord>>,
     /// Recovery has found that a Go server has used the store. A Go server does not keep the file
     /// up to date.
-    pub(super) is_outdated: bool,
+    is_outdated: bool,
     /// The record has changed, and no sync includes the change yet.
-    pub(super) is_changed: bool,
+    is_changed: bool,
     /// The latest sync includes the record.
     is_in_sync: bool,
     /// The latest sync may have lacked disk space for the record, so the next sync retries.
@@ -53,56 +58,77 @@ pub fn forget_stored_epochs(disk: &dyn Disk, dir: &Path) -> StoreResult<()> {
         .map_err(|error| disk_error("write", &path, &error))
 }
 
-impl FileStore {
+impl EpochFile {
+    pub(super) fn record(&self) -> Option<Arc<EpochRecord>> {
+        self.record.clone()
+    }
+
+    /// Whether the record has changed, and no sync includes the change yet.
+    pub(super) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Records that a Go server has used the store, so that [`EpochFile::recover`] does not trust the file.
+    pub(super) fn mark_outdated(&mut self) {
+        self.is_outdated = true;
+    }
+
     /// Reads the file. The epochs in a corrupt or outdated file are not trusted.
-    pub(super) fn recover_epochs(&mut self) -> StoreResult<()> {
-        let Some(file) = self.read_file(&SideFile::Epochs.path(&self.paths.dir))? else {
+    pub(super) fn recover(
+        &mut self,
+        files: &StoreFiles,
+        effects: &mut Effects,
+        index: &IndexState,
+        sources: &mut SourceFile,
+    ) -> StoreResult<()> {
+        let Some(file) = files.read_file(&SideFile::Epochs.path(&files.paths().dir))? else {
             return Ok(());
         };
-        let is_outdated = self.epochs.is_outdated || self.index.was_foreign;
+        let is_outdated = self.is_outdated || index.was_foreign;
         match decode(&file) {
             Ok(record) if is_outdated && record.has_epochs() => {
-                self.change_epochs(Arc::new(record.without_epochs()));
+                self.change(sources, Arc::new(record.without_epochs()));
             }
-            Ok(record) => self.epochs.record = Some(Arc::new(record)),
+            Ok(record) => self.record = Some(Arc::new(record)),
             Err(error) => {
-                self.warn(format!("Ignoring {}: {error}", SideFile::Epochs.name()));
-                self.change_epochs(Arc::default());
+                effects.warn(format!("Ignoring {}: {error}", SideFile::Epochs.name()));
+                self.change(sources, Arc::default());
             }
         }
         Ok(())
     }
 
-    pub(super) fn change_epochs(&mut self, record: Arc<EpochRecord>) {
+    /// Replaces the record. The next sync saves the new record.
+    pub(super) fn change(&mut self, sources: &mut SourceFile, record: Arc<EpochRecord>) {
         // A rewind begins and ends at a source's current position. After a crash, a rescan finds an
         // older position if the source's last message was dropped for lack of interest.
-        self.sources_unsaved |=
-            record.has_rewind() || self.epochs.record.as_ref().is_some_and(|it| it.has_rewind());
-        self.epochs.record = Some(record);
-        self.epochs.is_changed = true;
+        if record.has_rewind() || self.record.as_ref().is_some_and(|it| it.has_rewind()) {
+            sources.mark_unsaved();
+        }
+        self.record = Some(record);
+        self.is_changed = true;
     }
 
     /// Returns whether the record still needs a sync, or the sync that saves the record is still
     /// running.
-    pub(super) fn awaits_epochs(&self) -> bool {
-        self.epochs.is_changed || (self.epochs.is_in_sync && self.syncs.job().is_some())
+    pub(super) fn is_unsaved(&self, syncs: &SyncOrder) -> bool {
+        self.is_changed || (self.is_in_sync && syncs.job().is_some())
     }
 
     /// Adds the file to a sync, if the record has changed.
-    pub(super) fn save_epochs(&mut self, job: &mut DiskJob) {
-        let epochs = &mut self.epochs;
-        epochs.is_in_sync = std::mem::take(&mut epochs.is_changed);
-        let Some(record) = &epochs.record else { return };
-        if !epochs.is_in_sync && !epochs.lacked_room {
+    pub(super) fn save(&mut self, files: &StoreFiles, job: &mut DiskJob) {
+        self.is_in_sync = std::mem::take(&mut self.is_changed);
+        let Some(record) = &self.record else { return };
+        if !self.is_in_sync && !self.lacked_room {
             return;
         }
 
-        let (disk, dir) = (self.disk.clone(), self.paths.dir.clone());
+        let (disk, dir) = (files.disk().clone(), files.paths().dir.clone());
         let file = encode(record);
         let path = SideFile::Epochs.path(&dir);
         let needed = NEEDED_ROOM + file.len() as u64;
-        epochs.lacked_room = disk.free_bytes(&dir).is_some_and(|free| free < needed);
-        if epochs.lacked_room {
+        self.lacked_room = disk.free_bytes(&dir).is_some_and(|free| free < needed);
+        if self.lacked_room {
             job.replace_if_room(disk, path, file);
         } else {
             job.replace_together(disk, dir, vec![(path, file)]);

@@ -3,7 +3,13 @@
 use std::collections::HashMap;
 
 use super::FileStore;
+use super::block_list::BlockList;
+use super::effects::Effects;
 use super::remove::Removal;
+use super::store_files::StoreFiles;
+use super::subjects::Subjects;
+use super::sync_order::SyncOrder;
+use super::totals::Totals;
 use crate::age::{AgeExpiry, AgeRule, Aged, rule_cutoff};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
@@ -15,6 +21,7 @@ use crate::{NewMessage, StoreEffect};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::ttl;
 use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_disk::DiskJob;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 
@@ -27,6 +34,10 @@ const PROPOSAL_INTERVAL: i64 = 2_000_000_000;
 /// The maximum number of messages that one pass removes or proposes to remove. The next pass
 /// follows immediately and handles the rest.
 const MAX_PER_PASS: usize = 10_000;
+
+/// A longer `sched.db` is written only with the index file, because writing it would cost more than the
+/// block that is removed.
+const MAX_SAVED_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy)]
 struct Proposal {
@@ -182,7 +193,7 @@ impl Expiry {
     pub(super) fn arm(&mut self, config: &StreamConfig, now: Timestamp, oldest: Option<i64>) {
         // A sealed store tracks TTLs only to apply the expiries that are already in its log.
         let next_ttl =
-            self.ttls.as_ref().filter(|_| !config.sealed).and_then(TimeWheel::next_expiry);
+            if config.sealed { None } else { self.ttls.as_ref().and_then(TimeWheel::next_expiry) };
         if config.max_age <= 0 && next_ttl.is_none() {
             self.deadline = None;
             return;
@@ -217,6 +228,113 @@ impl Expiry {
     pub(super) fn disarm(&mut self) {
         self.deadline = None;
     }
+
+    /// Makes a new leader's first expiry pass due, if its followers may still have messages with
+    /// expired TTLs.
+    pub(super) fn arm_alignment(&mut self, config: &StreamConfig, totals: &Totals) {
+        let has_ttls = config.allow_msg_ttl && !config.sealed;
+        if has_ttls && !has_markers(config) && totals.last.seq > 0 {
+            let due = self.age.alignment_due().map(Timestamp::nanos);
+            self.deadline = due.or(self.deadline);
+        }
+    }
+
+    /// Returns whether the stream, rather than the store, decides about a message that expired at
+    /// `expiry`.
+    pub(super) fn leaves_to_stream(
+        &self,
+        config: &StreamConfig,
+        expiry: Timestamp,
+        now: Timestamp,
+    ) -> bool {
+        rule_cutoff(has_markers(config), self.proposes, now).is_none_or(|it| it < expiry)
+    }
+
+    /// Forgets the proposals for messages that no longer exist. A message that was removed with its
+    /// whole block would otherwise still count as proposed, and make another message look like the
+    /// last message of its subject.
+    pub(super) fn forget_proposals_of_absent(&mut self, blocks: &BlockList) {
+        let proposed = self.proposed.keys().copied();
+        let absent: Vec<u64> = proposed.filter(|seq| blocks.position_of(*seq).is_none()).collect();
+        for seq in absent {
+            self.forget_proposal(seq);
+        }
+    }
+
+    /// Asks the stream to remove an expired message, or to publish a marker if the message is the
+    /// last of its subject. Returns `false` if the same request was made recently.
+    pub(super) fn propose_removal(
+        &mut self,
+        config: &StreamConfig,
+        totals: &Totals,
+        subjects: &Subjects,
+        effects: &mut Effects,
+        message: &StoredMessage,
+        now: Timestamp,
+    ) -> bool {
+        let seq = message.sequence().get();
+        let subject = message.subject();
+        let held = subjects.find(subject).map_or(0, |info| info.total);
+        let pending = self.proposed_of_subject.get(subject).copied().unwrap_or(0);
+        let last = match self.proposed.get_mut(&seq) {
+            Some((_, proposal)) => {
+                if now.nanos() - proposal.at < PROPOSAL_INTERVAL {
+                    return false;
+                }
+                if proposal.last_of_subject && held > pending {
+                    proposal.last_of_subject = false;
+                }
+                proposal.at = now.nanos();
+                proposal.last_of_subject
+            }
+            None => {
+                let last = held.saturating_sub(pending) == 1;
+                let proposal = Proposal { at: now.nanos(), last_of_subject: last };
+                self.proposed.insert(seq, (subject.into(), proposal));
+                *self.proposed_of_subject.entry(subject.into()).or_default() += 1;
+                last
+            }
+        };
+
+        let marker_ttl = config.subject_delete_marker_ttl;
+        if last && marker_ttl > 0 && !ttl::is_delete_marker(message.header()) {
+            effects.push_back(marker_for(seq, subject, totals.last.seq, marker_ttl));
+        } else {
+            effects.push_back(StoreEffect::ProposeRemoval { sequence: StreamSequence::new(seq) });
+        }
+        true
+    }
+
+    /// Arms the expiry timer after opening, from the age of the oldest message.
+    pub(super) fn arm_after_open(
+        &mut self,
+        config: &StreamConfig,
+        totals: &Totals,
+        now: Timestamp,
+    ) {
+        let oldest = (config.max_age > 0 && totals.messages > 0).then(|| {
+            let age = now.nanos().saturating_sub(totals.first.timestamp);
+            config.max_age.saturating_sub(age).max(0)
+        });
+        self.disarm();
+        self.arm(config, now, oldest);
+    }
+
+    /// Adds `sched.db` to a sync, after the blocks, if a replay may soon miss a change.
+    pub(super) fn save_schedules(
+        &mut self,
+        files: &StoreFiles,
+        syncs: &SyncOrder,
+        totals: &Totals,
+        job: &mut DiskJob,
+    ) {
+        if (std::mem::take(&mut self.saves_schedules) || syncs.has_dropped())
+            && let Some(schedules) = &mut self.schedules
+            && let Some(content) = schedules.take_unsaved(totals.last.seq + 1, MAX_SAVED_BYTES)
+        {
+            job.replace_if_room(files.disk().clone(), files.paths().schedules_db(), content);
+        }
+    }
 }
 
 impl FileStore {
@@ -232,7 +350,7 @@ impl FileStore {
                     return Err(error);
                 }
                 // A failed read leaves the store as it was, and need not stop its writes.
-                self.warn(format!("Could not expire messages: {error}"));
+                self.effects.warn(format!("Could not expire messages: {error}"));
             }
         }
         let fires = self.expiry.schedules.as_ref().and_then(Schedules::next_deadline);
@@ -291,11 +409,20 @@ impl FileStore {
             }
 
             let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
-            if self.leaves_to_stream(expiry, now) {
+            if self.expiry.leaves_to_stream(&self.config, expiry, now) {
                 is_at_cursor = false;
                 waiting = true;
                 match self.read_message(seq, position) {
-                    Ok(message) => *left -= usize::from(self.propose_removal(&message, now)),
+                    Ok(message) => {
+                        *left -= usize::from(self.expiry.propose_removal(
+                            &self.config,
+                            &self.totals,
+                            &self.subjects,
+                            &mut self.effects,
+                            &message,
+                            now,
+                        ))
+                    }
                     Err(error) if error.is_io() => break,
                     Err(_) => {}
                 }
@@ -320,7 +447,8 @@ impl FileStore {
     /// that expires behind an older message needs a tombstone, or the limits would remove the older
     /// message in its place. On a full disk, expiry must still free space without that tombstone.
     fn remove_aged(&mut self, seq: u64) -> StoreResult<()> {
-        if seq > self.totals.first.seq && self.failed.is_none() && self.overdue_limits.is_none() {
+        if seq > self.totals.first.seq && self.failed.is_none() && !self.overdue_limits.is_overdue()
+        {
             match self.remove_one(seq, Removal::Request) {
                 Err(StoreError::NoSpace(_) | StoreError::Exhausted(_)) => {}
                 removed => return removed.map(drop),
@@ -371,7 +499,7 @@ impl FileStore {
         due.sort_unstable();
 
         for (seq, expiry) in due {
-            if self.position_of(seq).is_some() {
+            if self.blocks.position_of(seq).is_some() {
                 if seq > last {
                     continue;
                 }
@@ -388,73 +516,44 @@ impl FileStore {
         self.tidy()
     }
 
-    /// Makes a new leader's first expiry pass due, if its followers may still have messages with
-    /// expired TTLs.
-    pub(super) fn arm_alignment(&mut self) {
-        let has_ttls = self.config.allow_msg_ttl && !self.config.sealed;
-        if has_ttls && !self.has_markers() && self.totals.last.seq > 0 {
-            let due = self.expiry.age.alignment_due().map(Timestamp::nanos);
-            self.expiry.deadline = due.or(self.expiry.deadline);
-        }
-    }
-
-    fn has_markers(&self) -> bool {
-        self.config.subject_delete_marker_ttl > 0
-    }
-
     /// Removes the messages that expired while the store was closed, before any client can read
     /// them.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.has_markers() || self.expiry.age.rule() != AgeRule::Remove {
+        if has_markers(&self.config) || self.expiry.age.rule() != AgeRule::Remove {
             return Ok(());
         }
         self.expire_by_age(now, &mut { usize::MAX }).map(drop)
     }
 
-    /// Returns whether the stream, rather than the store, decides about a message that expired at
-    /// `expiry`.
-    fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        rule_cutoff(self.has_markers(), self.expiry.proposes, now).is_none_or(|it| it < expiry)
-    }
-
-    /// Forgets the proposals for messages that no longer exist. A message that was removed with its
-    /// whole block would otherwise still count as proposed, and make another message look like the
-    /// last message of its subject.
-    fn forget_proposals_of_absent(&mut self) {
-        let proposed = self.expiry.proposed.keys().copied();
-        let absent: Vec<u64> = proposed.filter(|seq| self.position_of(*seq).is_none()).collect();
-        for seq in absent {
-            self.expiry.forget_proposal(seq);
-        }
-    }
-
     /// The age and time-to-live pass.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
-        self.forget_proposals_of_absent();
+        self.expiry.forget_proposals_of_absent(&self.blocks);
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
         self.effects.extend(self.expiry.age.end_pass(left > 0, now));
         waiting |= self.expiry.age.waits_since().is_some();
 
-        let cutoff = rule_cutoff(self.has_markers(), self.expiry.proposes, now);
+        let cutoff = rule_cutoff(has_markers(&self.config), self.expiry.proposes, now);
         let last = self.totals.last.seq;
-        let due = match self.expiry.ttls.as_ref().filter(|_| !self.config.sealed) {
-            Some(wheel) => self.expiry.age.decide_ttls(wheel, last, cutoff, now, &mut self.effects),
-            None => Vec::new(),
+        let due = match &self.expiry.ttls {
+            Some(wheel) if !self.config.sealed => {
+                self.expiry.age.decide_ttls(wheel, last, cutoff, now, &mut self.effects)
+            }
+            _ => Vec::new(),
         };
         for (seq, expiry) in due {
             if left == 0 {
                 break;
             }
-            let Some(position) = self.position_of(seq) else {
+            let Some(position) = self.blocks.position_of(seq) else {
                 if let Some(wheel) = &mut self.expiry.ttls {
                     wheel.remove(seq, expiry);
                 }
                 continue;
             };
 
-            if !self.leaves_to_stream(expiry, now) {
+            if !self.expiry.leaves_to_stream(&self.config, expiry, now) {
                 self.remove_message(seq)?;
                 if let Some(wheel) = &mut self.expiry.ttls {
                     wheel.remove(seq, expiry);
@@ -464,7 +563,14 @@ impl FileStore {
             }
             if let Ok(message) = self.read_message(seq, position) {
                 waiting = true;
-                left -= usize::from(self.propose_removal(&message, now));
+                left -= usize::from(self.expiry.propose_removal(
+                    &self.config,
+                    &self.totals,
+                    &self.subjects,
+                    &mut self.effects,
+                    &message,
+                    now,
+                ));
             }
         }
         self.tidy()?;
@@ -483,43 +589,6 @@ impl FileStore {
         }
         self.expiry.arm(&self.config, now, oldest);
         Ok(())
-    }
-
-    /// Asks the stream to remove an expired message, or to publish a marker if the message is the
-    /// last of its subject. Returns `false` if the same request was made recently.
-    fn propose_removal(&mut self, message: &StoredMessage, now: Timestamp) -> bool {
-        let seq = message.sequence().get();
-        let subject = message.subject();
-        let held = self.subjects.find(subject).map_or(0, |info| info.total);
-        let pending = self.expiry.proposed_of_subject.get(subject).copied().unwrap_or(0);
-        let last = match self.expiry.proposed.get_mut(&seq) {
-            Some((_, proposal)) => {
-                if now.nanos() - proposal.at < PROPOSAL_INTERVAL {
-                    return false;
-                }
-                if proposal.last_of_subject && held > pending {
-                    proposal.last_of_subject = false;
-                }
-                proposal.at = now.nanos();
-                proposal.last_of_subject
-            }
-            None => {
-                let last = held.saturating_sub(pending) == 1;
-                let proposal = Proposal { at: now.nanos(), last_of_subject: last };
-                self.expiry.proposed.insert(seq, (subject.into(), proposal));
-                *self.expiry.proposed_of_subject.entry(subject.into()).or_default() += 1;
-                last
-            }
-        };
-
-        let marker_ttl = self.config.subject_delete_marker_ttl;
-        if last && marker_ttl > 0 && !ttl::is_delete_marker(message.header()) {
-            self.effects.push_back(marker_for(seq, subject, self.totals.last.seq, marker_ttl));
-        } else {
-            self.effects
-                .push_back(StoreEffect::ProposeRemoval { sequence: StreamSequence::new(seq) });
-        }
-        true
     }
 
     /// Starts or stops the timers, as the configuration requires.
@@ -592,14 +661,9 @@ impl FileStore {
         }
         Ok(())
     }
+}
 
-    /// Arms the expiry timer after opening, from the age of the oldest message.
-    pub(super) fn arm_after_open(&mut self, now: Timestamp) {
-        let oldest = (self.config.max_age > 0 && self.totals.messages > 0).then(|| {
-            let age = now.nanos().saturating_sub(self.totals.first.timestamp);
-            self.config.max_age.saturating_sub(age).max(0)
-        });
-        self.expiry.disarm();
-        self.expiry.arm(&self.config, now, oldest);
-    }
+/// Whether the stream publishes a delete marker when the last message of a subject expires.
+fn has_markers(config: &StreamConfig) -> bool {
+    config.subject_delete_marker_ttl > 0
 }

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::FileStore;
-use super::compression::{self, CompressionError};
+use super::compression;
+use super::compression::CompressionError;
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
-use crate::error::{StoreError, StoreResult};
+use crate::error::StoreError;
 use jetstream_disk::{
-    DirEntry, Disk, DiskFile, Durability, OpenMode, SideFile, if_exists, is_exhausted, is_full,
-    read_full_at,
+    DirEntry, Disk, DiskFile, Durability, OpenMode, SideFile, is_exhausted, is_full, read_full_at,
 };
 
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
@@ -93,30 +92,6 @@ impl Paths {
 
     pub(super) fn meta_key(&self) -> PathBuf {
         self.dir.join("meta.key")
-    }
-}
-
-impl FileStore {
-    /// Whether a file or directory exists.
-    pub(super) fn has_file(&self, path: &Path) -> StoreResult<bool> {
-        self.disk.try_exists(path).map_err(|error| disk_error("stat", path, &error))
-    }
-
-    /// The length of a file; 0 if it does not exist.
-    pub(super) fn file_len(&self, path: &Path) -> StoreResult<u64> {
-        let found = if_exists(self.disk.metadata(path));
-        let found = found.map_err(|error| disk_error("stat", path, &error))?;
-        Ok(found.map_or(0, |found| found.len))
-    }
-
-    /// The content of a file; `None` if it does not exist.
-    pub(super) fn read_file(&self, path: &Path) -> StoreResult<Option<Vec<u8>>> {
-        self.disk.read_if_exists(path).map_err(|error| disk_error("read", path, &error))
-    }
-
-    /// The entries of a directory that must exist.
-    pub(super) fn list_files(&self, dir: &Path) -> StoreResult<Vec<DirEntry>> {
-        self.disk.list(dir).map_err(|error| disk_error("list", dir, &error))
     }
 }
 

@@ -6,13 +6,18 @@
 //! durable. The purge unlinks the oldest files first, and never unlinks the only record of the last
 //! durable sequence, so a crash leaves merely a partial purge.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use super::FileStore;
 use super::block::{Block, Mark};
 use super::files::{disk_error, read_block};
 use super::purge::highest;
 use super::record::{
-    DEPENDENT_TIME, EMPTY_RECORD_LEN, NamedHash, NewRecord, RawRecord, Record, RecordKind,
-    erase_in_place, tombstone_in_place, trailing_checksum,
+    EMPTY_RECORD_LEN, NamedHash, NewRecord, Record, RecordKind, erase_in_place, tombstone_in_place,
+    trailing_checksum,
 };
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
@@ -20,13 +25,7 @@ use crate::RandomSource;
 use crate::error::{StoreError, StoreResult};
 use jetstream_api::config::StoreCompression;
 use jetstream_disk::{Disk, OpenMode};
-use std::collections::BTreeSet;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-/// With at least this much free space, the store reserves no space per message.
-const AMPLE_ROOM: u64 = 64 << 20;
 /// With ample free space, the number of bytes that may be stored, and of nanoseconds that may pass,
 /// before the free space is checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
@@ -76,7 +75,7 @@ impl FileStore {
     }
 
     pub(super) fn look_for_room(&mut self, len: u64) -> StoreResult<()> {
-        if self.has_ample_room() {
+        if self.files.has_ample_room() {
             let until = self.now.saturating_add(UNASKED_NANOS);
             let packs = self.keep_room_for_tombstones(len);
             let bytes = if packs { UNASKED_BYTES_OF_PACKED } else { UNASKED_BYTES };
@@ -103,14 +102,14 @@ impl FileStore {
         len > self.room.bytes
             && (self.syncs.can_unlink_early() || flushes())
             && self.failed.is_none()
-            && !self.has_ample_room()
+            && !self.files.has_ample_room()
     }
 
     /// See [`Store::try_flush`](crate::Store::try_flush).
     pub(super) fn flush_if_room(&mut self) -> bool {
         let mut flush = || {
             self.writable()?;
-            if self.syncs.has_dropped() && !self.last_is_recorded() {
+            if self.syncs.has_dropped() && !self.blocks.last_is_recorded(&self.totals) {
                 if self.tombstone_waits(self.totals.last.seq, self.totals.last.timestamp) {
                     return self.write_last(false).map(|_| false);
                 }
@@ -118,7 +117,7 @@ impl FileStore {
             }
             self.write_last(false)
         };
-        flush().unwrap_or(true) && self.unmarked.len() <= self.unmarkable
+        flush().unwrap_or(true) && !self.erasures.is_due()
     }
 
     /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a
@@ -137,29 +136,19 @@ impl FileStore {
         true
     }
 
-    pub(super) fn has_ample_room(&self) -> bool {
-        self.has_free_bytes(AMPLE_ROOM)
-    }
-
-    /// Returns `true` if the disk has at least `bytes` of free space, or does not report its free
-    /// space.
-    pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
-        self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= bytes)
-    }
-
     /// Reserves space in the last block's file.
     fn keep_room(&mut self, len: u64) -> StoreResult<()> {
         self.roll_if_full(len)?;
         self.settle_purge()?;
         if self.blocks.back().is_some_and(|block| block.file.is_none()) {
-            self.record_new_file();
+            self.syncs.record_new_file(&self.files, &self.blocks);
         }
         let Some(block) = self.blocks.back_mut() else { return Ok(()) };
-        let path = self.paths.block(block.index);
+        let path = self.files.paths().block(block.index);
         let failed = |error: io::Error| disk_error("write", &path, &error);
         if block.file.is_none() {
             let mode = if block.written == 0 { OpenMode::Create } else { OpenMode::ReadWrite };
-            block.file = Some(Arc::from(self.disk.open(&path, mode).map_err(failed)?));
+            block.file = Some(Arc::from(self.files.disk().open(&path, mode).map_err(failed)?));
         }
         let wanted = block.pending().saturating_add(len).saturating_add(FOR_TOMBSTONES);
         let Some(file) = &block.file else { return Ok(()) };
@@ -174,8 +163,7 @@ impl FileStore {
 
     pub(super) fn clear_failure(&mut self) {
         self.failed = Default::default();
-        self.unmarked.clear();
-        self.unmarkable = 0;
+        self.erasures = Default::default();
     }
 
     /// Retries the failed writes, and accepts messages again on success.
@@ -200,7 +188,7 @@ impl FileStore {
     /// file is created when there is space. An encrypted store cannot do this, because it needs a
     /// key file immediately.
     pub(super) fn start_block_without_file(&mut self, error: StoreError) -> StoreResult<()> {
-        if !error.is_passing() || self.encryption.is_some() {
+        if !error.is_passing() || self.keys.is_encrypted() {
             return Err(error);
         }
         let last = self.blocks.back().map(|block| block.index.saturating_add(1));
@@ -214,24 +202,25 @@ impl FileStore {
     /// Erases in place the messages removed while writes were failing, which makes the removals
     /// durable before their tombstones.
     pub(super) fn mark_removed(&mut self) -> StoreResult<()> {
-        if self.unmarked.len() <= self.unmarkable {
+        if !self.erasures.is_due() {
             return Ok(());
         }
-        let wanted = std::mem::take(&mut self.unmarked);
+        let wanted = self.erasures.take();
         let erased = self.erase_records(&wanted, &mut Unchanged);
         if erased != Ok(true) {
-            self.unmarked = wanted;
+            self.erasures.put_back(wanted);
         }
-        self.unmarkable = self.unmarked.len();
         erased.map(drop)
     }
 
     /// Erases messages in place, and drops their buffered tombstones instead of writing them.
     /// Returns `false` if other records are buffered too, or if a tombstone is needed.
     pub(super) fn erase_instead(&mut self) -> StoreResult<bool> {
-        let Some((wanted, waits_alone)) = self.waiting_tombstones() else { return Ok(false) };
+        let Some((wanted, waits_alone)) = self.blocks.waiting_tombstones() else {
+            return Ok(false);
+        };
         if !self.erase_records(&wanted, &mut Unchanged)? {
-            self.unmarked.extend(wanted);
+            self.erasures.add(wanted);
             return Ok(false);
         }
         if !waits_alone {
@@ -239,50 +228,27 @@ impl FileStore {
         }
 
         let Some(block) = self.blocks.back_mut() else { return Ok(false) };
-        let path = self.paths.block(block.index);
-        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
-            Ok(content) => content.data,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
-            Err(error) => return Err(disk_error("read", &path, &error)),
-        };
+        let path = self.files.paths().block(block.index);
+        let content =
+            match read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash) {
+                Ok(content) => content.data,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+                Err(error) => return Err(disk_error("read", &path, &error)),
+            };
 
         let highest_seq = std::mem::replace(&mut block.highest_seq, highest(&content, &block.hash));
-        let last_is_recorded = self.last_is_recorded();
-        let Some(block) = self.blocks.back_mut().filter(|_| last_is_recorded) else {
-            if let Some(block) = self.blocks.back_mut() {
-                block.highest_seq = highest_seq;
-            }
+        let last_is_recorded = self.blocks.last_is_recorded(&self.totals);
+        let Some(block) = self.blocks.back_mut() else { return Ok(false) };
+        if !last_is_recorded {
+            block.highest_seq = highest_seq;
             return Ok(false);
-        };
+        }
 
         block.raw_len = block.written;
         block.last_checksum = trailing_checksum(&content).unwrap_or_default();
         block.loaded = None;
         block.search.reset();
         Ok(true)
-    }
-
-    /// Returns the sequences of the buffered tombstones, and whether no other records are buffered.
-    fn waiting_tombstones(&mut self) -> Option<(BTreeSet<u64>, bool)> {
-        let block = self.blocks.back_mut()?;
-        let written = usize::try_from(block.written).ok()?;
-        let loaded = block.loaded.as_mut()?;
-        loaded.seal_tail();
-        let mut sequences = BTreeSet::new();
-        let mut waits_alone = true;
-        for (start, bytes) in loaded.segments_from(written) {
-            let mut rest = bytes.get(written.saturating_sub(start)..)?;
-            while !rest.is_empty() {
-                let record = RawRecord::parse(rest).ok()?;
-                if record.kind == RecordKind::Tombstone && record.timestamp != DEPENDENT_TIME {
-                    sequences.insert(record.seq);
-                } else {
-                    waits_alone = false;
-                }
-                rest = rest.get(record.len..)?;
-            }
-        }
-        Some((sequences, waits_alone))
     }
 
     /// Erases records in place, which needs no disk space, and syncs. Returns `false` if a block is
@@ -319,14 +285,10 @@ impl FileStore {
         if to_preserve.is_some() {
             return Ok(false);
         }
-        let Some(position) = self.position_of_last_file() else { return Ok(false) };
+        let Some(position) = self.blocks.position_of_last_file(&self.totals) else {
+            return Ok(false);
+        };
         self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
-    }
-
-    /// Returns the position of the block whose file may hold the record of the last sequence.
-    fn position_of_last_file(&self) -> Option<usize> {
-        let last = self.totals.last.seq;
-        self.blocks.iter().rposition(|block| block.file_first <= last && block.last.seq >= last)
     }
 
     /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for
@@ -345,13 +307,14 @@ impl FileStore {
         }
 
         self.cache.forget_windows_of(block.index);
-        let path = self.paths.block(block.index);
-        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
-            Ok(content) if content.compressed => return Ok(false),
-            Ok(content) => content.data,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-            Err(error) => return Err(disk_error("read", &path, &error)),
-        };
+        let path = self.files.paths().block(block.index);
+        let content =
+            match read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash) {
+                Ok(content) if content.compressed => return Ok(false),
+                Ok(content) => content.data,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+                Err(error) => return Err(disk_error("read", &path, &error)),
+            };
 
         let mut places = Vec::new();
         scan_verified(&content, &block.hash, &mut |item| {
@@ -370,7 +333,7 @@ impl FileStore {
         let block = &self.blocks[position];
         let mut content = content.to_vec();
         let erased = (|| {
-            let file = self.disk.open(&path, OpenMode::ReadWrite)?;
+            let file = self.files.disk().open(&path, OpenMode::ReadWrite)?;
             for (at, len, seq) in places {
                 let Some(record) = content.get_mut(at..at + len) else { continue };
                 match to_preserve.take() {
@@ -405,7 +368,8 @@ impl FileStore {
     /// Frees space for a purge. Removes all blocks before the block that records the last durable
     /// sequence, and truncates that block to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
-        let Some(reporting) = self.blocks.iter().rposition(|block| self.records_durable(block))
+        let Some(reporting) =
+            self.blocks.iter().rposition(|block| self.files.records_durable(&self.syncs, block))
         else {
             return Ok(());
         };
@@ -416,15 +380,16 @@ impl FileStore {
             messages += gone;
             bytes += size;
         }
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
 
         for block in self.blocks.drain(..reporting) {
             self.reclaimer.forget(block.index);
         }
         // Include the files of blocks that were dropped earlier and are not unlinked yet.
         let first = self.blocks[0].index;
-        let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
-        let files: Vec<PathBuf> = gone.flat_map(|index| self.paths.files_of(index)).collect();
+        let gone = self.files.block_numbers()?.into_iter().filter(|index| *index < first);
+        let files: Vec<PathBuf> =
+            gone.flat_map(|index| self.files.paths().files_of(index)).collect();
         self.syncs.forget_dropped();
         self.unlink(files)?;
         self.sync_names()?;
@@ -436,7 +401,9 @@ impl FileStore {
     /// block to record the sequence instead.
     pub(super) fn shrink_if_empty_and_full(&mut self) -> StoreResult<()> {
         let is_full = |free| free < ROOM_FOR_NEW_BLOCK;
-        if self.totals.messages > 0 || !self.disk.free_bytes(&self.paths.dir).is_some_and(is_full) {
+        if self.totals.messages > 0
+            || !self.files.disk().free_bytes(&self.files.paths().dir).is_some_and(is_full)
+        {
             return Ok(());
         }
 
@@ -459,16 +426,8 @@ impl FileStore {
     }
 
     fn sync_with_sources(&mut self) -> StoreResult<()> {
-        self.sources_unsaved = true;
+        self.sources.mark_unsaved();
         self.sync_now().map(drop)
-    }
-
-    /// Returns whether a block's file proves that the last durable sequence was assigned.
-    fn records_durable(&self, block: &Block) -> bool {
-        let path = self.paths.block(block.index);
-        self.syncs.durable() == 0
-            || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
-                .is_ok_and(|content| highest(&content.data, &block.hash) >= self.syncs.durable())
     }
 
     /// Reduces the first block's file to a tombstone for the last durable sequence, if that is
@@ -481,8 +440,8 @@ impl FileStore {
             // Reusing the keystream for different bytes would reveal both plaintexts.
             return Ok(());
         }
-        let path = self.paths.block(block.index);
-        match cut_to_tombstone(self.disk.as_ref(), &path, &block.hash, last) {
+        let path = self.files.paths().block(block.index);
+        match cut_to_tombstone(self.files.disk().as_ref(), &path, &block.hash, last) {
             Ok(None) => Ok(()),
             Ok(Some(len)) => {
                 block.file = None;
@@ -506,11 +465,14 @@ impl FileStore {
         if !self.syncs.can_unlink_early() {
             return Ok(false);
         }
-        let Some(reporting) = self.blocks.iter().rfind(|block| self.records_durable(block)) else {
+        let Some(reporting) =
+            self.blocks.iter().rfind(|block| self.files.records_durable(&self.syncs, block))
+        else {
             return Ok(false);
         };
-        let path = self.paths.block(reporting.index);
-        let synced = self.disk.open(&path, OpenMode::ReadWrite).and_then(|file| file.sync_data());
+        let path = self.files.paths().block(reporting.index);
+        let synced =
+            self.files.disk().open(&path, OpenMode::ReadWrite).and_then(|file| file.sync_data());
         if let Err(error) = synced {
             return Err(self.fail(disk_error("sync", &path, &error)));
         }

@@ -16,11 +16,15 @@
 
 use std::path::PathBuf;
 
+use super::FileStore;
 use super::block::Block;
+use super::block_list::BlockList;
+use super::files::disk_error;
 use super::last_sequences::SubjectEntry;
 use super::record::{CHECKSUM_LEN, Checksum, EMPTY_RECORD_LEN, MAX_RECORD_LEN, NamedHash};
 use super::remove::LAST_BLOCK_IS_BOUND;
-use super::{FileStore, files::disk_error};
+use super::subjects::Subjects;
+use super::totals::Totals;
 use crate::error::StoreResult;
 use crate::seqset::SequenceSet;
 use jetstream_api::types::MAX_SEQUENCE;
@@ -358,6 +362,44 @@ impl IndexFile {
         }
         Ok(())
     }
+
+    /// Describes the current state of a store.
+    pub(super) fn of(totals: &Totals, blocks: &BlockList, subjects: &Subjects) -> IndexFile {
+        let mut index = IndexFile {
+            messages: totals.messages,
+            bytes: totals.bytes,
+            first_seq: totals.first.seq,
+            first_time: stored_time(totals.first.timestamp),
+            last_seq: totals.last.seq,
+            last_time: stored_time(totals.last.timestamp),
+            blocks: blocks.iter().map(indexed).collect(),
+            ..IndexFile::default()
+        };
+        if let Some(last) = blocks.back() {
+            index.last_block = last.index;
+            index.last_checksum = last.last_checksum;
+        }
+
+        // The last block records the stream's last sequence, whatever its own records say.
+        if let Some(last) = index.blocks.last_mut()
+            && last.last_seq < totals.last.seq
+            && last.messages() == 0
+        {
+            last.last_seq = totals.last.seq;
+            last.first_seq = totals.last.seq + 1;
+        }
+
+        subjects.iter_ordered(|subject, info| {
+            index.subjects.push(IndexedSubject {
+                subject,
+                total: info.total,
+                first_block: info.first_block,
+                last_block: info.last_block,
+            });
+            true
+        });
+        index
+    }
 }
 
 fn number(input: &mut &[u8]) -> Result<u64, IndexError> {
@@ -438,7 +480,8 @@ impl FileStore {
     pub(super) fn write_index(&mut self) -> StoreResult<()> {
         let mut durability = Durability::Synced;
         for (path, content) in self.state_files()? {
-            self.disk
+            self.files
+                .disk()
                 .write_atomic(&path, &content, durability)
                 .map_err(|error| disk_error("write", &path, &error))?;
             if durability == Durability::Synced {
@@ -448,9 +491,10 @@ impl FileStore {
             durability = Durability::Lazy;
         }
 
-        if let Some(content) = self.sources_content() {
-            let path = self.paths.sources_db();
-            self.disk
+        if let Some(content) = self.sources.content(&self.totals) {
+            let path = self.files.paths().sources_db();
+            self.files
+                .disk()
                 .write_atomic(&path, &content, durability)
                 .map_err(|error| disk_error("write", &path, &error))?;
         }
@@ -461,14 +505,19 @@ impl FileStore {
     /// and returns the job that syncs and renames them.
     pub(super) fn start_index(&mut self) -> StoreResult<DiskJob> {
         let files = self.state_files()?;
-        let dir = &self.paths.msgs;
-        stage_together(self.disk.as_ref(), &files)
+        let dir = &self.files.paths().msgs;
+        stage_together(self.files.disk().as_ref(), &files)
             .map_err(|error| disk_error("write", dir, &error))?;
         let mut job = DiskJob::default();
         let paths = files.into_iter().map(|(path, _)| path).collect();
-        job.name_together(self.disk.clone(), dir.clone(), paths);
-        if let Some(content) = self.sources_content() {
-            job.replace(self.disk.clone(), self.paths.sources_db(), content, Durability::Synced);
+        job.name_together(self.files.disk().clone(), dir.clone(), paths);
+        if let Some(content) = self.sources.content(&self.totals) {
+            job.replace(
+                self.files.disk().clone(),
+                self.files.paths().sources_db(),
+                content,
+                Durability::Synced,
+            );
         }
         Ok(job)
     }
@@ -482,67 +531,25 @@ impl FileStore {
         self.sync_now()?;
         self.pin_last_blocks()?;
 
-        let index = IndexFile { has_all_tombstones: !self.is_log, ..self.index_content() };
+        let index = IndexFile {
+            has_all_tombstones: !self.is_log,
+            ..IndexFile::of(&self.totals, &self.blocks, &self.subjects)
+        };
         // Even a write that fails may have put the file in place.
         self.index.add_tail(index.last_checksum);
-        let content = index.encode();
-        let mut file = match &self.key {
-            None => content,
-            Some(key) => {
-                let random = &mut self.random;
-                key.seal(&content, &mut |bytes| random.fill(bytes))
-            }
-        };
+        let mut file = self.keys.seal(index.encode());
         let sum = self.name_hash.sum(&file);
         file.extend_from_slice(&sum);
 
-        let mut files = vec![(self.paths.index_db(), file)];
+        let mut files = vec![(self.files.paths().index_db(), file)];
         let high = self.totals.last.seq + 1;
         if let Some(wheel) = &self.expiry.ttls {
-            files.push((self.paths.ttl_db(), wheel.encode(high)));
+            files.push((self.files.paths().ttl_db(), wheel.encode(high)));
         }
         if let Some(schedules) = &self.expiry.schedules {
-            files.push((self.paths.schedules_db(), schedules.encode(high)));
+            files.push((self.files.paths().schedules_db(), schedules.encode(high)));
         }
         Ok(files)
-    }
-
-    pub(super) fn index_content(&self) -> IndexFile {
-        let totals = &self.totals;
-        let mut index = IndexFile {
-            messages: totals.messages,
-            bytes: totals.bytes,
-            first_seq: totals.first.seq,
-            first_time: stored_time(totals.first.timestamp),
-            last_seq: totals.last.seq,
-            last_time: stored_time(totals.last.timestamp),
-            blocks: self.blocks.iter().map(indexed).collect(),
-            ..IndexFile::default()
-        };
-        if let Some(last) = self.blocks.back() {
-            index.last_block = last.index;
-            index.last_checksum = last.last_checksum;
-        }
-
-        // The last block records the stream's last sequence, whatever its own records say.
-        if let Some(last) = index.blocks.last_mut()
-            && last.last_seq < totals.last.seq
-            && last.messages() == 0
-        {
-            last.last_seq = totals.last.seq;
-            last.first_seq = totals.last.seq + 1;
-        }
-
-        self.subjects.iter_ordered(|subject, info| {
-            index.subjects.push(IndexedSubject {
-                subject,
-                total: info.total,
-                first_block: info.first_block,
-                last_block: info.last_block,
-            });
-            true
-        });
-        index
     }
 
     /// Resolves the last block of each subject for which only an upper bound is known, because the

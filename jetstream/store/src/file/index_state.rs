@@ -4,7 +4,8 @@
 //! index file that a crash may bring back. A record with such a checksum must not be written again:
 //! recovery would mistake the record for the end of the block that the index describes.
 
-use super::record::Checksum;
+use super::block_list::BlockList;
+use super::record::{Checksum, NewRecord};
 
 /// Whether a store's index file exists and is current, and which records index files end with.
 #[derive(Debug, Default)]
@@ -32,6 +33,7 @@ impl IndexState {
     }
 
     /// The checksums of the last records that index files name.
+    #[cfg(test)]
     pub(super) fn tails(&self) -> &[Checksum] {
         &self.tails
     }
@@ -63,6 +65,17 @@ impl IndexState {
     /// [`replaced`](Self::replaced) when the sync started.
     pub(super) fn forget(&mut self, replaced: usize) {
         self.tails.drain(..replaced.min(self.tails.len()));
+    }
+
+    /// Whether a record is identical to the one that marks the end of the last block in an index
+    /// file. Only tombstones can be written twice.
+    pub(super) fn repeats_tail(&self, blocks: &BlockList, record: &NewRecord<'_>) -> bool {
+        if self.tails.is_empty() {
+            return false;
+        }
+        let Some(block) = blocks.back() else { return false };
+        let encoded = record.encode(&mut Vec::new(), &block.hash);
+        encoded.is_some_and(|checksum| self.tails.contains(&checksum))
     }
 }
 

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::block::Block;
+use super::cold::ColdReader;
 use super::lookup::{MAX_REQUESTED, last_in_block};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
@@ -85,7 +86,7 @@ impl FileStore {
         }
 
         let mut unresolved = Unresolved::new(subjects);
-        let end = (self.position_at_or_after(max) + 1).min(self.blocks.len());
+        let end = (self.blocks.position_at_or_after(max) + 1).min(self.blocks.len());
         for position in (0..end).rev() {
             let block = &self.blocks[position];
             let (index, is_whole) = (block.index, block.last.seq <= max);
@@ -123,7 +124,7 @@ impl FileStore {
         // A stream that can stay loaded serves the next request faster from its blocks.
         if self.cache.fits(&self.blocks) {
             self.load_block(position)?;
-        } else if let Some(found) = self.lasts_in_index(position, max, unresolved)? {
+        } else if let Some(found) = unresolved.look_up_in_index(&mut self.cold(), position, max)? {
             return Ok(found);
         } else {
             self.load_outlines(position)?;
@@ -144,58 +145,6 @@ impl FileStore {
             self.meter.spend(cost)?;
         }
         Ok(unresolved.scan(block, max))
-    }
-
-    /// Implements [`FileStore::lasts_in_block`] with the block's index, if that is the cheapest
-    /// way.
-    fn lasts_in_index(
-        &mut self,
-        position: usize,
-        max: u64,
-        unresolved: &mut Unresolved,
-    ) -> StoreResult<Option<Vec<Resolved>>> {
-        if self.blocks[position].is_loaded() || unresolved.reached.len() > MAX_REQUESTED {
-            return Ok(None);
-        }
-        let Some(index) = self.current_index(position)? else { return Ok(None) };
-        let has_newer = self.blocks[position].first_newer_than(&index).is_some();
-        if has_newer {
-            self.pay_for_index(position)?;
-        }
-
-        // Iterating takes time in proportion to the capacity.
-        unresolved.reached.shrink_to_fit();
-        let subjects = &unresolved.reached;
-        self.meter.spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
-        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
-        let found = self.read_index(position, &index, |reader| {
-            let mut found: Vec<Resolved> = Vec::new();
-            reader.visit(pages, |entry| {
-                let mut last = None;
-                if subjects.contains_key(entry.subject) {
-                    reader.visit_live(entry, |seq| {
-                        last = if seq <= max { Some(seq) } else { last }
-                    })?;
-                }
-                found.extend(last.map(|seq| (entry.subject.into(), seq)));
-                Some(())
-            })?;
-            Some(found)
-        })?;
-
-        let Some(mut found) = found else { return Ok(None) };
-        if has_newer {
-            let block = &mut self.blocks[position];
-            let mut lasts = BTreeMap::from_iter(found);
-            for subject in unresolved.reached.keys() {
-                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
-            }
-            found = Vec::from_iter(lasts);
-        }
-        for (subject, _) in &found {
-            unresolved.remove(subject);
-        }
-        Ok(Some(found))
     }
 }
 
@@ -274,5 +223,57 @@ impl Unresolved {
             }
         }
         Some(subject)
+    }
+
+    /// Resolves subjects with the index of a block that is not loaded. Returns `None` if the block has
+    /// no usable index, or if another way is cheaper.
+    fn look_up_in_index(
+        &mut self,
+        cold: &mut ColdReader<'_>,
+        position: usize,
+        max: u64,
+    ) -> StoreResult<Option<Vec<Resolved>>> {
+        if cold.block(position).is_loaded() || self.reached.len() > MAX_REQUESTED {
+            return Ok(None);
+        }
+        let Some(index) = cold.current_index(position)? else { return Ok(None) };
+        let has_newer = cold.block(position).first_newer_than(&index).is_some();
+        if has_newer {
+            cold.pay_for_index(position)?;
+        }
+
+        // Iterating takes time in proportion to the capacity.
+        self.reached.shrink_to_fit();
+        let subjects = &self.reached;
+        cold.meter().spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
+        let found = cold.read_index(position, &index, |reader| {
+            let mut found: Vec<Resolved> = Vec::new();
+            reader.visit(pages, |entry| {
+                let mut last = None;
+                if subjects.contains_key(entry.subject) {
+                    reader.visit_live(entry, |seq| {
+                        last = if seq <= max { Some(seq) } else { last }
+                    })?;
+                }
+                found.extend(last.map(|seq| (entry.subject.into(), seq)));
+                Some(())
+            })?;
+            Some(found)
+        })?;
+
+        let Some(mut found) = found else { return Ok(None) };
+        if has_newer {
+            let block = cold.block_mut(position);
+            let mut lasts = BTreeMap::from_iter(found);
+            for subject in self.reached.keys() {
+                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
+            }
+            found = Vec::from_iter(lasts);
+        }
+        for (subject, _) in &found {
+            self.remove(subject);
+        }
+        Ok(Some(found))
     }
 }

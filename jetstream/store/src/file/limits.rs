@@ -11,10 +11,9 @@
 //! whose read succeeded.
 
 use super::FileStore;
-use super::append::HeldBefore;
-use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
-use crate::error::{StoreError, StoreResult};
+use super::subjects::HeldBefore;
+use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::limits::{Admission, Held, Limits, limit};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect};
@@ -82,12 +81,6 @@ impl FileStore {
         })
     }
 
-    /// Whether the stream has more messages or bytes than `limits` allow.
-    pub(super) fn exceeds(&self, limits: Limits) -> bool {
-        let is_over = |held, limit| limit > 0 && held > limit;
-        is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
-    }
-
     /// Returns whether displaced messages must get their tombstones immediately.
     ///
     /// With both a byte limit and a per-subject limit, a message that replaces a larger message
@@ -104,7 +97,7 @@ impl FileStore {
     /// before that message.
     pub(super) fn record_displacements(&mut self, had_unrecorded: bool) -> StoreResult<()> {
         if self.records_displacements() || (!had_unrecorded && self.takes_spare_tombstones()) {
-            let time = self.depend_on_last_message();
+            let time = self.syncs.depend_on_last_message(&self.lost, &self.totals);
             self.append_tombstones_of_displaced(time)?;
             self.displacements.has_unrecorded = had_unrecorded;
         }
@@ -113,52 +106,21 @@ impl FileStore {
 
     /// Takes a spare tombstone for each displaced message, unless the disk is nearly full.
     fn takes_spare_tombstones(&mut self) -> bool {
-        let blocks = self.maintenance.displaced.iter().filter_map(|it| self.position_of_block(*it));
+        let blocks =
+            self.maintenance.displaced.iter().filter_map(|it| self.blocks.position_of_block(*it));
         let count = blocks.map(|position| self.blocks[position].displaced.len()).sum();
         self.room.is_ample() && self.displacements.take_spare(count)
     }
 
-    /// Prepares for tombstones of messages that the last message replaces, without syncing that
-    /// message first. A power loss may lose the message, and must then invalidate the tombstones.
-    /// Returns the timestamp that has this effect, or `None` on a replica, whose log has the
-    /// message.
-    pub(super) fn depend_on_last_message(&mut self) -> Option<i64> {
-        if self.lost.expects_repair {
-            return None;
-        }
-        self.syncs.record_displacement(self.totals.last.seq);
-        Some(DEPENDENT_TIME)
-    }
-
-    /// Handles the result of enforcing the limits after a change. A failed read does not undo the
-    /// change, so the failure only marks the limits as overdue.
-    #[inline]
-    pub(super) fn defer_if_unreadable(&mut self, enforced: StoreResult<()>) -> StoreResult<()> {
-        match enforced {
-            Err(error @ StoreError::ReadFailed(_)) => {
-                self.overdue_limits = Some(error.clone());
-                self.effects.push_back(StoreEffect::LimitsOverdue(error));
-                Ok(())
-            }
-            other => other,
-        }
-    }
-
-    /// Fails while limits are overdue.
-    #[inline]
-    pub(super) fn check_limits_enforced(&self) -> StoreResult<()> {
-        self.overdue_limits.as_ref().map_or(Ok(()), |error| Err(error.clone()))
-    }
-
     /// Performs the removals that a failed read has postponed, in the same order as recovery would.
     pub(super) fn enforce_overdue_limits(&mut self) -> StoreResult<()> {
-        if self.overdue_limits.take().is_none() {
+        if !self.overdue_limits.clear() {
             return Ok(());
         }
         self.removable()?;
         self.enforce_per_subject_everywhere()
             .and_then(|()| self.enforce_stream_limits())
-            .inspect_err(|error| self.overdue_limits = Some(error.clone()))?;
+            .inspect_err(|error| self.overdue_limits.set(error.clone()))?;
 
         self.tidy()?;
         // Otherwise the next message would write these tombstones before the change that caused
@@ -315,7 +277,8 @@ impl FileStore {
             }
 
             next = seq + 1;
-            self.load_outlines(position).inspect_err(|_| self.report_many(messages, bytes))?;
+            self.load_outlines(position)
+                .inspect_err(|_| self.effects.report_many(messages, bytes))?;
             let Some(outline) = self.blocks[position].outline(seq) else { continue };
             if self.subjects.find(outline.subject).is_some_and(|info| info.total > max)
                 && let Some(removed) = self.take_out(seq, Removal::Limit)?
@@ -324,7 +287,7 @@ impl FileStore {
                 bytes += removed.bytes;
             }
         }
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
         self.tidy()
     }
 }

@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::FileStore;
 use super::block::{Block, Loaded};
-use super::index_search::Prepared;
-use super::point_read::COST_OF_SEEK;
+use super::cold::index_search::Prepared;
+use super::cold::point_read::COST_OF_SEEK;
 use super::record::{RawRecord, RecordError};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::sketch::Wanted;
 use super::subject_index::SubjectHash;
-use super::{FileStore, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::{MessageLayout, MessageMetadata, StoredMessage};
@@ -50,21 +50,15 @@ impl FileStore {
         if seq > totals.last.seq {
             return Ok(None);
         }
-        if self.lost.sequences.contains(&seq) {
-            return Err(self.lost_message(seq));
+        if self.lost.sequences().contains(&seq) {
+            return Err(self.blocks.lost_message(seq));
         }
-        self.position_of(seq).map(|position| self.read_message(seq, position)).transpose()
-    }
-
-    pub(super) fn lost_message(&self, seq: u64) -> StoreError {
-        let position = self.position_at_or_after(seq);
-        let block = self.blocks.get(position).map_or(0, |block| block.index);
-        corrupt(block, RecordError::Checksum)
+        self.blocks.position_of(seq).map(|position| self.read_message(seq, position)).transpose()
     }
 
     /// Reads a live message. A message that fails its checksum is declared lost.
     pub(super) fn read_message(&mut self, seq: u64, position: usize) -> StoreResult<StoredMessage> {
-        if let Some(cold) = self.read_cold(position, seq)
+        if let Some(cold) = self.cold().read_cold(position, seq)
             && let Some(message) = message_of(&cold.raw, cold.bytes, seq)
         {
             return Ok(message);
@@ -80,7 +74,7 @@ impl FileStore {
         let was_loaded = self.blocks.get(position).is_some_and(|block| block.is_loaded());
         self.load_block(position)?;
         if !was_loaded {
-            self.keep_unpacked_window(position, seq);
+            self.cold().keep_unpacked_window(position, seq);
         }
         for last_try in [false, true] {
             let Some(block) = self.blocks.get_mut(position).filter(|b| b.is_live(seq)) else {
@@ -89,12 +83,12 @@ impl FileStore {
             let index = block.index;
             match read_live(block, seq) {
                 Ok(message) => return Ok(message),
-                Err(error) if last_try => return Err(corrupt(index, error)),
+                Err(error) if last_try => return Err(corrupt_message(index, error)),
                 // The corrupt record may only have hidden the requested record.
                 Err(_) => self.find_damage(position),
             }
         }
-        Err(self.lost_message(seq))
+        Err(self.blocks.lost_message(seq))
     }
 
     /// The first match at or after `start`.
@@ -110,7 +104,7 @@ impl FileStore {
             && !self.cache.fits(&self.blocks)
             && let Some(message) = self.oldest_message(subject)?
         {
-            self.check_not_lost(start, message.sequence().get())?;
+            self.lost.check_not_lost(&self.blocks, start, message.sequence().get())?;
             return Ok(Lookup::Found(message));
         }
 
@@ -140,7 +134,7 @@ impl FileStore {
         if let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
             && self.maintenance.summaries.has(self.blocks[position].index)
         {
-            self.check_not_lost(start, seq)?;
+            self.lost.check_not_lost(&self.blocks, start, seq)?;
             self.load_outlines(position)?;
             if let Some(outline) = self.blocks.get(position).and_then(|block| block.listed(seq)) {
                 return Ok(Some(MessageMetadata {
@@ -166,7 +160,7 @@ impl FileStore {
             Search::Ended(found) => found.sequence(),
             Search::Paused(next) => next.previous(),
         };
-        self.check_not_lost(start, reached.get())?;
+        self.lost.check_not_lost(&self.blocks, start, reached.get())?;
         Ok(search)
     }
 
@@ -206,7 +200,7 @@ impl FileStore {
             let Some((seq, position)) = self.find_previous(filter, start)? else {
                 return Ok(Lookup::Exhausted(StreamSequence::new(self.totals.first.seq)));
             };
-            if self.is_read_backwards(position, seq) {
+            if self.cold().is_read_backwards(position, seq) {
                 self.load_block(position)?;
             }
             match self.read_message(seq, position) {
@@ -227,68 +221,10 @@ impl FileStore {
             SubjectFilter::All => Some(self.totals.last.seq),
             _ => self.last_matching(filter, u64::MAX)?,
         };
-        let found = seq.and_then(|seq| Some((seq, self.position_of(seq)?)));
+        let found = seq.and_then(|seq| Some((seq, self.blocks.position_of(seq)?)));
         // The subject of a lost message is unknown, so a later lost message may be the last match.
-        self.check_not_lost(seq.unwrap_or(0), u64::MAX)?;
+        self.lost.check_not_lost(&self.blocks, seq.unwrap_or(0), u64::MAX)?;
         found.map(|(seq, position)| self.read_message(seq, position)).transpose()
-    }
-
-    /// Returns the matching subjects with their entries in the subject tree, sorted by subject.
-    pub(super) fn matching_subjects(
-        &self,
-        filter: &SubjectFilter,
-    ) -> Vec<(Box<[u8]>, SubjectInfo)> {
-        let mut found: Vec<(Box<[u8]>, SubjectInfo)> = Vec::new();
-        filter.visit(&self.subjects, |subject, info| {
-            found.push((subject.into(), *info));
-            true
-        });
-        if matches!(filter, SubjectFilter::Any(_)) {
-            found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        }
-        found
-    }
-
-    /// Returns the matching subjects, each with the range of blocks that may hold it.
-    pub(super) fn candidates(&self, filter: &SubjectFilter) -> StoreResult<Vec<Candidate>> {
-        self.first_candidates(filter, usize::MAX)
-    }
-
-    /// Like [`FileStore::candidates`], but `None` for a *wide* filter, which matches more than
-    /// [`MAX_REQUESTED`] subjects.
-    pub(super) fn few_candidates(
-        &self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Option<Vec<Candidate>>> {
-        let found = self.first_candidates(filter, MAX_REQUESTED + 1)?;
-        Ok((found.len() <= MAX_REQUESTED).then_some(found))
-    }
-
-    /// Returns the candidates with which a search continues after finding no match in a block or in
-    /// the rest of a block. A consumer has such a miss in most blocks, so the subjects of a wide
-    /// filter must not be listed each time.
-    fn candidates_after_miss(
-        &self,
-        filter: &SubjectFilter,
-        is_whole_block: bool,
-    ) -> StoreResult<Option<Vec<Candidate>>> {
-        if is_whole_block { self.candidates(filter).map(Some) } else { self.few_candidates(filter) }
-    }
-
-    fn first_candidates(&self, filter: &SubjectFilter, max: usize) -> StoreResult<Vec<Candidate>> {
-        self.meter.walk(filter, &self.subjects)?;
-        let mut found = Vec::new();
-        filter.visit(&self.subjects, |subject, info| {
-            found.push(Candidate {
-                subject: subject.into(),
-                hash: SubjectHash::of(subject),
-                total: info.total,
-                first_block: info.first_block,
-                last_block: info.last_block,
-            });
-            found.len() < max
-        });
-        Ok(found)
     }
 
     /// The first live match at or after `start`, with the position of its block.
@@ -320,11 +256,13 @@ impl FileStore {
             return Ok(Stop::End);
         }
 
-        let mut position = self.position_at_or_after(start);
+        let mut position = self.blocks.position_at_or_after(start);
         // Subjects that are not indexed need a scan.
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
-            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
+            SubjectFilter::Literal(_) if !unindexed => {
+                Some(self.subjects.candidates(&self.meter, filter)?)
+            }
             _ => None,
         };
 
@@ -363,7 +301,7 @@ impl FileStore {
             let is_whole_block = start <= block.first.seq;
             if !was_loaded && candidates.is_none() && !unindexed && self.is_costly_to_search(block)
             {
-                candidates = Some(self.candidates(filter)?);
+                candidates = Some(self.subjects.candidates(&self.meter, filter)?);
                 continue;
             }
 
@@ -396,7 +334,8 @@ impl FileStore {
             if position < self.blocks.len() {
                 self.meter.spend(cost)?;
                 if candidates.is_none() && !unindexed {
-                    candidates = self.candidates_after_miss(filter, is_whole_block)?;
+                    candidates =
+                        self.subjects.candidates_after_miss(&self.meter, filter, is_whole_block)?;
                 }
             }
         }
@@ -406,7 +345,9 @@ impl FileStore {
     /// Whether a search would read a whole block that a walk of the subject tree may rule out.
     #[inline]
     fn is_costly_to_search(&self, block: &Block) -> bool {
-        !block.is_loaded() && !self.may_have_index(block) && !self.cache.fits(&self.blocks)
+        !block.is_loaded()
+            && !self.maintenance.summaries.may_have_index(block)
+            && !self.cache.fits(&self.blocks)
     }
 
     /// The first match at or after `start` in a block whose records are in memory from there on.
@@ -423,7 +364,7 @@ impl FileStore {
         if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
             || requested.is_some_and(|all| all.len() > 1)
         {
-            self.pay_for_index(position)?;
+            self.blocks.pay_for_index(&self.meter, position)?;
         }
 
         let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
@@ -446,11 +387,13 @@ impl FileStore {
 
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
-            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
+            SubjectFilter::Literal(_) if !unindexed => {
+                Some(self.subjects.candidates(&self.meter, filter)?)
+            }
             _ => None,
         };
 
-        let mut position = self.position_at_or_after(start).min(self.blocks.len() - 1) + 1;
+        let mut position = self.blocks.position_at_or_after(start).min(self.blocks.len() - 1) + 1;
         while position > 0 {
             position -= 1;
             let block = &self.blocks[position];
@@ -465,7 +408,7 @@ impl FileStore {
             }
 
             if candidates.is_none() && !unindexed && self.is_costly_to_search(block) {
-                candidates = Some(self.candidates(filter)?);
+                candidates = Some(self.subjects.candidates(&self.meter, filter)?);
             }
             let (index, is_whole_block) = (block.index, start >= block.last.seq);
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
@@ -490,7 +433,8 @@ impl FileStore {
                 return Ok(Some((seq, position)));
             }
             if candidates.is_none() && !unindexed {
-                candidates = self.candidates_after_miss(filter, is_whole_block)?;
+                candidates =
+                    self.subjects.candidates_after_miss(&self.meter, filter, is_whole_block)?;
             }
         }
         Ok(None)
@@ -532,7 +476,7 @@ impl FileStore {
                     return Ok(None);
                 };
                 self.unpack_for_removal(position, seq)?;
-                if self.confirms_subject(position, seq, subject) {
+                if self.cold().confirms_subject(position, seq, subject) {
                     return Ok(Some(seq));
                 }
                 self.load_for_index(position)?;
@@ -541,16 +485,6 @@ impl FileStore {
         }
         let loaded = self.blocks[position].loaded.as_mut();
         Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
-    }
-
-    /// Returns whether a message has `subject`, according to its outline in memory or a read of its
-    /// record.
-    fn confirms_subject(&mut self, position: usize, seq: u64, subject: &[u8]) -> bool {
-        if let Some(outline) = self.blocks[position].outline(seq) {
-            return outline.subject == subject;
-        }
-        self.read_cold(position, seq)
-            .is_some_and(|cold| cold.bytes.get(cold.raw.subject.clone()) == Some(subject))
     }
 
     /// The last sequence of one subject. For many, use [`FileStore::resolve_lasts`].
@@ -589,7 +523,7 @@ impl FileStore {
                 Prepared::Listed => self.blocks[position].last_listed(u64::MAX),
                 Prepared::Loaded => {
                     if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
-                        self.learn_last(position);
+                        self.subjects.learn_last(&mut self.blocks[position]);
                     }
                     last_in_block(&mut self.blocks[position], subject, u64::MAX)
                 }
@@ -603,23 +537,6 @@ impl FileStore {
             }
         }
         Ok(None)
-    }
-
-    /// Records the last sequences of all subjects whose last message is in this block, so that the
-    /// block need not be loaded again for each subject.
-    fn learn_last(&mut self, position: usize) {
-        let block = &mut self.blocks[position];
-        let index = block.index;
-        let Some(loaded) = &mut block.loaded else { return };
-        let subjects = &mut self.subjects;
-        loaded.visit_lasts(|subject, last| {
-            if let Some(info) = subjects.find_mut(subject)
-                && info.last == 0
-                && info.last_block == index
-            {
-                info.last = last;
-            }
-        });
     }
 
     /// The highest sequence of all subjects that match.
@@ -671,7 +588,7 @@ pub(super) fn sublist_indexes(subject: &[u8]) -> bool {
     !subject.is_empty() && sublist::stree::SubjectTree::<()>::is_indexable(subject)
 }
 
-fn corrupt(block: u32, error: RecordError) -> StoreError {
+pub(super) fn corrupt_message(block: u32, error: RecordError) -> StoreError {
     StoreError::CorruptMessage { block: u64::from(block), reason: error.to_string() }
 }
 

@@ -4,16 +4,24 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::FileStore;
 use super::block::Block;
-use super::compression;
+use super::block_list::BlockList;
+use super::effects::Effects;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
+use super::index_state::IndexState;
 use super::repair::SuspectBlocks;
+use super::store_files::StoreFiles;
+use super::store_keys::StoreKeys;
 use super::summaries::Summaries;
+use super::summary_upkeep::ROOM_TO_WRITE;
+use super::totals::Totals;
+use super::{FileStore, compression};
 use crate::StoreEffect;
 use crate::error::StoreResult;
-use jetstream_disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
+use jetstream_disk::{
+    Journal, OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists,
+};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 
@@ -95,6 +103,74 @@ impl Maintenance {
     fn has_work(&self) -> bool {
         !self.compress.is_empty() || self.trash
     }
+
+    /// Removes one batch of purged files. After an error, the rest is retried when the store is
+    /// next opened.
+    pub(super) fn empty_trash(&mut self, files: &StoreFiles) {
+        let trash = files.paths().purged();
+        let Ok(entries) = files.disk().list(&trash) else {
+            self.trash = false;
+            return;
+        };
+
+        let left = entries.len();
+        for entry in entries.into_iter().take(TRASH_BATCH) {
+            let path = trash.join(entry.name);
+            let removed = if entry.is_dir {
+                remove_dir_if_exists(files.disk().as_ref(), &path)
+            } else {
+                remove_file_if_exists(files.disk().as_ref(), &path)
+            };
+            if removed.is_err() {
+                self.trash = false;
+                return;
+            }
+        }
+
+        if left <= TRASH_BATCH {
+            // After an error, only an empty directory remains.
+            let _ = remove_dir_if_exists(files.disk().as_ref(), &trash);
+            self.trash = false;
+        }
+    }
+
+    /// The next block, if it needs a key that is not written yet.
+    pub(super) fn missing_key(&self, keys: &StoreKeys, blocks: &BlockList) -> Option<u32> {
+        keys.encryption()?;
+        let index = blocks.back()?.index.checked_add(1)?;
+        self.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
+    }
+
+    /// Schedules the rewrite of a block whose corruption affects no live message. Recovery would
+    /// rewrite such a block, but does not scan a block that has a summary.
+    pub(super) fn plan_mending(
+        &mut self,
+        effects: &mut Effects,
+        index: &mut IndexState,
+        block: u32,
+    ) {
+        if self.summaries.has(block) && self.erase.insert(block) {
+            effects.warn(format!("Message block {block}.blk is damaged, but has lost no message"));
+            index.mark_stale();
+        }
+    }
+
+    /// Removes any copy of a message from the journal. All messages must be durable. This takes a
+    /// checkpoint of the whole server, which then also serves the other messages stored so far.
+    pub(super) fn scrub_journal(
+        &mut self,
+        files: &StoreFiles,
+        totals: &Totals,
+        seq: u64,
+    ) -> StoreResult<()> {
+        if seq > self.scrubbed_through {
+            let scrubbed = files.disk().journal().map_or(Ok(true), Journal::scrub);
+            if scrubbed.map_err(|error| disk_error("sync", &files.paths().msgs, &error))? {
+                self.scrubbed_through = totals.last.seq;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn nanos(duration: Duration) -> i64 {
@@ -118,7 +194,11 @@ impl FileStore {
             None
         };
         let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
-        let summary = self.next_summary().map(|(due, _)| due);
+        let summary = self
+            .maintenance
+            .summaries
+            .next_due(&self.blocks, &self.syncs, &self.index, &self.maintenance.compress, self.now)
+            .map(|(due, _)| due);
         [self.cache.deadline(), index, pass, summary, self.next_room_check()]
             .into_iter()
             .flatten()
@@ -138,7 +218,7 @@ impl FileStore {
         let now = now.nanos();
         let is_leaving = |last: &Block| last.loaded.is_some() && self.cache.has_expired(last, now);
         if self.blocks.back().is_some_and(is_leaving) {
-            self.index_last_block();
+            self.cold().index_last_block();
         }
         self.cache.expire(&mut self.blocks, now);
         self.scrub_suspect();
@@ -157,7 +237,7 @@ impl FileStore {
         }
 
         if self.maintenance.trash {
-            self.empty_trash();
+            self.maintenance.empty_trash(&self.files);
         }
         match self.retire_empty_last_block() {
             // If no new block can be created, the old one stays in use.
@@ -167,8 +247,8 @@ impl FileStore {
 
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
             // This comes before writing the index file, because a rewrite removes the index file.
-            self.look_for_garbage();
-            if self.has_room_for_summaries() {
+            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+            if self.files.has_free_bytes(ROOM_TO_WRITE) {
                 self.maintenance.summaries.retry();
             }
         }
@@ -193,14 +273,14 @@ impl FileStore {
                     self.maintenance.index_deadline =
                         Some(now.saturating_add(nanos(INDEX_INTERVAL)));
                     while let Some(index) = self.maintenance.erase.first().copied() {
-                        if let Some(position) = self.position_of_block(index) {
+                        if let Some(position) = self.blocks.position_of_block(index) {
                             self.rewrite_live(position)?;
                         }
                         self.maintenance.erase.remove(&index);
                     }
                     self.write_index_if_small()?;
                     // The tombstones that were written for the index may make a rewrite worthwhile.
-                    self.look_for_garbage();
+                    self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
                 }
                 Some(_) => {}
             }
@@ -211,22 +291,24 @@ impl FileStore {
     /// Returns the number of the block whose key should be written in advance. That is the next
     /// block, once the last block is a quarter full and growing.
     fn wanted_key(&self) -> Option<u32> {
-        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
-        self.missing_key()
-            .filter(|_| self.index.is_stale() && self.blocks.back().is_some_and(is_due))
-    }
-
-    /// The next block, if it needs a key that is not written yet.
-    pub(super) fn missing_key(&self) -> Option<u32> {
-        self.encryption.as_ref()?;
-        let index = self.blocks.back()?.index.checked_add(1)?;
-        self.maintenance.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
+        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size.get() / 4;
+        let index = self.maintenance.missing_key(&self.keys, &self.blocks)?;
+        (self.index.is_stale() && self.blocks.back().is_some_and(is_due)).then_some(index)
     }
 
     pub(super) fn write_key_ahead(&mut self, index: u32) -> StoreResult<()> {
         self.settle_purge()?;
         // After an error, creating the block retries the write and reports the error.
-        let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
+        let key = self
+            .keys
+            .create_key_in(
+                &self.files,
+                &mut self.syncs,
+                &self.config.name,
+                &self.files.paths().msgs.clone(),
+                index,
+            )
+            .unwrap_or_default();
         self.maintenance.next_key = Some(NextKey { index, key });
         Ok(())
     }
@@ -242,36 +324,6 @@ impl FileStore {
             return if self.syncs.has_dropped() { self.sync_now().map(drop) } else { Ok(()) };
         }
         self.write_index()
-    }
-
-    /// Removes one batch of purged files. After an error, the rest is retried when the store is
-    /// next opened.
-    pub(super) fn empty_trash(&mut self) {
-        let trash = self.paths.purged();
-        let Ok(entries) = self.disk.list(&trash) else {
-            self.maintenance.trash = false;
-            return;
-        };
-
-        let left = entries.len();
-        for entry in entries.into_iter().take(TRASH_BATCH) {
-            let path = trash.join(entry.name);
-            let removed = if entry.is_dir {
-                remove_dir_if_exists(self.disk.as_ref(), &path)
-            } else {
-                remove_file_if_exists(self.disk.as_ref(), &path)
-            };
-            if removed.is_err() {
-                self.maintenance.trash = false;
-                return;
-            }
-        }
-
-        if left <= TRASH_BATCH {
-            // After an error, only an empty directory remains.
-            let _ = remove_dir_if_exists(self.disk.as_ref(), &trash);
-            self.maintenance.trash = false;
-        }
     }
 
     /// Replaces an empty last block that holds many dead bytes. Otherwise the block would keep
@@ -293,7 +345,7 @@ impl FileStore {
 
     fn compress_block(&mut self, index: u32) -> StoreResult<()> {
         self.settle_sync()?;
-        let Some(position) = self.position_of_block(index) else { return Ok(()) };
+        let Some(position) = self.blocks.position_of_block(index) else { return Ok(()) };
         if position + 1 == self.blocks.len() || self.blocks[position].raw_len < 8 {
             return Ok(());
         }
@@ -308,10 +360,10 @@ impl FileStore {
         }
 
         self.discard_summaries(&[index])?;
-        let path = self.paths.block(index);
+        let path = self.files.paths().block(index);
         let block = &mut self.blocks[position];
         block.file = None;
-        let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), packed);
+        let replaced = replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), packed);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
             return Err(if error.is_passing() { error } else { self.fail(error) });
@@ -327,9 +379,9 @@ impl FileStore {
 }
 
 /// Whether a block's file starts like a compressed one.
-pub(super) fn file_is_compressed(store: &FileStore, block: &Block) -> std::io::Result<bool> {
-    let path = store.paths.block(block.index);
-    let file = store.disk.open(&path, OpenMode::Read)?;
+pub(super) fn file_is_compressed(files: &StoreFiles, block: &Block) -> std::io::Result<bool> {
+    let path = files.paths().block(block.index);
+    let file = files.disk().open(&path, OpenMode::Read)?;
     let mut start = [0u8; 5];
     if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
         return Ok(false);

@@ -217,7 +217,7 @@ fn encode_headers(messages: &[Outline<'_>], out: &mut Vec<u8>) {
     for message in messages.iter().rev() {
         let value = headers::value(message.header, headers::STREAM_SOURCE);
         let is_last = value.and_then(source_of).is_none_or(|source| seen.insert(source));
-        sources.push(value.filter(|_| is_last));
+        sources.push(if is_last { value } else { None });
     }
 
     let mut previous: [Option<&[u8]>; FIELDS.len()] = [None; FIELDS.len()];

@@ -18,48 +18,80 @@
 //!
 //! We assume that changes to a directory become durable in the order in which they were made.
 //!
+//! [`FileStore`] coordinates the operations that change several parts of the store. These parts own
+//! their state, and have no access to the store:
+//!
+//! | Part | State |
+//! |---|---|
+//! | [`StoreFiles`], [`StoreKeys`] | the directory, and the encryption keys |
+//! | [`BlockList`], [`Totals`], [`Subjects`] | which messages exist, and in which blocks |
+//! | [`BlockSize`], `SyncOrder` | when a new block starts, and what the next sync does |
+//! | `BlockCache`, `Summaries`, `Reclaimer` | which blocks are loaded, summarised and compacted |
+//! | [`LostMessages`], [`PendingErasures`], [`OverdueLimits`] | the consequences of disk errors |
+//! | `Expiry`, [`SourceFile`], `EpochFile` | timers, source positions and epochs |
+//!
+//! Other types borrow only the parts that one task needs: `ColdReader` reads blocks without loading
+//! them, `BlockSource` and `SummaryWriter` read and write summaries, `MetaWriter` writes the meta
+//! files, and recovery uses `IndexCheck`, `BlockRepair` and `LossCheck`.
+//!
 //! The modules, by topic:
 //! * Formats: `record`, `highway64` (checksums), `compression`, `encryption`.
-//! * One block in memory, or one record of a block: `block`, `subject_index`, `scan`, `sketch`,
-//!   `point_read`. `cache` decides what stays in memory.
+//! * One block in memory: `block`, `subject_index`, `scan`, `sketch`. `cache` decides what stays in
+//!   memory.
 //! * Writing: `append`, `sync`, and `sync_order` (which data is synced before which file is
 //!   unlinked).
 //! * Removal: `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`.
-//! * Freeing disk space: `reclaimer`, `compaction`.
-//! * Queries: `lookup`, `counts`, `prefetch`, `last_sequences` (one search for many subjects).
-//! * Searching a block that is not loaded: `block_index`, `index_search`, `growing_index`.
-//! * Opening: `index_db`, `recovery`, `subject_totals`, `sources`, `meta`, `takeover` (the index of
-//!   a Go server).
+//! * Freeing disk space: `reclaimer`, `compaction`, `kept_records`.
+//! * Queries: `lookup`, `counts`, `search`, `prefetch`, `last_sequences` (one search for many
+//!   subjects).
+//! * Reading a block that is not loaded: `cold`, `block_index`, `readahead`.
+//! * Opening: `recovery`, `index_db`, `index_check`, `rebuild`, `block_repair`, `loss_check`,
+//!   `subject_totals`, `sources`, `meta`, `takeover` (the index of a Go server).
 //! * Summaries, which recovery reads instead of blocks: `summary`, `message_table`, `summary_file`,
-//!   `summaries`, `summary_cache` (the summaries that recovery keeps in memory).
+//!   `summaries`, `summary_upkeep`, `summary_cache` (the summaries that recovery keeps in memory).
 //! * Backups: `checkpoint`, `snapshot`, `archive`.
-//! * Others: `schedules` (firing and recovering schedules), `repair` (lost messages), `raft_log`
-//!   (additions for RAFT logs).
+//! * Others: `schedules` (firing and recovering schedules), `repair` (restoring lost messages),
+//!   `raft_log` (additions for RAFT logs).
 
 mod append;
 pub mod archive;
 pub mod audit;
 mod block;
 mod block_index;
+mod block_list;
+mod block_repair;
 mod block_scan;
+mod block_size;
+mod block_source;
 mod cache;
 mod checkpoint;
+mod cold;
 mod compaction;
 pub mod compression;
 mod counts;
+mod effects;
 pub mod encryption;
 mod epochs;
 mod expiry;
 mod failure;
 mod files;
 mod full_disk;
-mod growing_index;
-mod point_read;
+mod index_check;
+mod kept_records;
+mod loss_check;
+mod lost;
+mod pending_erasures;
+mod search;
+mod source_file;
+mod store_files;
+mod store_keys;
+mod subjects;
+mod summary_upkeep;
+mod totals;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
-mod index_search;
 mod index_state;
 mod last_sequences;
 mod limits;
@@ -67,6 +99,7 @@ mod lookup;
 mod maintenance;
 mod message_table;
 mod meta;
+mod overdue_limits;
 mod prefetch;
 mod purge;
 mod raft_log;
@@ -96,24 +129,30 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sublist::stree::SubjectTree;
 
-use self::block::{Block, Mark};
-use self::encryption::{AssetKey, EncryptionConfig};
-use self::files::Paths;
+use self::block::Mark;
+use self::block_list::BlockList;
+use self::block_size::BlockSize;
+use self::effects::Effects;
+use self::encryption::EncryptionConfig;
+use self::lost::LostMessages;
+use self::overdue_limits::OverdueLimits;
+use self::pending_erasures::PendingErasures;
 use self::record::NamedHash;
+use self::source_file::SourceFile;
+use self::store_files::StoreFiles;
+use self::store_keys::StoreKeys;
+use self::subjects::Subjects;
+use self::totals::Totals;
 use crate::age::AgeRule;
 use crate::error::{StoreError, StoreResult};
 use crate::memory_budget::MemoryBudget;
-use crate::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
-use crate::source_positions::SourcePositions;
+use crate::read_budget::ReadMeter;
 use crate::{RandomSource, StoreEffect};
 use jetstream_api::config::{StoreCompression, StreamConfig};
 use jetstream_api::types::{StreamSequence, StreamState};
@@ -240,94 +279,46 @@ struct SubjectInfo {
     last: u64,
 }
 
-/// The stream's message count, bytes, and first and last message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Totals {
-    messages: u64,
-    bytes: u64,
-    first: Mark,
-    last: Mark,
-}
-
-/// The messages that were found to be lost since the store was opened.
-#[derive(Debug, Default)]
-struct Lost {
-    sequences: BTreeSet<u64>,
-    bytes: u64,
-    /// The store is a replica, and peers can send these messages again.
-    expects_repair: bool,
-    /// Some of the messages were not corrupt, but were removed by log entries that have since been
-    /// lost.
-    may_have_tombstones: bool,
-    /// The store was opened with a `lost.db`.
-    was_on_disk: bool,
-}
-
-impl Lost {
-    fn is_empty(&self) -> bool {
-        self.sequences.is_empty() && self.bytes == 0
-    }
-}
-
 /// The file store of one stream. The module doc gives its durability rules.
 pub struct FileStore {
-    disk: SharedDisk,
-    paths: Paths,
+    files: StoreFiles,
     config: StreamConfig,
     created: DateTime,
-    random: Box<dyn RandomSource + Send>,
-    encryption: Option<EncryptionConfig>,
-    /// See [`FileStoreOptions::is_temporary`].
-    is_temporary: bool,
+    keys: StoreKeys,
     /// See [`FileStoreOptions::is_log`].
     is_log: bool,
-    /// The stream's own key, when it is encrypted.
-    key: Option<AssetKey>,
-    block_size: u64,
-    /// When a block last became full, if [the block size adapts](FileStore::adapt_block_size).
-    filled_at: Option<i64>,
+    block_size: BlockSize,
     /// How blocks are compressed. A configuration change applies only to blocks rolled after the
     /// next open.
     compression: StoreCompression,
     cache: cache::BlockCache,
     meter: ReadMeter,
-    /// The block of the last lookup. It is tried first, because a reader usually stays in the same
-    /// block.
-    last_position: Cell<usize>,
     name_hash: NamedHash,
 
     totals: Totals,
-    blocks: VecDeque<Block>,
-    subjects: SubjectTree<SubjectInfo>,
+    blocks: BlockList,
+    subjects: Subjects,
     /// The memory of the indexes that the blocks keep.
     index_bytes: Meter,
-    lost: Lost,
+    lost: LostMessages,
     /// The index of the block of [`Store::unreadable`](crate::Store::unreadable).
     unreadable: Option<u32>,
     /// When a write last checked that its file has not been unlinked.
     link_checked_at: i64,
     consumers: u64,
-    sources: SourcePositions,
-    /// The source positions have changed, and no message records the change. The next sync writes
-    /// the positions.
-    sources_unsaved: bool,
+    sources: SourceFile,
     epochs: epochs::EpochFile,
 
     failed: failure::Failure,
-    /// The error of [`StoreEffect::LimitsOverdue`].
-    overdue_limits: Option<StoreError>,
+    overdue_limits: OverdueLimits,
     displacements: limits::Displacements,
-    /// Sequences removed since the failure that are not yet erased in place.
-    unmarked: BTreeSet<u64>,
-    /// The number of sequences in `unmarked` that the last attempt could not erase. The next
-    /// attempt waits for another removal.
-    unmarkable: usize,
+    erasures: PendingErasures,
     room: full_disk::SpaceReserve,
     closed: bool,
     syncs: sync_order::SyncOrder,
     index: index_state::IndexState,
 
-    effects: VecDeque<StoreEffect>,
+    effects: Effects,
     surcharge: surcharge::Surcharge,
     /// The latest time passed to any call.
     now: i64,
@@ -340,7 +331,7 @@ pub struct FileStore {
 impl fmt::Debug for FileStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileStore")
-            .field("dir", &self.paths.dir)
+            .field("dir", &self.files.paths().dir)
             .field("totals", &self.totals)
             .field("blocks", &self.blocks.len())
             .finish_non_exhaustive()
@@ -355,7 +346,7 @@ impl FileStore {
         } else {
             self.writable()?;
         }
-        self.check_limits_enforced()
+        self.overdue_limits.check()
     }
 
     fn check_open(&self) -> StoreResult<()> {
@@ -376,13 +367,9 @@ impl FileStore {
 
     fn record_failure(&mut self, error: StoreError, can_retry: bool) -> StoreError {
         if self.failed.record(&error, can_retry) {
-            self.warn(format!("Critical write error: {error}"));
+            self.effects.warn(format!("Critical write error: {error}"));
         }
         error
-    }
-
-    fn warn(&mut self, text: String) {
-        self.effects.push_back(StoreEffect::Warn { text });
     }
 
     fn record_time(&mut self, now: Timestamp) {
@@ -391,49 +378,6 @@ impl FileStore {
 
     fn hash_for_block(&self, index: u32) -> NamedHash {
         NamedHash::for_block(&self.config.name, index)
-    }
-
-    /// Returns the position of the block whose range contains `seq`, or else of the first block
-    /// after `seq`.
-    fn position_at_or_after(&self, seq: u64) -> usize {
-        let below =
-            |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
-        let is_it = |position: &usize| {
-            position.checked_sub(1).is_none_or(below)
-                && *position < self.blocks.len()
-                && !below(*position)
-        };
-        if is_it(&self.last_position.get()) {
-            return self.last_position.get();
-        }
-
-        // Blocks mostly span similar numbers of sequences, so try the interpolated position before
-        // a binary search.
-        let guess = self.interpolated_position(seq);
-        let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
-        let found =
-            near.unwrap_or_else(|| self.blocks.partition_point(|block| block.last.seq < seq));
-        self.last_position.set(found);
-        found
-    }
-
-    /// Estimates the position of a sequence's block, assuming that all blocks span equally many
-    /// sequences.
-    fn interpolated_position(&self, seq: u64) -> usize {
-        let (Some(front), Some(back)) = (self.blocks.front(), self.blocks.back()) else { return 0 };
-        let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
-        let share = seq.saturating_sub(front.first.seq).checked_mul(self.blocks.len() as u64);
-        share.map_or(0, |share| usize::try_from(share / span).unwrap_or(0))
-    }
-
-    /// The position of the block in which `seq` is live.
-    fn position_of(&self, seq: u64) -> Option<usize> {
-        let position = self.position_at_or_after(seq);
-        self.blocks.get(position).filter(|block| block.is_live(seq)).map(|_| position)
-    }
-
-    fn position_of_block(&self, index: u32) -> Option<usize> {
-        self.blocks.binary_search_by_key(&index, |block| block.index).ok()
     }
 
     /// Loads and indexes a block. Live messages without a valid record are removed and reported as
@@ -462,19 +406,23 @@ impl FileStore {
         let block = &mut self.blocks[position];
         let load = self.cache.budget().begin_load(block.raw_len);
         self.cache.record_miss(block, now);
-        let path = self.paths.block(block.index);
-        let mut content =
-            match files::read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
-                Ok(content) => {
-                    block.packed = content.compressed;
-                    content.data
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-                Err(error) => {
-                    self.unreadable = Some(block.index);
-                    return Err(self.read_failed(disk_error("read", &path, &error)));
-                }
-            };
+        let path = self.files.paths().block(block.index);
+        let mut content = match files::read_block(
+            self.files.disk().as_ref(),
+            &path,
+            block.key.as_ref(),
+            &block.hash,
+        ) {
+            Ok(content) => {
+                block.packed = content.compressed;
+                content.data
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
+            Err(error) => {
+                self.unreadable = Some(block.index);
+                return Err(self.read_failed(disk_error("read", &path, &error)));
+            }
+        };
 
         match &mut block.loaded {
             Some(loaded) => {
@@ -494,7 +442,9 @@ impl FileStore {
         self.cache.arm(now);
         match damage {
             None => {}
-            Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
+            Some(missing) if missing.sequences.is_empty() => {
+                self.maintenance.plan_mending(&mut self.effects, &mut self.index, index)
+            }
             Some(missing) => {
                 on_loss(self, position, missing);
                 // Counting the subjects of all blocks may have evicted this block, and a search
@@ -521,15 +471,7 @@ impl FileStore {
     /// Loads a block whose subjects are then looked up in its index.
     fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
         self.load_block(position)?;
-        self.pay_for_index(position)
-    }
-
-    /// Charges a quick read for a lookup among the loaded records of a block.
-    fn pay_for_index(&self, position: usize) -> StoreResult<()> {
-        let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
-        let records = loaded.map_or(0, block::Loaded::unindexed);
-        let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
-        if records > MAX_VISITED { self.meter.spend_slowly(cost) } else { self.meter.spend(cost) }
+        self.blocks.pay_for_index(&self.meter, position)
     }
 
     /// Removes messages with damaged records from the totals, and reports them as lost.
@@ -563,24 +505,23 @@ impl FileStore {
 
         self.totals.messages = self.totals.messages.saturating_sub(count);
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
-        self.lost.sequences.extend(&missing.sequences);
-        self.lost.bytes += bytes;
-        self.remember_lost();
-        self.select_first();
+        self.lost.add(&missing.sequences, bytes);
+        self.lost.save(&self.files, &mut self.effects);
+        self.totals.select_first(&self.blocks);
         self.index.mark_stale();
 
         let (low, high) = (missing.sequences.first(), missing.sequences.last());
-        self.warn(format!(
+        self.effects.warn(format!(
             "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
              sequences {} and {} cannot be read",
             low.copied().unwrap_or_default(),
             high.copied().unwrap_or_default()
         ));
-        self.report_unreadable();
+        self.lost.report_unreadable(&mut self.effects);
         self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
 
         if let Err(error) = self.retire_summary(position) {
-            self.warn(format!("The next start may overlook the damage: {error}"));
+            self.effects.warn(format!("The next start may overlook the damage: {error}"));
         }
     }
 
@@ -605,7 +546,7 @@ impl FileStore {
 
     /// Replaces the subject tree, if all blocks can be read.
     fn count_subjects(&mut self) -> StoreResult<()> {
-        let mut subjects = SubjectTree::default();
+        let mut subjects = Subjects::default();
         for position in 0..self.blocks.len() {
             let was_loaded = self.blocks[position].is_loaded();
             if self.blocks[position].is_empty() {
@@ -613,9 +554,9 @@ impl FileStore {
             }
 
             let block = &self.blocks[position];
-            if let Some(listed) = self.listed_subjects(block) {
+            if let Some(listed) = self.source().listed_subjects(block) {
                 for it in listed.iter() {
-                    add_subject(&mut subjects, it.subject, it.total, block.index);
+                    subjects.add_many(it.subject, it.total, block.index);
                 }
                 continue;
             }
@@ -628,7 +569,7 @@ impl FileStore {
             let index = block.index;
             if let Some(loaded) = &mut block.loaded {
                 loaded.visit_subjects(|subject, messages| {
-                    add_subject(&mut subjects, subject, messages, index);
+                    subjects.add_many(subject, messages, index);
                 });
             }
             if !was_loaded && !is_damaged && position + 1 < self.blocks.len() {
@@ -639,24 +580,14 @@ impl FileStore {
         Ok(())
     }
 
-    /// Sets the stream's first sequence from the blocks.
-    fn select_first(&mut self) {
-        match self.blocks.iter().find(|block| !block.is_empty()) {
-            Some(block) => self.totals.first = block.first,
-            None => {
-                self.totals.first =
-                    Mark { seq: self.totals.last.seq + 1, timestamp: Timestamp::ZERO.nanos() };
-            }
-        }
-    }
-
     /// Time of a block's first message, looked up when it is not known.
     fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
         let Some(block) = self.blocks.get(position) else { return Ok(()) };
         if block.is_empty() || block.first.timestamp != 0 {
             return Ok(());
         }
-        if let Some(record) = self.read_cold(position, block.first.seq) {
+        let first = block.first.seq;
+        if let Some(record) = self.cold().read_cold(position, first) {
             self.blocks[position].first.timestamp = record.raw.timestamp;
             return Ok(());
         }
@@ -692,59 +623,28 @@ impl FileStore {
     /// # Panics
     /// When an invariant does not hold.
     pub fn check_invariants(&self) {
-        let mut messages = 0;
-        let mut bytes = 0;
-        let mut last = 0;
-        for block in &self.blocks {
-            messages += block.messages;
-            bytes += block.bytes;
+        self.blocks.check_invariants(&self.totals);
+        for block in self.blocks.iter() {
             assert!(
                 block.table.is_none() || self.maintenance.summaries.has(block.index),
                 "the table of block {} has outlived its summary",
                 block.index
             );
-            if block.is_empty() {
-                assert_eq!(block.first.seq, block.last.seq + 1, "empty block {}", block.index);
-                assert!(block.deleted.is_empty(), "empty block {} has deletes", block.index);
-            } else {
-                assert!(block.first.seq > last, "blocks overlap at {}", block.index);
-                let span = block.last.seq - block.first.seq + 1;
-                assert_eq!(span - block.deleted.len(), block.messages, "block {}", block.index);
-                assert!(!block.deleted.contains(block.first.seq), "block {}", block.index);
-            }
-            assert!(
-                block.last.seq >= last,
-                "blocks out of order at {}: {:?}",
-                block.index,
-                self.blocks.iter().map(|b| (b.index, b.first.seq, b.last.seq)).collect::<Vec<_>>()
-            );
-            last = block.last.seq;
         }
 
-        assert_eq!(messages, self.totals.messages);
-        assert_eq!(bytes, self.totals.bytes);
-        assert!(last <= self.totals.last.seq);
-        if messages > 0 {
-            let first = self.blocks.iter().find(|block| !block.is_empty());
-            assert_eq!(first.map(|block| block.first.seq), Some(self.totals.first.seq));
-        }
-
-        let mut indexed = 0;
-        self.subjects.iter_unordered(|_, info| {
-            assert!(info.total > 0 && info.first_block <= info.last_block);
-            indexed += info.total;
-            true
-        });
+        let indexed = self.subjects.check_invariants();
 
         if self.failed.is_none() {
-            assert!(indexed <= messages);
-            self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+            assert!(indexed <= self.totals.messages);
+            self.reclaimer.check_invariants(|index| self.blocks.position_of_block(index).is_some());
         }
         if let Some(last) = self.blocks.back()
             && self.failed.is_none()
         {
             assert!(!self.maintenance.summaries.has(last.index), "the last block has a summary");
         }
+        self.block_size.check_invariants();
+        self.erasures.check_invariants();
         if !self.closed {
             self.cache.check_invariants(&self.blocks);
         }
@@ -753,17 +653,4 @@ impl FileStore {
 
 fn time_of(mark: Mark) -> Timestamp {
     if mark.timestamp == 0 { Timestamp::ZERO } else { Timestamp::from_nanos(mark.timestamp) }
-}
-
-fn add_subject(subjects: &mut SubjectTree<SubjectInfo>, subject: &[u8], messages: u64, block: u32) {
-    if subject.is_empty() || messages == 0 {
-        return;
-    }
-    let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: 0 };
-    if let Some((info, _)) = subjects.entry_or_insert_with(subject, || fresh) {
-        info.total += messages;
-        info.first_block = info.first_block.min(block);
-        info.last_block = info.last_block.max(block);
-        info.last = 0;
-    }
 }

@@ -37,9 +37,9 @@ impl FileStore {
             Access::Publish { subject, bytes, last_of } => {
                 if let Some(subject) = last_of
                     && let Some(seq) = self.last_of_subject(subject)?
-                    && let Some(position) = self.position_of(seq)
+                    && let Some(position) = self.blocks.position_of(seq)
                     && !self.blocks[position].has_tail_from(seq)
-                    && !self.can_read_cold(position, seq)
+                    && !self.cold().can_read_cold(position, seq)
                 {
                     self.load_block(position)?;
                 }
@@ -67,7 +67,7 @@ impl FileStore {
 
     /// Writes the key of the next block, if a record of that length would start the block.
     pub(super) fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
-        if let Some(index) = self.missing_key()
+        if let Some(index) = self.maintenance.missing_key(&self.keys, &self.blocks)
             && self.failed.is_none()
             && !self.last_block_takes(bytes)
         {
@@ -95,10 +95,10 @@ impl FileStore {
 
     /// Prepares a removal by a limit. Admitting the new message may need the block too.
     fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
-        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
         if self.blocks[position].packed {
             self.unpack_for_removal(position, seq)?;
-        } else if !self.removes_cold(position, seq) {
+        } else if !self.cold().removes_cold(position, seq) {
             self.load_block(position)?;
         }
         Ok(())
@@ -117,14 +117,14 @@ impl FileStore {
             return Ok(());
         }
         // Removing a block's first message also needs the timestamp of the next message.
-        let next = block.next_live(seq + 1).filter(|_| block.first.seq == seq);
+        let next = if block.first.seq == seq { block.next_live(seq + 1) } else { None };
         let mut needed = [Some(seq), next].into_iter().flatten();
         if needed.all(|seq| self.cache.find(block.index, seq, self.now).is_some()) {
             return Ok(());
         }
 
         self.load_outlines_for_removal(position)?;
-        self.keep_unpacked_window(position, seq);
+        self.cold().keep_unpacked_window(position, seq);
         Ok(())
     }
 
@@ -132,10 +132,11 @@ impl FileStore {
     /// retention calls this for every delivered message, and usually needs only the message's
     /// subject.
     fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
-        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
         if self.blocks[position].packed {
             self.unpack_for_removal(position, seq)?;
-        } else if self.blocks[position].table.is_some() || !self.removes_cold(position, seq) {
+        } else if self.blocks[position].table.is_some() || !self.cold().removes_cold(position, seq)
+        {
             self.load_outlines_for_removal(position)?;
         }
         Ok(())
@@ -151,22 +152,5 @@ impl FileStore {
             self.cache.record_miss(block, self.now);
         }
         Ok(())
-    }
-
-    /// Returns whether [`FileStore::take_out`] needs to read only the one record. To remove a
-    /// block's first message, it also needs the timestamp of the next message.
-    fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
-        let block = &self.blocks[position];
-        block.has_tail_from(seq)
-            || (!self.is_worth_loading_to_remove(position, seq)
-                && self.can_read_cold(position, seq))
-    }
-
-    /// Returns whether to load a block in order to remove `seq`. The removal of a block's first
-    /// message is usually followed by the removal of the next messages. Under memory pressure,
-    /// however, an eviction round would evict the block before then.
-    pub(super) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
-        let block = &self.blocks[position];
-        block.first.seq == seq && !block.packed && !self.cache.is_under_pressure()
     }
 }

@@ -1,29 +1,30 @@
 //! Purge, compact and truncate.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::FileStore;
 use super::block::{Block, Loaded, Mark};
+use super::cold::index_search::Prepared;
+use super::cold::point_read::COST_OF_SEEK;
 use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
-use super::index_search::Prepared;
-use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes, visit_matches};
-use super::point_read::COST_OF_SEEK;
+use super::lookup::{Candidate, MAX_REQUESTED, visit_matches};
 use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, RecordKind};
-use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
+use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
-use super::{FileStore, Totals};
+use super::store_files::StoreFiles;
+use super::subjects::MatchCount;
+use super::totals::Totals;
 use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::limits::MAX_PURGED_QUICKLY;
 use crate::{PurgeRequest, StoreEffect};
 use jetstream_api::config::StoreCompression;
-use jetstream_api::types::MAX_SEQUENCE;
-use jetstream_api::types::StreamSequence;
+use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
 use jetstream_util::time::Timestamp;
 
@@ -35,16 +36,6 @@ const MAX_PURGED_SINGLY: u64 = 1_000;
 const MAX_READ_SINGLY: usize = 8;
 /// Like [`MAX_READ_SINGLY`], for a block that has no table and must be loaded instead.
 const MAX_READ_WITHOUT_TABLE: usize = 128;
-
-/// What is known of the messages that match a filter.
-struct Matches {
-    /// The number of matching messages, or `None` for subjects that are not indexed.
-    total: Option<u64>,
-    /// The number of matching subjects.
-    subjects: usize,
-    /// The numbers of the blocks that may hold matching messages.
-    blocks: RangeInclusive<u32>,
-}
 
 impl FileStore {
     /// Removes everything; the next message gets `next`, or one past the last sequence.
@@ -91,7 +82,7 @@ impl FileStore {
         let mut swapped = self.swap_directory(index, last);
         if !is_full
             && let Err(error @ StoreError::Exhausted(_)) = &swapped
-            && self.discard_staged(index)
+            && self.files.discard_staged(index)
         {
             self.totals.last = before;
             return Err(error.clone());
@@ -99,7 +90,8 @@ impl FileStore {
         if swapped.as_ref().is_err_and(StoreError::is_passing) {
             is_full = true;
             let _ = self.settle_sync();
-            let _ = remove_dir_if_exists(self.disk.as_ref(), &self.paths.new_msgs());
+            let _ =
+                remove_dir_if_exists(self.files.disk().as_ref(), &self.files.paths().new_msgs());
             swapped = self.purge_first_blocks().and_then(|()| self.swap_directory(index, last));
         }
         match swapped {
@@ -127,9 +119,9 @@ impl FileStore {
         self.index = Default::default();
         self.index.mark_stale();
         self.clear_failure();
-        self.overdue_limits = None;
+        self.overdue_limits.clear();
         self.displacements.renew();
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
 
         if is_full {
             self.settle_sync()?;
@@ -140,21 +132,10 @@ impl FileStore {
         Ok(held)
     }
 
-    /// Cleans up after a purge that could not stage its block. Returns whether the store can
-    /// continue. The store cannot continue if a staged key remains, because recovery would then
-    /// remove the block that later gets this `index`.
-    fn discard_staged(&self, index: u32) -> bool {
-        let staging = self.paths.new_msgs();
-        let has_key = self.has_file(&staging.join(format!("{index}.key")));
-        // Recovery or the next purge removes any leftovers.
-        let _ = remove_dir_if_exists(self.disk.as_ref(), &staging);
-        has_key == Ok(false)
-    }
-
     fn swap_directory(&mut self, index: u32, last: Mark) -> StoreResult<Block> {
-        let staging = self.paths.new_msgs();
-        let old = self.paths.purged();
-        let disk = self.disk.clone();
+        let staging = self.files.paths().new_msgs();
+        let old = self.files.paths().purged();
+        let disk = self.files.disk().clone();
         let failed = |action: &str, path: &std::path::Path| {
             let action = action.to_owned();
             let path = path.to_path_buf();
@@ -165,7 +146,7 @@ impl FileStore {
         disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
         let mut swap = DiskJob::default();
         let mut key = None;
-        if let Some((new_key, content)) = self.generate_key(index) {
+        if let Some((new_key, content)) = self.keys.generate_key(&self.config.name, index) {
             // The job syncs the key, so that the shard does not wait for the disk.
             let path = staging.join(format!("{index}.key.tmp"));
             write_new(disk.as_ref(), &path, &content).map_err(failed("write", &path))?;
@@ -183,9 +164,9 @@ impl FileStore {
         super::append::write_pending(disk.as_ref(), &path, &mut block)
             .map_err(failed("write", &path))?;
 
-        if let Some(content) = self.sources_content() {
+        if let Some(content) = self.sources.content(&self.totals) {
             // The messages that hold the source positions are about to be purged.
-            swap.replace_if_room(disk.clone(), self.paths.sources_db(), content);
+            swap.replace_if_room(disk.clone(), self.files.paths().sources_db(), content);
         }
         if let Some(file) = &block.file {
             swap.sync_file(file.clone(), path.clone());
@@ -196,10 +177,10 @@ impl FileStore {
         swap.remove_dir(disk.clone(), old.clone());
         // This must be durable before the old directory is moved away. From here on, recovery
         // finishes the purge.
-        swap.sync_dir(disk.clone(), self.paths.dir.clone());
-        swap.rename_or_remove(disk.clone(), self.paths.msgs.clone(), old);
-        swap.rename(disk.clone(), staging, self.paths.msgs.clone());
-        swap.sync_dir(disk, self.paths.dir.clone());
+        swap.sync_dir(disk.clone(), self.files.paths().dir.clone());
+        swap.rename_or_remove(disk.clone(), self.files.paths().msgs.clone(), old);
+        swap.rename(disk.clone(), staging, self.files.paths().msgs.clone());
+        swap.sync_dir(disk, self.files.paths().dir.clone());
 
         self.syncs.start_purge(swap, last.seq);
         Ok(block)
@@ -210,7 +191,7 @@ impl FileStore {
         let before = self.totals.bytes;
         let messages = self.remove_requested(request)?;
         if before.saturating_sub(self.totals.bytes) >= URGENT_BYTES {
-            self.look_for_garbage();
+            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
         }
         Ok(messages)
     }
@@ -230,7 +211,8 @@ impl FileStore {
             }
         }
 
-        let Matches { total, subjects, blocks } = self.matches(&request.filter);
+        let MatchCount { total, subjects, blocks } =
+            self.subjects.count_matches(&self.totals, &request.filter);
         let wanted = match total {
             Some(total) => total.saturating_sub(request.keep),
             None if request.keep > 0 => 0,
@@ -243,14 +225,14 @@ impl FileStore {
         }
         if request.filter.is_all()
             && wanted > MAX_PURGED_SINGLY
-            && let Some(first_kept) = self.nth_live(wanted)
+            && let Some(first_kept) = self.blocks.nth_live(wanted)
         {
             return self.compact_to(first_kept);
         }
 
         let candidates = match &request.filter {
             SubjectFilter::Wildcard(_) | SubjectFilter::Any(_) if subjects <= MAX_REQUESTED => {
-                Some(self.candidates(&request.filter)?)
+                Some(self.subjects.candidates(&self.meter, &request.filter)?)
             }
             _ => None,
         };
@@ -271,21 +253,27 @@ impl FileStore {
             && (below == 0 || block.first.seq < below)
         {
             let found = self.matches_in_block(position, search, below, wanted - messages);
-            for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
+            for seq in found.inspect_err(|_| self.effects.report_many(messages, bytes))? {
                 if request.keep > 0 && self.totals.messages + messages != held {
                     // If the store could not recount its subjects, the store has failed.
                     self.removable()?;
                     held = self.totals.messages + messages;
-                    let left = self.matches(&request.filter).total.unwrap_or(0);
+                    let left = self
+                        .subjects
+                        .count_matches(&self.totals, &request.filter)
+                        .total
+                        .unwrap_or(0);
                     let count = total.unwrap_or(0).saturating_sub(messages + left) as usize;
-                    lost = self.lost.sequences.range(first.seq..).take(count).copied().collect();
+                    lost = self.lost.sequences().range(first.seq..).take(count).copied().collect();
                 }
                 if messages + lost.partition_point(|it| *it < seq) as u64 >= wanted {
                     break 'blocks;
                 }
 
                 let taken = self.take_out(seq, why);
-                if let Some(removed) = taken.inspect_err(|_| self.report_many(messages, bytes))? {
+                if let Some(removed) =
+                    taken.inspect_err(|_| self.effects.report_many(messages, bytes))?
+                {
                     messages += 1;
                     bytes += removed.bytes;
                     last_removed = seq;
@@ -348,7 +336,7 @@ impl FileStore {
         if !matches!(filter, SubjectFilter::Literal(_)) {
             return self.meter.spend_slowly(0);
         }
-        let Matches { total, blocks, .. } = self.matches(filter);
+        let MatchCount { total, blocks, .. } = self.subjects.count_matches(&self.totals, filter);
         let mut left = total.map_or(u64::MAX, |total| total.saturating_sub(request.keep));
         if left > MAX_PURGED_QUICKLY || self.displacements.has_unrecorded || self.failed.is_some() {
             return self.meter.spend_slowly(0);
@@ -357,7 +345,7 @@ impl FileStore {
 
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
         while left > 0 && self.blocks.get(position).is_some_and(|it| blocks.contains(&it.index)) {
-            self.pay_for_index(position)?;
+            self.blocks.pay_for_index(&self.meter, position)?;
             let found = self.matches_in_block(position, (filter, None), 0, left)?.len() as u64;
             if self.blocks[position].loaded.is_none() {
                 self.meter.spend(found * COST_OF_SEEK)?;
@@ -367,8 +355,8 @@ impl FileStore {
         }
 
         // Consumers are told the first match that remains.
-        if let Some(last) = self.position_of_block(*blocks.end()) {
-            self.pay_for_index(last)?;
+        if let Some(last) = self.blocks.position_of_block(*blocks.end()) {
+            self.blocks.pay_for_index(&self.meter, last)?;
             self.prepare_search(last, filter, None)?;
         }
         Ok(())
@@ -387,9 +375,9 @@ impl FileStore {
         messages < self.displacements.max_spare.min(MAX_PURGED_SINGLY)
             && bytes <= URGENT_BYTES
             && self.failed.is_none()
-            && self.overdue_limits.is_none()
+            && !self.overdue_limits.is_overdue()
             && self.unreadable.is_none()
-            && self.has_ample_room()
+            && self.files.has_ample_room()
     }
 
     /// Removes the messages below `seq` with a tombstone for each.
@@ -397,7 +385,7 @@ impl FileStore {
         let (mut messages, mut bytes) = (0, 0);
         let mut next = 0;
         let removed = loop {
-            let mut blocks = self.blocks.range(self.position_at_or_after(next)..);
+            let mut blocks = self.blocks.range(self.blocks.position_at_or_after(next)..);
             let Some(found) = blocks.find_map(|it| it.next_live(next)).filter(|it| *it < seq)
             else {
                 break Ok(());
@@ -412,7 +400,7 @@ impl FileStore {
                 Err(error) => break Err(error),
             }
         };
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
         removed.and_then(|()| self.tidy()).map(|()| messages)
     }
 
@@ -432,44 +420,6 @@ impl FileStore {
             self.purge_to(None)?;
         }
         Ok(held)
-    }
-
-    /// The sequence of the message that has `count` messages before it.
-    fn nth_live(&self, mut count: u64) -> Option<u64> {
-        for block in &self.blocks {
-            if count < block.messages {
-                return (0..count).try_fold(block.first.seq, |seq, _| block.next_live(seq + 1));
-            }
-            count -= block.messages;
-        }
-        None
-    }
-
-    /// How many messages match, and in which blocks they may be.
-    fn matches(&self, filter: &SubjectFilter) -> Matches {
-        if filter.is_all() {
-            return Matches {
-                total: Some(self.totals.messages),
-                subjects: 0,
-                blocks: 0..=u32::MAX,
-            };
-        }
-        if let SubjectFilter::Literal(subject) = filter
-            && !sublist_indexes(subject)
-        {
-            // Subjects that are not indexed need a scan.
-            return Matches { total: None, subjects: 0, blocks: 0..=u32::MAX };
-        }
-        let (mut total, mut subjects) = (0, 0);
-        let (mut first, mut last) = (u32::MAX, 0);
-        filter.visit(&self.subjects, |_, info| {
-            total += info.total;
-            subjects += 1;
-            first = first.min(info.first_block);
-            last = last.max(info.last_block);
-            true
-        });
-        Matches { total: Some(total), subjects, blocks: first..=last }
     }
 
     /// Returns up to `max` of the first matches in a block. If `below` is not 0, returns only
@@ -519,7 +469,7 @@ impl FileStore {
         let Some(&first) = found.first() else { return Ok(found) };
         // Without the table, removing a compressed message loads the block.
         if found.len() > most
-            || !(block.has_tail_from(first) || self.can_read_cold(position, first))
+            || !(block.has_tail_from(first) || self.cold().can_read_cold(position, first))
         {
             self.load_outlines(position)?;
         }
@@ -561,7 +511,8 @@ impl FileStore {
         {
             if !block.is_empty() {
                 let emptied = self.empty_block(position, Removal::Request);
-                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
+                let (gone, size) =
+                    emptied.inspect_err(|_| self.effects.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
                 self.syncs.record_purged_block();
@@ -574,20 +525,21 @@ impl FileStore {
             && !block.is_empty()
         {
             let removed = self.remove_head(position, seq);
-            let (gone, size) = removed.inspect_err(|_| self.report_many(messages, bytes))?;
+            let (gone, size) =
+                removed.inspect_err(|_| self.effects.report_many(messages, bytes))?;
             messages += gone;
             bytes += size;
         }
 
-        self.select_first();
+        self.totals.select_first(&self.blocks);
         if self.totals.messages > 0 {
-            let position = self.position_of(self.totals.first.seq).unwrap_or_default();
+            let position = self.blocks.position_of(self.totals.first.seq).unwrap_or_default();
             // A timestamp that cannot be read now is looked up on demand.
             let _ = self.refresh_first_time(position);
-            self.select_first();
+            self.totals.select_first(&self.blocks);
         }
 
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
         self.tidy()?;
         Ok(messages)
     }
@@ -599,7 +551,8 @@ impl FileStore {
         let block = &self.blocks[position];
         let index = block.index;
         let goes = block.messages - block.live_from(seq);
-        let rewrite = block.raw_len > 2 << 20 && goes * 2 > block.messages && self.has_ample_room();
+        let rewrite =
+            block.raw_len > 2 << 20 && goes * 2 > block.messages && self.files.has_ample_room();
 
         let (mut messages, mut bytes) = (0, 0);
         let mut unburied = Vec::new();
@@ -610,7 +563,7 @@ impl FileStore {
             let removal = if rewrite { Removal::Replay } else { Removal::Request };
             match self
                 .take_out(first, removal)
-                .inspect_err(|_| self.report_many(messages, bytes))?
+                .inspect_err(|_| self.effects.report_many(messages, bytes))?
             {
                 Some(removed) => {
                     messages += 1;
@@ -629,7 +582,7 @@ impl FileStore {
             // relies on it, and the files of dropped blocks must be gone first.
             self.tidy()?;
             self.sync_now()?;
-            if let Some(position) = self.position_of_block(index) {
+            if let Some(position) = self.blocks.position_of_block(index) {
                 match self.rewrite_live(position) {
                     Err(error) if error.is_passing() => {
                         let timestamp = self.totals.last.timestamp;
@@ -649,11 +602,11 @@ impl FileStore {
     pub(super) fn truncate_to(&mut self, seq: u64, now: Timestamp) -> StoreResult<()> {
         self.writable()?;
         self.settle_sync()?;
-        self.give_up_lost(seq.saturating_add(1), u64::MAX);
+        self.lost.give_up(&self.files, &mut self.effects, seq.saturating_add(1), u64::MAX);
         // Other messages will get the later sequences.
         self.maintenance.scrubbed_through = self.maintenance.scrubbed_through.min(seq);
         if seq == 0 {
-            self.save_sources_for_truncation(seq)?;
+            self.sources.save_for_truncation(&self.files, seq)?;
             return self.reset(now);
         }
         if seq >= self.totals.last.seq {
@@ -666,13 +619,13 @@ impl FileStore {
         self.drop_index_file()?;
         self.sync_names()?;
 
-        let position = self.position_of_cut(seq);
+        let position = self.blocks.position_of_cut(seq);
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
-        let before = (self.totals.messages, self.lost.sequences.len());
+        let before = (self.totals.messages, self.lost.count());
         let truncated = self.subjects_above(position, seq)?;
         self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
-        let absent = self.position_of(seq).is_none();
+        let absent = self.blocks.position_of(seq).is_none();
 
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
         // Tombstones below the cut are kept; those above it only until their records are gone.
@@ -689,7 +642,7 @@ impl FileStore {
         self.append_block_of_tombstones(above)?;
         self.sync_now()?;
 
-        self.save_sources_for_truncation(seq)?;
+        self.sources.save_for_truncation(&self.files, seq)?;
         let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
         // Blocks may have been removed even if the cut has failed.
         self.recount_after_truncation();
@@ -697,11 +650,11 @@ impl FileStore {
         let (messages, lost) = before;
         let is_exact = |truncated: &IndexedSubjects| {
             let counted: u64 = truncated.iter().map(|it| it.total).sum();
-            counted + self.totals.messages == messages && self.lost.sequences.len() == lost
+            counted + self.totals.messages == messages && self.lost.count() == lost
         };
         match (truncated, changing.first()) {
             (Some(truncated), Some(&last_block)) if synced.is_ok() && is_exact(&truncated) => {
-                self.forget_truncated(&truncated, last_block);
+                self.subjects.forget_truncated(&truncated, last_block);
             }
             _ if self.subjects.is_empty() => {}
             _ => self.rebuild_subjects(),
@@ -744,13 +697,13 @@ impl FileStore {
                 continue;
             }
             if block.first.seq > seq
-                && let Some(listed) = self.listed_subjects(block)
+                && let Some(listed) = self.source().listed_subjects(block)
             {
                 listed.iter().for_each(|it| add(it.subject, it.total));
                 continue;
             }
 
-            if at == position || self.has_needed_tombstones(at) {
+            if at == position || self.reclaimer.has_needed_tombstones(&self.blocks, at) {
                 // The truncation needs this block anyway, to cut it or to copy its tombstones.
                 self.load_block(at)?;
             }
@@ -765,8 +718,9 @@ impl FileStore {
 
             // Loading the block would report corrupt messages as lost, although they are about to
             // be removed.
-            let path = self.paths.block(block.index);
-            let Ok(content) = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
+            let path = self.files.paths().block(block.index);
+            let Ok(content) =
+                read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash)
             else {
                 return Ok(None);
             };
@@ -785,19 +739,6 @@ impl FileStore {
         Ok(Some(subjects))
     }
 
-    /// Takes truncated messages out of the subject tree. No block above `last_block` has messages.
-    fn forget_truncated(&mut self, truncated: &IndexedSubjects, last_block: u32) {
-        for IndexedSubject { subject, total, .. } in truncated.iter() {
-            let Some(info) = self.subjects.find_mut(subject) else { continue };
-            info.total = info.total.saturating_sub(total);
-            info.last_block = info.last_block.min(last_block);
-            info.last = LAST_BLOCK_IS_BOUND;
-            if info.total == 0 {
-                self.subjects.delete(subject);
-            }
-        }
-    }
-
     /// Recomputes the totals from the remaining blocks, and reports what was removed. Must be
     /// called after the blocks are removed and before anything can fail, because a failed store
     /// still serves reads.
@@ -805,10 +746,10 @@ impl FileStore {
         let before = self.totals;
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
         self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
-        self.select_first();
+        self.totals.select_first(&self.blocks);
         let messages = before.messages.saturating_sub(self.totals.messages);
         let bytes = before.bytes.saturating_sub(self.totals.bytes);
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
     }
 
     /// Truncates the block at `position` after `last`, and removes all later blocks except those
@@ -822,7 +763,8 @@ impl FileStore {
         let Mark { seq, timestamp } = last;
         let above = self.blocks.split_off(kept_end);
         let spared = self.blocks.split_off(end);
-        let behind = self.blocks.split_off(self.blocks.len().min(position + 1));
+        let after_cut = self.blocks.len().min(position + 1);
+        let behind = self.blocks.split_off(after_cut);
 
         self.unlink_blocks(behind)?;
         if position < self.blocks.len() {
@@ -845,21 +787,6 @@ impl FileStore {
         Ok(())
     }
 
-    /// Returns the position of the block in which a truncation to `seq` cuts.
-    fn position_of_cut(&self, seq: u64) -> usize {
-        let position = self.position_at_or_after(seq);
-        if self
-            .blocks
-            .get(position)
-            .is_some_and(|block| !block.is_empty() && block.first.seq <= seq)
-        {
-            return position;
-        }
-        // A crash may have lost messages around the cut but kept their tombstones. These tombstones
-        // must be removed too, because the sequences are reused.
-        self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
-    }
-
     /// Writes tombstones to new blocks.
     fn append_block_of_tombstones(&mut self, tombstones: Vec<(u64, i64)>) -> StoreResult<()> {
         if !tombstones.is_empty() {
@@ -877,7 +804,7 @@ impl FileStore {
             return Ok(());
         }
         for block in blocks.into_iter().rev() {
-            for path in self.paths.files_of(block.index) {
+            for path in self.files.paths().files_of(block.index) {
                 self.remove_file(&path)?;
             }
             self.maintenance.forget_block(block.index);
@@ -905,7 +832,7 @@ impl FileStore {
         let mut kept = Vec::new();
         for at in position..self.blocks.len() {
             let block = &self.blocks[at];
-            if !self.has_needed_tombstones(at) {
+            if !self.reclaimer.has_needed_tombstones(&self.blocks, at) {
                 continue;
             }
             if at == position && block.file_first <= seq {
@@ -943,15 +870,16 @@ impl FileStore {
             }
         });
 
-        let path = self.paths.block(block.index);
-        let in_place = content.starts_with(&kept) && !block.sealed && is_raw_file(self, position);
+        let path = self.files.paths().block(block.index);
+        let in_place =
+            content.starts_with(&kept) && !block.sealed && is_raw_file(&self.files, block);
         let block = &mut self.blocks[position];
         let result = if in_place {
-            cut_file(self.disk.as_ref(), &path, block, kept.len() as u64)
+            cut_file(self.files.disk().as_ref(), &path, block, kept.len() as u64)
         } else {
             block.file = None;
-            replace_block(self.disk.as_ref(), &path, block.key.as_ref(), kept.clone())
-                .and_then(|()| self.disk.sync_dir(&self.paths.msgs))
+            replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), kept.clone())
+                .and_then(|()| self.files.disk().sync_dir(&self.files.paths().msgs))
         };
         if let Err(error) = result {
             return Err(self.fail(disk_error("truncate", &path, &error)));
@@ -989,7 +917,11 @@ impl FileStore {
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
         // After a crash, any block may be the last block, even a dropped block. The last block must
         // have no summary.
-        let numbers = self.find_blocks_and_summaries().map_err(|error| self.fail(error))?;
+        let numbers = self
+            .maintenance
+            .summaries
+            .list_blocks(&self.files)
+            .map_err(|error| self.fail(error))?;
         self.discard_summaries(&numbers)?;
 
         self.cache.forget_windows();
@@ -997,19 +929,20 @@ impl FileStore {
         self.drop_index_file()?;
         let mut files = Vec::new();
         while let Some(block) = self.blocks.pop_back() {
-            files.extend(self.paths.files_of(block.index));
+            files.extend(self.files.paths().files_of(block.index));
         }
         self.recount_after_truncation();
         self.subjects.clear();
         self.expiry.clear();
 
         // Blocks that were dropped before must not come back either.
-        let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
+        let entries =
+            self.files.list_files(&self.files.paths().msgs).map_err(|error| self.fail(error))?;
         for entry in entries.into_iter().rev() {
             if super::files::numbered(&entry.name, ".blk").is_some()
                 || super::files::numbered(&entry.name, ".key").is_some()
             {
-                files.push(self.paths.msgs.join(entry.name));
+                files.push(self.files.paths().msgs.join(entry.name));
             }
         }
 
@@ -1077,19 +1010,21 @@ impl FileStore {
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
         while position + 1 < self.blocks.len() {
-            let goes = inside(&self.blocks[position]) && !self.has_needed_tombstones(position);
+            let goes = inside(&self.blocks[position])
+                && !self.reclaimer.has_needed_tombstones(&self.blocks, position);
             if goes {
                 if messages == 0 {
                     self.prepare_request()?;
                 }
                 let emptied = self.empty_block(position, Removal::Request);
-                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
+                let (gone, size) =
+                    emptied.inspect_err(|_| self.effects.report_many(messages, bytes))?;
                 messages += gone;
                 bytes += size;
             }
             position += 1;
         }
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
         self.tidy()
     }
 }
@@ -1114,11 +1049,10 @@ fn cut_file(
     Ok(())
 }
 
-fn is_raw_file(store: &FileStore, position: usize) -> bool {
-    let Some(block) = store.blocks.get(position) else { return false };
-    let path = store.paths.block(block.index);
-    store.disk.metadata(&path).is_ok_and(|found| found.len == block.raw_len)
-        && matches!(super::maintenance::file_is_compressed(store, block), Ok(false))
+fn is_raw_file(files: &StoreFiles, block: &Block) -> bool {
+    let path = files.paths().block(block.index);
+    files.disk().metadata(&path).is_ok_and(|found| found.len == block.raw_len)
+        && matches!(super::maintenance::file_is_compressed(files, block), Ok(false))
 }
 
 /// The highest sequence of the records of a block.

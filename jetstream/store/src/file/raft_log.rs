@@ -2,7 +2,8 @@
 
 use super::block::Block;
 use super::encryption::AssetKey;
-use super::{FileStore, FileStoreOptions, Totals};
+use super::totals::Totals;
+use super::{FileStore, FileStoreOptions};
 use crate::error::StoreResult;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
@@ -40,7 +41,11 @@ impl FileStore {
         self.rest_until_used();
         self.closed = true;
         let totals = std::mem::take(&mut self.totals);
-        Ok(self.blocks.pop_back().map(|block| SuspendedLog { block, totals, key: self.key.take() }))
+        Ok(self.blocks.pop_back().map(|block| SuspendedLog {
+            block,
+            totals,
+            key: self.keys.replace_stream_key(None),
+        }))
     }
 
     /// Opens a [suspended](FileStore::suspend) log without a call to the disk. The options and the
@@ -55,7 +60,7 @@ impl FileStore {
         now: Timestamp,
     ) -> StoreResult<FileStore> {
         let mut store = FileStore::unopened(options, config, now)?;
-        store.key = key;
+        store.keys.replace_stream_key(key);
         store.totals = totals;
         store.maintenance.next_block_index = block.index.saturating_add(1);
         store.reclaimer.mark_unread(&block);
@@ -73,7 +78,7 @@ impl FileStore {
     /// removing only whole files, without writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
-        let block = self.blocks.get(self.position_at_or_after(seq));
+        let block = self.blocks.get(self.blocks.position_at_or_after(seq));
         match block {
             Some(block) if !block.is_empty() => StreamSequence::new(block.first.seq.min(seq)),
             _ => sequence,
@@ -87,7 +92,7 @@ impl FileStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn unlink_compacted(&mut self) -> StoreResult<()> {
-        if self.syncs.job().is_some() || !self.last_is_recorded() {
+        if self.syncs.job().is_some() || !self.blocks.last_is_recorded(&self.totals) {
             return Ok(());
         }
         let dropped = self.syncs.take_compacted();
@@ -98,7 +103,7 @@ impl FileStore {
     /// but a log has no timers.
     pub fn unlink_purged(&mut self) {
         while self.maintenance.trash {
-            self.empty_trash();
+            self.maintenance.empty_trash(&self.files);
         }
     }
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::point_read::ColdRecord;
+use super::cold::point_read::ColdRecord;
 use super::record::{NamedHash, RawRecord, RecordKind, RecordRun};
 use jetstream_util::clock::ClockStep;
 

@@ -14,6 +14,9 @@
 use std::collections::BTreeMap;
 
 use super::block::Block;
+use super::block_list::BlockList;
+use super::block_size::BlockSize;
+use super::meta::MIN_BLOCK_SIZE;
 use super::record::EMPTY_RECORD_LEN;
 use jetstream_util::clock::ClockStep;
 
@@ -262,5 +265,48 @@ impl Reclaimer {
             holder.held_bytes -= bytes;
             left -= bytes;
         }
+    }
+
+    /// Requests a pass if any block is worth a rewrite.
+    pub(super) fn look_for_garbage(
+        &mut self,
+        blocks: &BlockList,
+        block_size: &BlockSize,
+        now: i64,
+    ) {
+        if self.is_last_worth_closing(blocks, block_size, now)
+            || self.next_to_compact(blocks, 0, Scope::All).is_some()
+        {
+            self.request(Scope::All);
+        }
+    }
+
+    /// Whether the last block has so much garbage that it should be closed early and rewritten.
+    pub(super) fn is_last_worth_closing(
+        &self,
+        blocks: &BlockList,
+        block_size: &BlockSize,
+        now: i64,
+    ) -> bool {
+        let tolerated =
+            if block_size.has_oversized_block(blocks, now) { MIN_BLOCK_SIZE } else { URGENT_BYTES };
+        blocks.back().is_some_and(|last| self.is_worth_closing(last, tolerated))
+    }
+
+    /// The position of the first block from number `lowest` on that is worth a rewrite.
+    pub(super) fn next_to_compact(
+        &self,
+        blocks: &BlockList,
+        lowest: u32,
+        scope: Scope,
+    ) -> Option<usize> {
+        let start = blocks.partition_point(|block| block.index < lowest);
+        (start..blocks.len().saturating_sub(1))
+            .find(|position| self.is_worth_rewriting(&blocks[*position], scope))
+    }
+
+    /// Whether a block may hold tombstones for messages in the files of blocks before it.
+    pub(super) fn has_needed_tombstones(&self, blocks: &BlockList, position: usize) -> bool {
+        self.is_pinned(blocks[position].index, blocks.range(..position))
     }
 }

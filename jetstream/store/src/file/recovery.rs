@@ -4,45 +4,34 @@
 //! stale, truncated, corrupt and missing files. Recovery rewrites a corrupt block without the
 //! corrupt records, because the Go server would truncate the block at the first corrupt record.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::block::{Block, Mark};
+use super::block::Mark;
+use super::block_size::BlockSize;
 use super::cache::BlockCache;
-use super::compression;
-use super::encryption::EncryptionError;
-use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered, numbers_of};
+use super::index_check::IndexCheck;
 use super::index_db::{IndexError, IndexFile};
 use super::limits::Displacements;
 use super::maintenance::Maintenance;
-use super::rebuild::BlockKey;
 use super::record::NamedHash;
+use super::source_file::SourceFile;
+use super::store_files::StoreFiles;
+use super::store_keys::StoreKeys;
 use super::summaries::Summaries;
-use super::{FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta};
+use super::totals::Totals;
+use super::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, SubjectInfo, meta};
 use crate::StoreEffect;
 use crate::error::{StoreError, StoreResult};
 use crate::read_budget::ReadMeter;
 use crate::schedules::Schedules;
-use crate::source_positions::SourcePositions;
 use crate::timewheel::TimeWheel;
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::types::StreamSequence;
-use jetstream_disk::{
-    DirEntry, DiskJob, OpenMode, if_exists, is_exhausted, is_full, missing_levels, read_full_at,
-    remove_dir_if_exists, remove_file_if_exists,
-};
+use jetstream_disk::{DirEntry, remove_dir_if_exists, remove_file_if_exists};
 use jetstream_util::parallel::ParallelFor;
 use jetstream_util::time::Timestamp;
-
-pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
-    match error {
-        EncryptionError::BadKeySize => StoreError::EncryptionBadKeySize,
-        EncryptionError::UnableToRecoverKeys => StoreError::UnableToRecoverKeys,
-        EncryptionError::Unauthentic => StoreError::Other(error.to_string()),
-    }
-}
 
 /// Validates a configuration for a file store, and returns it in the form that the store keeps.
 pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
@@ -74,22 +63,27 @@ impl FileStore {
         let parallel_for = options.parallel_for.clone();
         let mut store = FileStore::unopened(options, config, now)?;
 
-        let is_new = !store.has_directory()?;
-        let has_lost_all = !is_new && store.has_lost_message_dir()?;
-        let changed = store.prepare_directories(is_new, unsynced_parents)?;
+        let is_new = !store.files.has_directory()?;
+        let has_lost_all = !is_new && store.files.has_lost_message_dir()?;
+        let changed = store.files.prepare_directories(
+            &mut store.syncs,
+            store.is_log,
+            is_new,
+            unsynced_parents,
+        )?;
         if is_new {
-            if let Err(error) = store.write_new_meta() {
+            if let Err(error) = store.meta_writer().write_new() {
                 // A partial directory would look like an unreadable stream.
-                let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
+                let _ = remove_dir_if_exists(store.files.disk().as_ref(), &store.files.paths().dir);
                 return Err(error);
             }
             store.syncs.names_synced();
-            store.syncs.first_steps().creates(store.paths.dir.clone());
+            store.syncs.first_steps().creates(store.files.paths().dir.clone());
         }
         for dir in changed {
             // A new stream's own directory is synced after its meta files are renamed into place.
-            if !is_new || dir != store.paths.dir {
-                store.syncs.first_steps().sync_dir(store.disk.clone(), dir);
+            if !is_new || dir != store.files.paths().dir {
+                store.syncs.first_steps().sync_dir(store.files.disk().clone(), dir);
             }
         }
 
@@ -122,38 +116,30 @@ impl FileStore {
         // A log is compacted to free its files, and its snapshot replaces any tombstone.
         let max_spare_tombstones = if options.is_log { 0 } else { options.max_spare_tombstones };
         Ok(FileStore {
-            paths: Paths::new(&options.dir),
+            files: StoreFiles::new(options.disk, &options.dir),
             name_hash: NamedHash::new(&config.name),
-            disk: options.disk,
             compression: config.compression,
-            sources: SourcePositions::of(&config),
-            sources_unsaved: false,
+            sources: SourceFile::new(&config),
             epochs: Default::default(),
             config,
             created: options.created,
-            random: options.random,
-            encryption: options.encryption,
-            is_temporary: options.is_temporary,
+            keys: StoreKeys::new(options.encryption, options.random, options.is_temporary),
             is_log: options.is_log,
-            key: None,
-            block_size,
-            filled_at: (block_size == meta::MIN_BLOCK_SIZE).then_some(now.nanos()),
+            block_size: BlockSize::new(block_size, now.nanos()),
             cache: BlockCache::within(options.memory, options.cache_expire, options.is_log),
             meter: ReadMeter::default(),
-            last_position: Default::default(),
             unreadable: None,
             link_checked_at: 0,
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),
             index_bytes: Default::default(),
-            lost: Lost::default(),
+            lost: Default::default(),
             consumers: 0,
             failed: Default::default(),
-            overdue_limits: None,
+            overdue_limits: Default::default(),
             displacements: Displacements::new(max_spare_tombstones),
-            unmarked: BTreeSet::new(),
-            unmarkable: 0,
+            erasures: Default::default(),
             room: Default::default(),
             closed: false,
             syncs: Default::default(),
@@ -177,11 +163,16 @@ impl FileStore {
         parallel_for: &ParallelFor,
         now: Timestamp,
     ) -> StoreResult<()> {
-        let convert_key = !self.open_key()? && self.encryption.is_some();
-        self.finish_purge()?;
-        let entries = self.list_files(&self.paths.msgs)?;
-        let numbers = self.record_listing(&entries);
-        self.start_caching_summaries(numbers.len());
+        let convert_key = !self.keys.open_key(&self.files, &mut self.effects, &self.config.name)?
+            && self.keys.is_encrypted();
+        self.maintenance.trash |= self.files.finish_purge()?;
+        let entries = self.files.list_files(&self.files.paths().msgs)?;
+        let numbers = self.maintenance.summaries.record_listing(&entries);
+        // A log has no message tables, so its recovery has no use for cached summaries.
+        if !self.is_log {
+            let cache_bytes = self.cache.configured_bytes();
+            self.maintenance.summaries.start_caching(numbers.len(), &self.config, cache_bytes);
+        }
 
         let mut unused_summaries = Vec::new();
         match self.recover_from_index(&numbers) {
@@ -195,207 +186,44 @@ impl FileStore {
             Err(prior) => {
                 // Repairing a single block depends on no other block, so the block's sync can wait
                 // until the block has been read.
-                let synced =
-                    synced_through.filter(|_| numbers.len() == 1 && !self.maintenance.trash);
+                let is_single = numbers.len() == 1 && !self.maintenance.trash;
+                let synced = if is_single { synced_through } else { None };
                 if synced.is_none() {
-                    self.sync_found(&numbers)?;
+                    self.files.sync_found(&self.maintenance.summaries, &numbers)?;
                 }
                 unused_summaries =
                     self.recover_from_blocks(&entries, prior.as_deref(), parallel_for)?;
                 if synced.is_some_and(|last| last.get() != self.totals.last.seq) {
-                    self.sync_found(&self.block_numbers()?)?;
+                    self.files
+                        .sync_found(&self.maintenance.summaries, &self.files.block_numbers()?)?;
                 }
                 if let Some(prior) = prior.filter(|it| self.may_lack_tombstones(it)) {
-                    self.epochs.is_outdated = true;
+                    self.epochs.mark_outdated();
                     self.repeat_removals(&prior)?;
                 }
             }
         }
 
         if has_lost_all {
-            self.report_unreadable();
+            self.lost.report_unreadable(&mut self.effects);
         }
-        let has_new_losses = !self.lost.sequences.is_empty();
+        let has_new_losses = !self.lost.sequences().is_empty();
         if !self.is_log {
-            self.recall_lost()?;
+            self.lost.recall(&self.files, &mut self.effects, &self.blocks, &self.totals)?;
         }
         if self.config.num_replicas > 1 && has_new_losses {
             // Recovery has removed the damage, so the lost sequences must be persisted now: the
             // next open could not detect them.
-            self.expect_repairs(true);
-            self.lost.expects_repair = false;
+            self.lost.save_at_open(&self.files, &mut self.effects);
         }
 
         self.discard_unused_summaries(&unused_summaries)?;
-        self.plan_summaries();
+        self.maintenance.summaries.plan_backlog(&self.blocks);
         self.after_recovery(&entries, now, convert_key)?;
         match self.sync_now() {
             Err(error) if !error.is_passing() => Err(error),
             _ => Ok(()),
         }
-    }
-
-    /// Whether the message directory is missing, and no interrupted creation or purge explains that.
-    fn has_lost_message_dir(&self) -> StoreResult<bool> {
-        let is_explained = self.has_file(&self.paths.msgs)?
-            || self.has_file(&self.paths.new_msgs())?
-            || self.has_file(&self.paths.purged())?
-            || self.meta_is_missing()?;
-        Ok(!is_explained)
-    }
-
-    /// Syncs the files of a store that was not closed cleanly, because everything that recovery
-    /// finds counts as durable. The sync at server startup does not cover a store that has failed
-    /// since then, for example on a full disk, and is reopened.
-    fn sync_found(&self, numbers: &[u32]) -> StoreResult<()> {
-        let mut job = DiskJob::default();
-        for &number in numbers {
-            if !self.maintenance.summaries.has(number) {
-                job.sync_named(self.disk.clone(), self.paths.block(number));
-            }
-        }
-        // Sync `msgs` and the store's own directory. An interrupted creation may also have added
-        // entries to `streams` or `_js_`, to the account's directory and to that directory's
-        // parent.
-        let levels = if self.meta_is_missing()? { 5 } else { 2 };
-        for dir in self.paths.msgs.ancestors().take(levels) {
-            if !dir.as_os_str().is_empty() {
-                job.sync_dir(self.disk.clone(), dir.to_owned());
-            }
-        }
-        job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
-    }
-
-    /// Whether the store's directory exists. A file in its place is an error.
-    fn has_directory(&self) -> StoreResult<bool> {
-        let dir = &self.paths.dir;
-        match if_exists(self.disk.metadata(dir)).map_err(|error| disk_error("stat", dir, &error))? {
-            Some(found) if !found.is_dir => {
-                Err(StoreError::Other("storage directory is not a directory".into()))
-            }
-            found => Ok(found.is_some()),
-        }
-    }
-
-    /// Fails if no file can be created in the store's directory, unless the error is transient.
-    fn probe_directory(&self) -> StoreResult<()> {
-        let probe = self.paths.dir.join("_test_");
-        match self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe)) {
-            Err(error) if is_full(&error) || is_exhausted(&error) => Ok(()),
-            probed => probed.map_err(|error| disk_error("write to", &self.paths.dir, &error)),
-        }
-    }
-
-    /// Creates the missing directories. Returns the directories that gained entries and need a
-    /// sync.
-    fn prepare_directories(
-        &mut self,
-        is_new: bool,
-        unsynced_parents: usize,
-    ) -> StoreResult<Vec<PathBuf>> {
-        let dir = self.paths.dir.clone();
-        let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
-        let mut absent = usize::from(is_new);
-        if is_new && let Some(parent) = dir.parent() {
-            absent += missing_levels(self.disk.as_ref(), parent)
-                .map_err(|error| disk_error("create", &dir, &error))?;
-        }
-        let missing: Vec<PathBuf> = dir
-            .ancestors()
-            .enumerate()
-            .take_while(|(level, above)| {
-                !above.as_os_str().is_empty() && (is_unsynced(*level) || *level < absent)
-            })
-            .map(|(_, above)| above)
-            .filter(|above| above.parent().is_some())
-            .map(Path::to_path_buf)
-            .collect();
-
-        if is_new {
-            self.disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
-        }
-        // A log skips the probe: its first write reports the failure, and a server may have 100,000
-        // logs.
-        if !self.is_log {
-            self.probe_directory()?;
-        }
-
-        let staging = self.paths.new_msgs();
-        if is_new || (!self.has_file(&self.paths.msgs)? && !self.has_file(&staging)?) {
-            self.disk
-                .create_dir_all(&self.paths.msgs)
-                .map_err(|error| disk_error("create", &self.paths.msgs, &error))?;
-            self.syncs.names_changed();
-        }
-        let consumers = self.paths.consumers();
-        let lacks_consumers = !self.is_log && !self.has_file(&consumers)?;
-        if lacks_consumers {
-            self.disk
-                .create_dir_all(&consumers)
-                .map_err(|error| disk_error("create", &consumers, &error))?;
-        }
-
-        // Outermost first: a durable entry is still lost if its directory is not durable.
-        let parents = missing.iter().rev().filter_map(|made| made.parent());
-        let own = (lacks_consumers || self.syncs.has_unsynced_names()).then_some(dir.as_path());
-        Ok(parents.chain(own).map(Path::to_path_buf).collect())
-    }
-
-    /// Completes or rolls back an interrupted purge.
-    fn finish_purge(&mut self) -> StoreResult<()> {
-        let staging = self.paths.new_msgs();
-        let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
-        if self.has_file(&staging)? {
-            let entries = self.list_files(&staging)?;
-            // An empty staged block means that its content never reached the disk. If the old
-            // message directory is still in place, the purge did not happen.
-            let old_moved = !self.has_file(&self.paths.msgs)?;
-            let mut complete = false;
-            for entry in entries.iter().filter(|entry| numbered(&entry.name, ".blk").is_some()) {
-                complete |= old_moved || self.file_len(&staging.join(&entry.name))? > 0;
-            }
-
-            if complete {
-                let msgs = self.paths.msgs.clone();
-                remove_dir_if_exists(self.disk.as_ref(), &msgs)
-                    .map_err(|error| failed(&msgs, error))?;
-                self.disk.rename(&staging, &msgs).map_err(|error| failed(&staging, error))?;
-            } else {
-                for entry in &entries {
-                    if let Some(index) = numbered(&entry.name, ".key") {
-                        let path = self.paths.block(index);
-                        remove_file_if_exists(self.disk.as_ref(), &path)
-                            .map_err(|error| failed(&path, error))?;
-                    }
-                }
-                remove_dir_if_exists(self.disk.as_ref(), &staging)
-                    .map_err(|error| failed(&staging, error))?;
-            }
-            self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
-        }
-
-        let old = self.paths.purged();
-        if !self.has_file(&self.paths.msgs)? {
-            if self.has_file(&old)? {
-                // The purge stopped after its first rename and the staged directory is missing, so
-                // restore the old messages.
-                self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
-            } else {
-                self.disk
-                    .create_dir_all(&self.paths.msgs)
-                    .map_err(|error| failed(&self.paths.msgs, error))?;
-            }
-            self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
-        }
-
-        if self.has_file(&old)? {
-            self.maintenance.trash = true;
-        }
-        Ok(())
-    }
-
-    pub(super) fn block_numbers(&self) -> StoreResult<Vec<u32>> {
-        Ok(numbers_of(&self.list_files(&self.paths.msgs)?, ".blk"))
     }
 
     /// Recovers from the index file if all cheap checks agree with the file. Returns the file's
@@ -405,12 +233,12 @@ impl FileStore {
         &mut self,
         numbers: &[u32],
     ) -> Result<Box<IndexFile>, Option<Box<IndexFile>>> {
-        let path = self.paths.index_db();
-        let file = match self.disk.read(&path) {
+        let path = self.files.paths().index_db();
+        let file = match self.files.disk().read(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
             Err(error) => {
-                self.warn(format!("Could not read stream state file: {error}"));
+                self.effects.warn(format!("Could not read stream state file: {error}"));
                 // The blocks provide the same information. The file must be removed, or it would be
                 // trusted when it is outdated.
                 self.index.found();
@@ -419,17 +247,17 @@ impl FileStore {
         };
 
         self.index.found();
-        let index = match IndexFile::open(&file, &self.name_hash, self.key.as_ref()) {
+        let index = match IndexFile::open(&file, &self.name_hash, self.keys.stream_key()) {
             Ok(index) => Box::new(index),
             Err(error) => {
-                self.warn(error.to_string());
+                self.effects.warn(error.to_string());
                 return Err(None);
             }
         };
 
         self.index.add_tail(index.last_checksum);
         if let Err(error) = index.check() {
-            self.warn(error.to_string());
+            self.effects.warn(error.to_string());
             // An inconsistent index is no evidence of the prior state.
             return Err((error != IndexError::Inconsistent).then_some(index));
         }
@@ -440,69 +268,17 @@ impl FileStore {
         match self.adopt_index(&index, numbers) {
             Ok(()) => Ok(index),
             Err(reason) => {
-                self.warn(reason);
-                self.blocks.clear();
-                self.subjects.clear();
+                self.effects.warn(reason);
                 Err(Some(index))
             }
         }
     }
 
+    /// Takes the blocks, totals and subjects from `index`. Changes nothing if the index does not match
+    /// the block files, and returns the warning to log.
     fn adopt_index(&mut self, index: &IndexFile, numbers: &[u32]) -> Result<(), String> {
-        if numbers.last().is_some_and(|last| *last > index.last_block) {
-            return Err("Stream state outdated, found extra blocks, will rebuild".into());
-        }
-        for listed in &index.blocks {
-            if numbers.binary_search(&listed.index).is_err() {
-                return Err(format!(
-                    "Stream state detected prior state, could not locate msg block {}",
-                    listed.index
-                ));
-            }
-        }
-
-        for listed in &index.blocks {
-            let key = self.source().block_key(listed.index).map_err(|error| error.to_string())?;
-            let Some(BlockKey { key, convert: false }) = key else {
-                return Err("Stream state outdated, encryption changed, will rebuild".into());
-            };
-            let hash = self.hash_for_block(listed.index);
-            let last = Mark { seq: listed.last_seq, timestamp: listed.last_time };
-            let mut block = Block::new(listed.index, hash, key, last);
-            block.first = Mark { seq: listed.first_seq, timestamp: listed.first_time };
-            block.messages = listed.messages();
-            block.bytes = listed.bytes;
-            block.deleted = listed.deleted.clone();
-            block.ttls = listed.ttls;
-            block.schedules = listed.schedules;
-            block.file_first = 1;
-            if block.messages == 0 {
-                block.set_empty();
-            }
-            let path = self.paths.block(listed.index);
-            let len = self.disk.metadata(&path).map_err(|error| error.to_string())?.len;
-            block.raw_len = len;
-            block.written = len;
-            self.blocks.push_back(block);
-        }
-
-        let mut previous = 0;
-        for block in &mut self.blocks {
-            // A block's file holds no message below the end of the previous block.
-            block.file_first = previous + 1;
-            if block.last.seq < previous {
-                block.last.seq = previous;
-                block.set_empty();
-            }
-            previous = block.last.seq;
-        }
-
-        self.check_last_block(index)?;
-        if let Some(short) = self.blocks.iter().find(|block| block.raw_len < block.bytes) {
-            let index = short.index;
-            return Err(format!("Stream state lists more than block {index} holds, will rebuild"));
-        }
-        for block in &self.blocks {
+        self.blocks = IndexCheck::blocks_of(self.source(), index, numbers)?;
+        for block in self.blocks.iter() {
             self.reclaimer.mark_unread(block);
         }
 
@@ -530,66 +306,19 @@ impl FileStore {
         Ok(())
     }
 
-    /// Compares the last block's checksum with the one in the index, and detects which blocks are
-    /// compressed.
-    fn check_last_block(&mut self, index: &IndexFile) -> Result<(), String> {
-        let outdated =
-            || "Stream state outdated, last block has additional entries, will rebuild".to_owned();
-        let Some(block) = self.blocks.back_mut() else { return Err(outdated()) };
-        let path = self.paths.block(block.index);
-        let file = self.disk.open(&path, OpenMode::Read).map_err(|error| error.to_string())?;
-
-        let mut checksum = [0u8; 8];
-        if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
-            // A previously empty block holds the start of a torn record.
-            return Err(outdated());
-        }
-        if let Some(at) = block.raw_len.checked_sub(8) {
-            let got = read_full_at(file.as_ref(), &mut checksum, at);
-            if got.map_err(|error| error.to_string())? != checksum.len() {
-                return Err(outdated());
-            }
-            if let Some(key) = &block.key {
-                key.apply_keystream(&mut checksum, at);
-            }
-        }
-        if checksum != index.last_checksum {
-            return Err(outdated());
-        }
-        block.last_checksum = checksum;
-
-        let mut start = [0u8; compression::MAX_HEADER_LEN];
-        for block in &mut self.blocks {
-            if block.raw_len == 0 {
-                continue;
-            }
-            let path = self.paths.block(block.index);
-            let file = self.disk.open(&path, OpenMode::Read).map_err(|e| e.to_string())?;
-            let got = read_full_at(file.as_ref(), &mut start, 0).map_err(|e| e.to_string())?;
-            if let Some(key) = &block.key {
-                key.apply_keystream(&mut start, 0);
-            }
-            block.sealed = compression::is_compressed(&start[..got]);
-            if let Some(len) = compression::stated_len(&start[..got]) {
-                block.raw_len = len.min(MAX_BLOCK_CONTENT);
-                block.written = block.raw_len;
-            }
-        }
-        Ok(())
-    }
-
     /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
     /// blocks before it writes an index, so such files come from elsewhere. The same holds for
     /// summaries that do not belong to a closed block of the store; these summaries are removed.
     fn set_aside_unlisted(&mut self, numbers: &[u32]) -> StoreResult<()> {
-        let is_stray =
-            |it: &u32| self.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len());
+        let is_stray = |it: &u32| {
+            self.blocks.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len())
+        };
         let stray = Vec::from_iter(self.maintenance.summaries.blocks().filter(is_stray));
         self.discard_summaries(&stray)?;
 
         for &number in numbers {
-            if self.position_of_block(number).is_none() {
-                self.set_aside(number, "the index does not list it")?;
+            if self.blocks.position_of_block(number).is_none() {
+                self.block_repair().set_aside(number, "the index does not list it")?;
             }
         }
         Ok(())
@@ -610,13 +339,17 @@ impl FileStore {
         }
         let ended_schedules = self.recover_timers(now)?;
         if !self.is_log {
-            self.recover_sources()?;
-            self.recover_epochs()?;
+            let stale_from =
+                self.sources.recover(&self.files, &mut self.effects, &self.config, &self.totals)?;
+            if let Some(from) = stale_from {
+                self.rescan_sources(from)?;
+            }
+            self.epochs.recover(&self.files, &mut self.effects, &self.index, &mut self.sources)?;
         }
 
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
-            self.warn(format!(
+            self.effects.warn(format!(
                 "Detected skew in subject-based total ({counted}) vs raw total ({}), rebuilding",
                 self.totals.messages
             ));
@@ -638,15 +371,15 @@ impl FileStore {
             self.compact_to(self.config.first_seq)?;
         }
 
-        if convert_key || (!self.syncs.has_staged_meta() && self.meta_is_missing()?) {
-            self.write_meta(convert_key)?;
+        if convert_key || (!self.syncs.has_staged_meta() && self.files.meta_is_missing()?) {
+            self.meta_writer().replace(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;
             }
         }
 
-        self.remove_leftovers(entries);
-        self.look_for_garbage();
+        self.files.remove_leftovers(&self.blocks, entries);
+        self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
         Ok(())
     }
 
@@ -664,12 +397,12 @@ impl FileStore {
             block.file = None;
         }
         self.cache.forget_windows();
-        self.stop_caching_summaries();
-        self.read_directories();
+        self.maintenance.summaries.stop_caching(&mut self.blocks);
+        self.cold().read_directories();
         self.cache.count(&self.blocks);
 
         self.expiry.disarm();
-        self.arm_after_open(now);
+        self.expiry.arm_after_open(&self.config, &self.totals, now);
 
         // The caller gets the total usage, not the individual changes made during recovery.
         self.effects.retain(|effect| {
@@ -685,7 +418,8 @@ impl FileStore {
     fn recover_timers(&mut self, now: Timestamp) -> StoreResult<Vec<u64>> {
         let next = self.totals.last.seq + 1;
         if self.config.allow_msg_ttl {
-            let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode)?;
+            let (wheel, high) =
+                self.read_timers(&self.files.paths().ttl_db(), "TTL", TimeWheel::decode)?;
             self.expiry.ttls = Some(wheel);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -694,7 +428,7 @@ impl FileStore {
         }
 
         if self.config.allow_msg_schedules {
-            let path = self.paths.schedules_db();
+            let path = self.files.paths().schedules_db();
             let (schedules, high) =
                 self.read_timers(&path, "message scheduling", Schedules::decode)?;
             // If the index is current, the file was written and then lost. So the records of past
@@ -714,7 +448,7 @@ impl FileStore {
         what: &str,
         decode: impl FnOnce(&[u8]) -> Result<(T, u64), E>,
     ) -> StoreResult<(T, u64)> {
-        match self.disk.read(path).map(|file| decode(&file)) {
+        match self.files.disk().read(path).map(|file| decode(&file)) {
             Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => {
                 return Ok((timers, high));
             }
@@ -725,9 +459,9 @@ impl FileStore {
                 self.syncs.names_changed();
             }
             Ok(Err(error)) => {
-                self.warn(format!("Recovering {what} state from index errored: {error}"));
+                self.effects.warn(format!("Recovering {what} state from index errored: {error}"));
                 // If the corrupt file stays, the next startup ignores it again.
-                let _ = remove_file_if_exists(self.disk.as_ref(), path);
+                let _ = remove_file_if_exists(self.files.disk().as_ref(), path);
             }
             Err(_) => {}
         }

@@ -7,17 +7,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::block::{Block, Mark};
-use super::compression;
 use super::files::{disk_error, replace_block};
 use super::full_disk::Unchanged;
 use super::purge::highest;
 use super::record::{RawRecord, erase_in_place};
-use super::{FileStore, SubjectInfo};
+use super::{FileStore, compression};
 use crate::error::{StoreError, StoreResult};
 use crate::{RandomSource, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::MessageTtl;
-use jetstream_disk::Journal;
 use jetstream_util::work_counter;
 
 /// The value of [`SubjectInfo::last`] when even the subject's last block is only an upper bound.
@@ -58,7 +56,7 @@ impl FileStore {
     /// Removes a message on request.
     pub(super) fn remove_message(&mut self, seq: u64) -> StoreResult<bool> {
         self.removable()?;
-        self.check_removable(seq)?;
+        self.totals.check_removable(seq)?;
         if !self.remove_one(seq, Removal::Request)? {
             return Ok(false);
         }
@@ -75,26 +73,6 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Reports messages that were removed together, if there were any.
-    pub(super) fn report_many(&mut self, messages: u64, bytes: u64) {
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
-    }
-
-    fn check_removable(&self, seq: u64) -> StoreResult<()> {
-        if seq == 0 {
-            return Err(StoreError::MessageNotFound);
-        }
-        if seq > self.totals.last.seq {
-            return Err(StoreError::Eof);
-        }
-        if self.totals.messages == 0 || seq < self.totals.first.seq {
-            return Err(StoreError::MessageNotFound);
-        }
-        Ok(())
-    }
-
     /// Removes a message and overwrites its bytes in the file. Encrypted blocks are not
     /// overwritten: reusing the keystream for different bytes would reveal the plaintext.
     pub(super) fn erase_message(
@@ -103,19 +81,19 @@ impl FileStore {
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
         self.removable()?;
-        self.check_removable(seq)?;
+        self.totals.check_removable(seq)?;
         if self.failed.is_some() {
             return self.remove_message(seq);
         }
 
         self.settle_sync()?;
-        let Some(position) = self.position_of(seq) else { return Ok(false) };
-        if self.encryption.is_some() || self.blocks[position].key.is_some() {
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(false) };
+        if self.keys.is_encrypted() || self.blocks[position].key.is_some() {
             return self.remove_message(seq);
         }
 
         self.load_block(position)?;
-        let Some(position) = self.position_of(seq) else { return Ok(false) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(false) };
         let block = &mut self.blocks[position];
         let index = block.index;
         let place = block
@@ -143,20 +121,8 @@ impl FileStore {
         self.tidy()?;
         self.expiry.saves_schedules = true;
         self.sync_now()?;
-        self.scrub_journal(seq)?;
+        self.maintenance.scrub_journal(&self.files, &self.totals, seq)?;
         Ok(true)
-    }
-
-    /// Removes any copy of a message from the journal. All messages must be durable. This takes a
-    /// checkpoint of the whole server, which then also serves the other messages stored so far.
-    fn scrub_journal(&mut self, seq: u64) -> StoreResult<()> {
-        if seq > self.maintenance.scrubbed_through {
-            let scrubbed = self.disk.journal().map_or(Ok(true), Journal::scrub);
-            if scrubbed.map_err(|error| disk_error("sync", &self.paths.msgs, &error))? {
-                self.maintenance.scrubbed_through = self.totals.last.seq;
-            }
-        }
-        Ok(())
     }
 
     fn overwrite(
@@ -168,7 +134,7 @@ impl FileStore {
         random: &mut dyn RandomSource,
     ) -> StoreResult<()> {
         self.flush_last()?;
-        let Some(position) = self.position_of_block(index) else { return Ok(()) };
+        let Some(position) = self.blocks.position_of_block(index) else { return Ok(()) };
         self.load_block(position)?;
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
@@ -209,7 +175,7 @@ impl FileStore {
 
         let compress =
             may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
-        let path = self.paths.block(self.blocks[position].index);
+        let path = self.files.paths().block(self.blocks[position].index);
         let block = &self.blocks[position];
         debug_assert_eq!(block.pending(), 0);
         let stored = if compress {
@@ -219,7 +185,7 @@ impl FileStore {
             Cow::Borrowed(content.as_slice())
         };
 
-        let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), stored);
+        let replaced = replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), stored);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
             // The block is unchanged.
@@ -257,7 +223,7 @@ impl FileStore {
     ) -> StoreResult<Option<RemovedMessage>> {
         work_counter::count(1);
         jetstream_util::cpu_yield::offer_in_round(self.totals.messages);
-        if self.position_of(seq).is_none() {
+        if self.blocks.position_of(seq).is_none() {
             return Ok(None);
         }
 
@@ -268,13 +234,17 @@ impl FileStore {
         let Some((removed, timestamp, ttl)) = self.read_for_removal(seq, why)? else {
             return Ok(None);
         };
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
         let len = removed.bytes;
 
         if why.is_requested() {
             let is_dependent =
                 why == Removal::Replacement && self.syncs.durable() < self.totals.last.seq;
-            let time = if is_dependent { self.depend_on_last_message() } else { None };
+            let time = if is_dependent {
+                self.syncs.depend_on_last_message(&self.lost, &self.totals)
+            } else {
+                None
+            };
             // If this rolls the block, the new one is appended, so `position` stays valid.
             match self.append_tombstone(seq, time.unwrap_or(timestamp)) {
                 Err(error) if error.is_passing() => {
@@ -285,7 +255,7 @@ impl FileStore {
                 written => written?,
             }
             if self.failed.can_retry() {
-                self.unmarked.insert(seq);
+                self.erasures.add([seq]);
             }
         }
 
@@ -319,11 +289,11 @@ impl FileStore {
         let index = block.index;
         self.totals.messages -= 1;
         self.totals.bytes = self.totals.bytes.saturating_sub(len);
-        self.forget_subject(&removed.subject, seq, index);
+        self.subjects.forget_message(&removed.subject, seq, index);
         // A timestamp that cannot be read now is looked up on demand.
         let _ = self.refresh_first_time(position);
         if seq == self.totals.first.seq {
-            self.select_first();
+            self.totals.select_first(&self.blocks);
         }
 
         self.expiry.on_removed(seq, timestamp, ttl);
@@ -337,21 +307,21 @@ impl FileStore {
         seq: u64,
         why: Removal,
     ) -> StoreResult<Option<(RemovedMessage, i64, MessageTtl)>> {
-        if let Some(position) = self.position_of(seq) {
+        if let Some(position) = self.blocks.position_of(seq) {
             self.unpack_for_removal(position, seq)?;
         }
         // Loading the block may have found the message damaged.
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
         if let Some(outline) = self.blocks[position].listed(seq) {
             let subject = Bytes::copy_from_slice(outline.subject);
             let removed = RemovedMessage { subject, bytes: outline.len };
             return Ok(Some((removed, outline.timestamp, outline.ttl())));
         }
 
-        let cold = if !why.is_requested() && self.is_worth_loading_to_remove(position, seq) {
+        let cold = if !why.is_requested() && self.cold().is_worth_loading_to_remove(position, seq) {
             None
         } else {
-            self.read_cold(position, seq)
+            self.cold().read_cold(position, seq)
         };
         let (raw, record) = match cold {
             Some(cold) => (cold.raw, cold.bytes),
@@ -373,12 +343,12 @@ impl FileStore {
 
     /// The record of a live message, from its block; `None` when it turns out to be damaged.
     fn loaded_record(&mut self, seq: u64) -> StoreResult<Option<(RawRecord, Bytes)>> {
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
         let block = &self.blocks[position];
         if !(block.has_tail_from(seq) && block.verified(seq).is_ok()) {
             self.load_block(position)?;
         }
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
         if self.blocks[position].verified(seq).is_err() {
             self.find_damage(position);
         }
@@ -391,29 +361,6 @@ impl FileStore {
         // block in memory.
         let Some(before) = bytes.get(..raw.payload.start) else { return Ok(None) };
         Ok(Some((raw, Bytes::copy_from_slice(before))))
-    }
-
-    fn forget_subject(&mut self, subject: &[u8], seq: u64, block: u32) {
-        if subject.is_empty() {
-            return;
-        }
-        let Some(info) = self.subjects.find_mut(subject) else { return };
-        info.total -= 1;
-        if info.last == seq {
-            info.last = LAST_BLOCK_IS_BOUND;
-        } else if info.last == 0 && info.last_block == block {
-            // The message may have been the subject's last in this block.
-            info.last = LAST_BLOCK_IS_BOUND;
-        }
-
-        // Otherwise the next put of a key would search all blocks from the block of the value that
-        // was just removed.
-        if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
-            info.first_block = info.last_block;
-        }
-        if info.total == 0 {
-            self.subjects.delete(subject);
-        }
     }
 
     /// Checks every record of a block, after one was found damaged.
@@ -459,7 +406,7 @@ impl FileStore {
         self.maintenance.emptied = true;
         self.totals.messages -= messages;
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
-        self.select_first();
+        self.totals.select_first(&self.blocks);
         self.index.mark_stale();
         Ok((messages, bytes))
     }
@@ -474,9 +421,9 @@ impl FileStore {
         }
 
         self.forget_ttls(position)?;
-        if let Some(listed) = self.listed_subjects(&self.blocks[position]) {
+        if let Some(listed) = self.source().listed_subjects(&self.blocks[position]) {
             for it in listed.iter() {
-                forget_many(&mut self.subjects, it.subject, it.total, index);
+                self.subjects.forget_many(it.subject, it.total, index);
             }
             return Ok(());
         }
@@ -484,7 +431,7 @@ impl FileStore {
         self.load_block(position)?;
         if let Some(loaded) = &mut self.blocks[position].loaded {
             let subjects = &mut self.subjects;
-            loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
+            loaded.visit_subjects(|subject, count| subjects.forget_many(subject, count, index));
         }
         Ok(())
     }
@@ -551,7 +498,7 @@ impl FileStore {
         let mut has_any = false;
         while let Some(index) = self.maintenance.displaced.pop_first() {
             work_counter::count(1);
-            let Some(position) = self.position_of_block(index) else { continue };
+            let Some(position) = self.blocks.position_of_block(index) else { continue };
             let block = &mut self.blocks[position];
             let displaced = std::mem::take(&mut block.displaced);
             let timestamp = time.unwrap_or(block.last.timestamp);
@@ -575,7 +522,8 @@ impl FileStore {
         let mut position = 0;
         while position + 1 < self.blocks.len() {
             let block = &self.blocks[position];
-            let needed = !block.is_empty() || self.has_needed_tombstones(position);
+            let needed =
+                !block.is_empty() || self.reclaimer.has_needed_tombstones(&self.blocks, position);
             if needed {
                 self.reclaimer.consider(block);
                 position += 1;
@@ -586,54 +534,20 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether a block may hold tombstones for messages in the files of blocks before it.
-    pub(super) fn has_needed_tombstones(&self, position: usize) -> bool {
-        self.reclaimer.is_pinned(self.blocks[position].index, self.blocks.range(..position))
-    }
-
     fn drop_block(&mut self, position: usize) {
         let Some(mut block) = self.blocks.remove(position) else { return };
         block.recycle(self.cache.spare_tails());
         self.reclaimer.record_dropped(&block);
         self.maintenance.forget_block(block.index);
-        self.syncs.drop_block(block, &self.paths);
-    }
-
-    /// Whether a record in some block has the stream's last sequence.
-    pub(super) fn last_is_recorded(&self) -> bool {
-        let last = self.totals.last.seq;
-        last == 0
-            || self
-                .blocks
-                .iter()
-                .rev()
-                .any(|block| block.highest_seq >= last || block.is_live(last))
+        self.syncs.drop_block(block, self.files.paths());
     }
 
     /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
     /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
     pub(super) fn preserve_last_sequence(&mut self) -> StoreResult<()> {
-        if self.last_is_recorded() {
+        if self.blocks.last_is_recorded(&self.totals) {
             return Ok(());
         }
         self.append_tombstone(self.totals.last.seq, self.totals.last.timestamp)
-    }
-}
-
-fn forget_many(
-    subjects: &mut sublist::stree::SubjectTree<SubjectInfo>,
-    subject: &[u8],
-    count: u64,
-    block: u32,
-) {
-    let Some(info) = subjects.find_mut(subject) else { return };
-    info.total = info.total.saturating_sub(count);
-    if info.last_block == block {
-        info.last = LAST_BLOCK_IS_BOUND;
-    } else if info.first_block == block {
-        info.first_block = block + 1;
-    }
-    if info.total == 0 {
-        subjects.delete(subject);
     }
 }

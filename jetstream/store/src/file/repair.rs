@@ -15,13 +15,10 @@ use super::purge::each_record;
 use super::record::{NewRecord, RecordKind};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
-use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
-use crate::seqset::SequenceSet;
 use crate::{NewMessage, Restored, Scrubbed, StoreEffect};
 use jetstream_api::headers;
 use jetstream_api::types::{MessageTtl, StreamSequence};
-use jetstream_disk::{SideFile, remove_file_if_exists, replace_together};
 use jetstream_util::time::Timestamp;
 
 /// The blocks in which a reader has found corruption that the reader cannot record itself. An
@@ -45,109 +42,6 @@ impl SuspectBlocks {
 }
 
 impl FileStore {
-    /// Sets whether lost messages are expected to be repaired from a peer.
-    pub(super) fn expect_repairs(&mut self, is_replica: bool) {
-        self.lost.expects_repair = is_replica;
-        if self.lost.was_on_disk || !self.lost.sequences.is_empty() {
-            self.remember_lost();
-        }
-    }
-
-    /// Marks as lost the messages that `state` has and this store lacks.
-    pub(super) fn declare_missing(&mut self, state: &ReplicatedState) {
-        let held = state.held_until(self.totals.last.seq);
-        let missing = held.filter(|seq| self.position_of(*seq).is_none());
-        let missing: Vec<u64> = missing.take(MAX_SPAN as usize).collect();
-        if !missing.is_empty() {
-            self.lost.sequences.extend(missing);
-            self.lost.may_have_tombstones = true;
-            self.remember_lost();
-        }
-    }
-
-    /// Tells the store's owner which messages cannot be read.
-    pub(super) fn report_unreadable(&mut self) {
-        let lost = &self.lost.sequences;
-        let [first, last] = [lost.first(), lost.last()].map(|seq| seq.copied().unwrap_or(0));
-        let messages = lost.len() as u64;
-        self.effects.push_back(StoreEffect::Unreadable { messages, first, last });
-    }
-
-    /// Reads the sequences that an earlier run has recorded as lost.
-    pub(super) fn recall_lost(&mut self) -> StoreResult<()> {
-        let path = self.paths.lost_db();
-        let Some(file) = self.read_file(&path)? else { return Ok(()) };
-        self.lost.was_on_disk = true;
-        let Ok(Ok((set, _))) = SideFile::Lost.decode(&file).map(SequenceSet::decode) else {
-            self.warn(format!("{} is damaged: lost messages count as deleted", path.display()));
-            return Ok(());
-        };
-        let is_absent =
-            |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
-        let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
-        self.lost.sequences.extend(absent);
-        self.lost.may_have_tombstones = true;
-        Ok(())
-    }
-
-    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes
-    /// them from deleted ones.
-    pub(super) fn remember_lost(&mut self) {
-        if !self.lost.expects_repair {
-            return;
-        }
-        let path = self.paths.lost_db();
-        let written = if self.lost.sequences.is_empty() {
-            remove_file_if_exists(self.disk.as_ref(), &path).map(|_| ())
-        } else {
-            let mut set = Vec::new();
-            self.lost.sequences.iter().copied().collect::<SequenceSet>().encode_into(&mut set);
-            let file = SideFile::Lost.encode(&set);
-            replace_together(self.disk.as_ref(), &self.paths.dir, &[(path.clone(), file)])
-        };
-        if let Err(error) = written {
-            self.warn(format!("Could not write {}: {error}", path.display()));
-        }
-    }
-
-    /// The first and last sequence that await repair.
-    pub(super) fn lost_range(&self) -> Option<(u64, u64)> {
-        let lost = Some(&self.lost.sequences).filter(|_| self.lost.expects_repair)?;
-        Some((*lost.first()?, *lost.last()?))
-    }
-
-    /// Fails while any message awaits repair, because a backup would show the message as deleted.
-    /// Starting a backup can find corruption, so call this after starting the backup.
-    pub(super) fn check_repaired(&self) -> StoreResult<()> {
-        let Some((first, last)) = self.lost_range() else { return Ok(()) };
-        Err(StoreError::Other(format!(
-            "messages between sequences {first} and {last} await repair from a peer; try again"
-        )))
-    }
-
-    /// Fails if a message in `first..=last` awaits repair.
-    pub(super) fn check_not_lost(&self, first: u64, last: u64) -> StoreResult<()> {
-        if !self.lost.expects_repair || first > last {
-            return Ok(());
-        }
-        match self.lost.sequences.range(first..=last).next() {
-            Some(seq) => Err(self.lost_message(*seq)),
-            None => Ok(()),
-        }
-    }
-
-    /// Stops waiting for the messages from `first` to `last`.
-    pub(super) fn give_up_lost(&mut self, first: u64, last: u64) {
-        let before = self.lost.sequences.len();
-        self.lost.sequences.retain(|seq| !(first..=last).contains(seq));
-        if self.lost.sequences.is_empty() {
-            self.lost.bytes = 0;
-        }
-        if self.lost.sequences.len() < before {
-            self.remember_lost();
-        }
-    }
-
     /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.
     /// Returns the number restored.
     pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
@@ -156,8 +50,8 @@ impl FileStore {
         let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
         for restored in messages {
             let seq = restored.sequence.get();
-            if self.lost.sequences.contains(&seq) && self.position_of(seq).is_none() {
-                let block = self.blocks.get(self.position_at_or_after(seq));
+            if self.lost.sequences().contains(&seq) && self.blocks.position_of(seq).is_none() {
+                let block = self.blocks.get(self.blocks.position_at_or_after(seq));
                 let index = block.ok_or(StoreError::NoMessageBlock)?.index;
                 by_block.entry(index).or_default().insert(seq, restored);
             }
@@ -170,7 +64,7 @@ impl FileStore {
         // too.
         for index in by_block.keys() {
             if self.maintenance.erase.contains(index)
-                && let Some(position) = self.position_of_block(*index)
+                && let Some(position) = self.blocks.position_of_block(*index)
             {
                 self.repeat_tombstones(position)?;
             }
@@ -179,25 +73,26 @@ impl FileStore {
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;
-        if self.lost.may_have_tombstones {
+        if self.lost.may_have_tombstones() {
             self.drop_tombstones(&by_block.values().flat_map(BTreeMap::keys).copied().collect())?;
         }
 
         let mut count = 0;
         for (index, restored) in &by_block {
-            let position = self.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
+            let position =
+                self.blocks.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
             self.merge_records(position, restored)?;
             self.account_restored(position, restored);
             count += restored.len() as u64;
         }
         self.sync_names()?;
-        self.remember_lost();
+        self.lost.save(&self.files, &mut self.effects);
 
         // Limits may have kept older messages in the place of the lost ones.
         let mut restored = by_block.values().flat_map(BTreeMap::values);
         let enforced = restored.try_for_each(|it| self.enforce_per_subject(it.message.subject));
         let enforced = enforced.and_then(|()| self.enforce_stream_limits());
-        self.defer_if_unreadable(enforced)?;
+        self.overdue_limits.defer_if_unreadable(&mut self.effects, enforced)?;
         self.effects.push_back(StoreEffect::RemovedMany { messages: 0, bytes: 0 });
         self.tidy()?;
         Ok(count)
@@ -207,7 +102,7 @@ impl FileStore {
     /// startup would remove those messages again.
     fn drop_tombstones(&mut self, restored: &BTreeSet<u64>) -> StoreResult<()> {
         let Some(first) = restored.first() else { return Ok(()) };
-        for position in self.position_at_or_after(*first) + 1..self.blocks.len() {
+        for position in self.blocks.position_at_or_after(*first) + 1..self.blocks.len() {
             self.load_block(position)?;
             let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
             let content = block.content()?;
@@ -310,7 +205,7 @@ impl FileStore {
             if let Some(schedules) = &mut self.expiry.schedules {
                 schedules.on_restored(seq, subject, header, *timestamp, now);
             }
-            self.lost.sequences.remove(&seq);
+            self.lost.remove(seq);
             self.effects
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
@@ -318,9 +213,7 @@ impl FileStore {
         block.search.reset();
         block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
-        if self.lost.sequences.is_empty() {
-            self.lost.bytes = 0;
-        }
+        self.lost.reset_bytes_if_repaired();
         self.index.mark_stale();
         if let Some(missing) = block.index_loaded() {
             self.declare_lost(position, missing);
@@ -330,11 +223,11 @@ impl FileStore {
     /// Scrubs one of the [`SuspectBlocks`], which marks the block's corrupt messages as lost.
     pub(super) fn scrub_suspect(&mut self) {
         let Some(index) = self.maintenance.suspects.pop() else { return };
-        if let Some(position) = self.position_of_block(index)
+        if let Some(position) = self.blocks.position_of_block(index)
             && !self.blocks[position].is_empty()
             && let Err(error) = self.scrub_block(self.blocks[position].first.seq)
         {
-            self.warn(format!("Could not check message block {index}.blk: {error}"));
+            self.effects.warn(format!("Could not check message block {index}.blk: {error}"));
         }
     }
 
@@ -342,7 +235,7 @@ impl FileStore {
     /// record.
     pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
         self.check_open()?;
-        let mut positions = self.position_at_or_after(from)..self.blocks.len();
+        let mut positions = self.blocks.position_at_or_after(from)..self.blocks.len();
         let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
         let Some(position) = positions.find(has_messages) else { return Ok(None) };
         let block = &mut self.blocks[position];

@@ -15,12 +15,7 @@ use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::schedules::{ScheduleSource, Schedules, ends_schedule};
-use jetstream_disk::DiskJob;
 use jetstream_util::time::Timestamp;
-
-/// A longer file is written only with the index file, because writing it would cost more than the
-/// block that is removed.
-const MAX_SAVED_BYTES: usize = 1 << 20;
 
 impl FileStore {
     /// Asks the stream to publish the scheduled messages that are due.
@@ -30,16 +25,6 @@ impl FileStore {
         self.expiry.schedules = Some(schedules);
         for message in messages {
             self.effects.push_back(message.into_effect(self.totals.last.seq.into()));
-        }
-    }
-
-    /// Adds the file to a sync, after the blocks, if a replay may soon miss a change.
-    pub(super) fn save_schedules(&mut self, job: &mut DiskJob) {
-        if (std::mem::take(&mut self.expiry.saves_schedules) || self.syncs.has_dropped())
-            && let Some(schedules) = &mut self.expiry.schedules
-            && let Some(content) = schedules.take_unsaved(self.totals.last.seq + 1, MAX_SAVED_BYTES)
-        {
-            job.replace_if_room(self.disk.clone(), self.paths.schedules_db(), content);
         }
     }
 
@@ -54,7 +39,7 @@ impl FileStore {
         since: Option<Timestamp>,
         now: Timestamp,
     ) -> StoreResult<Vec<u64>> {
-        schedules.retain(|seq| self.position_of(seq).is_some());
+        schedules.retain(|seq| self.blocks.position_of(seq).is_some());
         let from = from.max(self.totals.first.seq);
         let replayed = self.replay_into(&mut schedules, from, since);
         schedules.arm(now);
@@ -96,7 +81,7 @@ impl FileStore {
             && self.config.num_replicas <= 1
             && let Err(error) = ended.iter().try_for_each(|seq| self.remove_message(*seq).map(drop))
         {
-            self.warn(format!("Cannot remove a schedule that has fired: {error}"));
+            self.effects.warn(format!("Cannot remove a schedule that has fired: {error}"));
         }
     }
 

@@ -17,7 +17,8 @@ use super::archive::{ArchiveWriter, Entry};
 use super::compression::StreamEncoder;
 use super::encryption::AssetKey;
 use super::files::read_block;
-use super::meta::sum_text;
+use super::index_db::IndexFile;
+use super::meta::{meta_json, sum_text};
 use super::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
 use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
@@ -196,14 +197,14 @@ impl FileStore {
             };
             parts.push_back(Part::Block {
                 index: block.index,
-                path: self.paths.block(block.index),
+                path: self.files.paths().block(block.index),
                 key: block.key.clone(),
                 hash: block.hash.clone(),
                 removed,
             });
         }
 
-        let index = self.index_content();
+        let index = IndexFile::of(&self.totals, &self.blocks, &self.subjects);
         parts
             .push_back(Part::Index { content: index.encode(), last_checksum: index.last_checksum });
         for consumer in &request.consumers {
@@ -211,7 +212,7 @@ impl FileStore {
         }
 
         let archive = Archive {
-            disk: self.disk.clone(),
+            disk: self.files.disk().clone(),
             name_hash: self.name_hash.clone(),
             parts,
             writer: ArchiveWriter::new(time_or_now(request.now, self.now)),
@@ -228,7 +229,7 @@ impl FileStore {
     }
 
     fn add_meta(&self, parts: &mut VecDeque<Part>) {
-        match self.meta_json() {
+        match meta_json(self.created, &self.config) {
             Ok(json) => parts.extend(meta_files("", json.into(), &self.name_hash)),
             Err(error) => {
                 parts.push_back(Part::Error(format!("Could not gather stream meta file: {error}")))
@@ -238,7 +239,7 @@ impl FileStore {
 
     /// Checks every record of every block.
     fn check_all(&mut self) -> StoreResult<()> {
-        let before = self.lost.sequences.len();
+        let before = self.lost.count();
         for position in 0..self.blocks.len() {
             if self.blocks[position].is_empty() {
                 continue;
@@ -250,7 +251,7 @@ impl FileStore {
                 self.blocks[position].unload();
             }
         }
-        match self.lost.sequences.len().saturating_sub(before) {
+        match self.lost.count().saturating_sub(before) {
             0 => Ok(()),
             bad => Err(StoreError::Other(format!("snapshot check detected {bad} bad messages"))),
         }

@@ -101,7 +101,7 @@ impl Store for FileStore {
     fn keeps_removals(&self) -> bool {
         // A restart may undo a purge whose job waits for a retry.
         let is_written = self.failed.can_retry() && !self.syncs.is_purging();
-        self.unmarked.is_empty() && (self.failed.is_none() || is_written)
+        self.erasures.is_empty() && (self.failed.is_none() || is_written)
     }
 
     fn try_flush(&mut self) -> bool {
@@ -194,7 +194,8 @@ impl Store for FileStore {
         &self,
         start: StreamSequence,
     ) -> Option<(StreamSequence, StreamSequence)> {
-        let (first, last) = self.next_block_with_ids(start.get())?.into_inner();
+        let (first, last) =
+            self.source().next_block_with_ids(&self.blocks, start.get())?.into_inner();
         Some((first.into(), last.into()))
     }
 
@@ -203,7 +204,10 @@ impl Store for FileStore {
         start: StreamSequence,
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Option<(StreamSequence, StreamSequence)> {
-        let (first, last) = self.previous_block_from_source(start.get(), is_wanted)?.into_inner();
+        let (first, last) = self
+            .source()
+            .previous_block_from_source(&self.blocks, &self.lost, start.get(), is_wanted)?
+            .into_inner();
         Some((first.into(), last.into()))
     }
 
@@ -215,7 +219,7 @@ impl Store for FileStore {
         let found = self.previous_message(filter, start.get())?;
         let reached =
             if let Lookup::Found(message) = &found { message.sequence().get() } else { 0 };
-        self.check_not_lost(reached, start.get())?;
+        self.lost.check_not_lost(&self.blocks, reached, start.get())?;
         Ok(found)
     }
 
@@ -226,7 +230,7 @@ impl Store for FileStore {
     fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
         self.check_open()?;
         let seq = sequence.get();
-        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
         if let Some(outline) = self.blocks[position].listed(seq) {
             return Ok(Some(Bytes::copy_from_slice(outline.subject)));
         }
@@ -246,7 +250,7 @@ impl Store for FileStore {
     }
 
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>> {
-        let matching = self.matching_subjects(&SubjectFilter::new(filter));
+        let matching = self.subjects.matching(&SubjectFilter::new(filter));
         Ok(matching.into_iter().map(|(subject, info)| (subject, info.total)).collect())
     }
 
@@ -259,7 +263,7 @@ impl Store for FileStore {
         let found = self.last_sequences(filters, max_sequence.get(), max_allowed)?;
         // Any lost message may be the only one of a matching subject.
         let end = if max_sequence.is_zero() { u64::MAX } else { max_sequence.get() };
-        self.check_not_lost(0, end)?;
+        self.lost.check_not_lost(&self.blocks, 0, end)?;
         Ok(found)
     }
 
@@ -278,7 +282,7 @@ impl Store for FileStore {
 
     fn fast_state(&self) -> StreamState {
         let mut state = self.state_without_lists();
-        if let Some((lost, _)) = self.lost_range() {
+        if let Some((lost, _)) = self.lost.awaiting_repair() {
             // Consumers drop everything below the first sequence, so it must not pass a lost
             // message.
             state.first_seq = state.first_seq.min(lost.into());
@@ -334,20 +338,26 @@ impl Store for FileStore {
     }
 
     fn set_replicated(&mut self, is_replica: bool) {
-        self.expect_repairs(is_replica);
+        self.lost.expect_repairs(&self.files, &mut self.effects, is_replica);
     }
 
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
-        self.lost_range().map(|(first, last)| (first.into(), last.into()))
+        self.lost.awaiting_repair().map(|(first, last)| (first.into(), last.into()))
     }
 
     fn unreadable(&self) -> Option<StreamSequence> {
-        let block = self.blocks.get(self.position_of_block(self.unreadable?)?)?;
+        let block = self.blocks.get(self.blocks.position_of_block(self.unreadable?)?)?;
         (!block.is_empty()).then_some(StreamSequence::new(block.first.seq))
     }
 
     fn mark_missing(&mut self, state: &ReplicatedState) {
-        self.declare_missing(state);
+        self.lost.declare_missing(
+            &self.files,
+            &mut self.effects,
+            &self.blocks,
+            &self.totals,
+            state,
+        );
     }
 
     fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
@@ -355,11 +365,11 @@ impl Store for FileStore {
     }
 
     fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>> {
-        Ok(self.lost.sequences.range(first..).copied().take_while(|seq| *seq <= last).collect())
+        Ok(self.lost.sequences().range(first..).copied().take_while(|seq| *seq <= last).collect())
     }
 
     fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
-        self.give_up_lost(first.get(), last.get());
+        self.lost.give_up(&self.files, &mut self.effects, first.get(), last.get());
     }
 
     fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
@@ -367,9 +377,9 @@ impl Store for FileStore {
     }
 
     fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
-        let position = self.position_at_or_after(from.get());
+        let position = self.blocks.position_at_or_after(from.get());
         if let Some(block) = self.blocks.iter().skip(position).find(|block| !block.is_empty()) {
-            self.disk.evict(&self.paths.block(block.index));
+            self.files.disk().evict(&self.files.paths().block(block.index));
         }
         self.scrub_block(from.get())
     }
@@ -380,7 +390,7 @@ impl Store for FileStore {
 
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
         self.check_open()?;
-        Ok(self.replicated_state(failed))
+        Ok(self.totals.replicated_state(&self.blocks, failed))
     }
 
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
@@ -390,14 +400,14 @@ impl Store for FileStore {
 
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
-        if lowers_per_subject && self.exceeds(Limits::of(&config)) {
+        if lowers_per_subject && self.totals.exceeds(Limits::of(&config)) {
             // Enforce the stream's limits first. Recovery enforces the limits in a different order.
             let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
             self.update_config(first, now)?;
         }
-        if self.lost.expects_repair && Limits::of(&config) != Limits::of(&self.config) {
+        if self.lost.expects_repair() && Limits::of(&config) != Limits::of(&self.config) {
             // The other replicas have enforced the former limits.
-            self.check_limits_enforced()?;
+            self.overdue_limits.check()?;
         }
 
         let Limits { messages, bytes, .. } = Limits::of(&self.config);
@@ -418,15 +428,14 @@ impl Store for FileStore {
             return Err(error);
         }
         self.sources.update(&old, &self.config);
-        self.sources_unsaved |= old.sources != self.config.sources;
 
         self.adopt_timers(now)?;
         let mut enforced = self.enforce_stream_limits();
         if lowers_per_subject && enforced.is_ok() {
             enforced = self.enforce_per_subject_everywhere();
         }
-        self.defer_if_unreadable(enforced)?;
-        if self.records_displacements() && !self.lost.expects_repair {
+        self.overdue_limits.defer_if_unreadable(&mut self.effects, enforced)?;
+        if self.records_displacements() && !self.lost.expects_repair() {
             // Otherwise the next message would write these tombstones before the change that caused
             // them is durable. Blocks that are dropped whole need no tombstones.
             self.tidy()?;
@@ -437,33 +446,32 @@ impl Store for FileStore {
             self.expiry.forget_aged();
         }
         self.expire(now)?;
-        self.arm_after_open(now);
+        self.expiry.arm_after_open(&self.config, &self.totals, now);
         self.tidy()
     }
 
     fn source_positions(&self) -> SourcePositions {
-        self.sources.clone()
+        self.sources.positions().clone()
     }
 
     fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
         self.sources.import(positions);
-        self.sources_unsaved = !self.sources.is_empty() || self.sources.has_former();
     }
 
     fn epochs(&self) -> Option<Arc<EpochRecord>> {
-        self.epochs.record.clone()
+        self.epochs.record()
     }
 
     fn set_epochs(&mut self, record: Arc<EpochRecord>) {
-        self.change_epochs(record);
+        self.epochs.change(&mut self.sources, record);
     }
 
     fn has_unsaved_epochs(&self) -> bool {
-        self.awaits_epochs()
+        self.epochs.is_unsaved(&self.syncs)
     }
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {
-        self.sources.set(index_name, position);
+        self.sources.positions_mut().set(index_name, position);
         self.index.mark_stale();
     }
 
@@ -477,7 +485,7 @@ impl Store for FileStore {
 
     fn set_age_rule(&mut self, rule: AgeRule) {
         self.expiry.set_age_rule(rule);
-        self.arm_alignment();
+        self.expiry.arm_alignment(&self.config, &self.totals);
     }
 
     fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
@@ -496,7 +504,7 @@ impl Store for FileStore {
 
     fn reset_proposals(&mut self) {
         self.expiry.forget_proposals();
-        self.arm_alignment();
+        self.expiry.arm_alignment(&self.config, &self.totals);
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {
@@ -527,19 +535,19 @@ impl Store for FileStore {
     fn poll_effect(&mut self) -> Option<StoreEffect> {
         self.effects.pop_front().or_else(|| {
             let blocks = if self.closed { 0 } else { self.blocks.len() };
-            let bytes = self.surcharge.update(blocks, self.block_size, self.totals.bytes)?;
+            let bytes = self.surcharge.update(blocks, self.block_size.get(), self.totals.bytes)?;
             Some(StoreEffect::Usage { bytes })
         })
     }
 
     fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen> {
         let frozen = self.freeze_messages(place, after)?;
-        self.check_repaired().map(|()| frozen)
+        self.lost.check_repaired().map(|()| frozen)
     }
 
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot> {
         let snapshot = self.take_snapshot(&request)?;
-        self.check_repaired().map(|()| snapshot)
+        self.lost.check_repaired().map(|()| snapshot)
     }
 
     fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
@@ -564,15 +572,15 @@ impl Store for FileStore {
     fn delete(&mut self) -> StoreResult<()> {
         let was_closed = self.closed;
         let removed = self.start_delete()?.map_or(Ok(()), |job| job.run());
-        let dir = &self.paths.dir;
+        let dir = &self.files.paths().dir;
         removed.map_err(|failure| disk_error("remove", dir, &failure.error()))?;
         if was_closed { Err(StoreError::Closed) } else { Ok(()) }
     }
 
     fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.close();
-        let dir = &self.paths.dir;
-        let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default());
+        let dir = &self.files.paths().dir;
+        let removal = hide_dir(self.files.disk(), dir, dir.file_name().unwrap_or_default());
         Ok(Some(Arc::new(removal.map_err(|error| disk_error("remove", dir, &error))?)))
     }
 }
@@ -598,7 +606,7 @@ impl FileStore {
             let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);
             self.effects.push_back(StoreEffect::Usage { bytes: -bytes });
         }
-        for block in &mut self.blocks {
+        for block in self.blocks.iter_mut() {
             block.file = None;
             block.loaded = None;
         }

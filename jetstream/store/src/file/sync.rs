@@ -44,13 +44,23 @@ impl FileStore {
         }
         self.flush_last()?;
 
-        let is_encrypted = self.encryption.is_some();
-        let mut syncs =
-            self.syncs.take_unsynced(&mut self.blocks, is_encrypted, &self.disk, &self.paths);
-        self.save_sources(syncs.job_mut());
-        self.save_epochs(syncs.job_mut());
-        self.save_schedules(syncs.job_mut());
-        Ok(self.syncs.start(syncs, self.totals.last.seq, &self.index, &self.disk, &self.paths))
+        let is_encrypted = self.keys.is_encrypted();
+        let mut syncs = self.syncs.take_unsynced(
+            &mut self.blocks,
+            is_encrypted,
+            self.files.disk(),
+            self.files.paths(),
+        );
+        self.sources.save(&self.files, &self.syncs, &self.totals, syncs.job_mut());
+        self.epochs.save(&self.files, syncs.job_mut());
+        self.expiry.save_schedules(&self.files, &self.syncs, &self.totals, syncs.job_mut());
+        Ok(self.syncs.start(
+            syncs,
+            self.totals.last.seq,
+            &self.index,
+            self.files.disk(),
+            self.files.paths(),
+        ))
     }
 
     /// Completes a purge in progress. Call this before accessing a message file by path.
@@ -99,16 +109,16 @@ impl FileStore {
     /// Whether [`FileStore::start_sync`] has anything to make durable.
     pub(super) fn has_unsynced(&self) -> bool {
         self.syncs.has_work()
-            || self.sources_unsaved
-            || self.epochs.is_changed
+            || self.sources.is_unsaved()
+            || self.epochs.is_changed()
             || self.blocks.back().is_some_and(|block| block.is_unsynced() || block.pending() > 0)
     }
 
     /// Syncs the message directory if its entries changed.
     pub(super) fn sync_names(&mut self) -> StoreResult<()> {
         if self.syncs.has_unsynced_names() {
-            if let Err(error) = self.disk.sync_dir(&self.paths.msgs) {
-                let error = disk_error("sync", &self.paths.msgs, &error);
+            if let Err(error) = self.files.disk().sync_dir(&self.files.paths().msgs) {
+                let error = disk_error("sync", &self.files.paths().msgs, &error);
                 return Err(self.fail_for_now(error));
             }
             self.syncs.names_synced();
@@ -133,7 +143,7 @@ impl FileStore {
 
     /// Removes a file if it is there. An error fails the store.
     pub(super) fn remove_file(&mut self, path: &Path) -> StoreResult<()> {
-        let removed = remove_file_if_exists(self.disk.as_ref(), path);
+        let removed = remove_file_if_exists(self.files.disk().as_ref(), path);
         removed.map(drop).map_err(|error| self.fail(disk_error("remove", path, &error)))
     }
 }

@@ -15,8 +15,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::block::Block;
+use super::block_list::BlockList;
 use super::files::Paths;
 use super::index_state::IndexState;
+use super::lost::LostMessages;
+use super::record::DEPENDENT_TIME;
+use super::store_files::StoreFiles;
+use super::totals::Totals;
 use jetstream_disk::{DiskJob, SharedDisk};
 
 /// The entries of the message directory that are not durable.
@@ -400,5 +405,32 @@ impl SyncOrder {
     /// would have renamed meta files into place.
     pub(super) fn give_up(&mut self) -> bool {
         self.under_way.take().is_some_and(|sync| sync.changes_meta)
+    }
+
+    /// Prepares for tombstones of messages that the last message replaces, without syncing that
+    /// message first. A power loss may lose the message, and must then invalidate the tombstones.
+    /// Returns the timestamp that has this effect, or `None` on a replica, whose log has the
+    /// message.
+    pub(super) fn depend_on_last_message(
+        &mut self,
+        lost: &LostMessages,
+        totals: &Totals,
+    ) -> Option<i64> {
+        if lost.expects_repair() {
+            return None;
+        }
+        self.record_displacement(totals.last.seq);
+        Some(DEPENDENT_TIME)
+    }
+
+    /// Records that the file of a block that was started on a full disk is about to be created.
+    pub(super) fn record_new_file(&mut self, files: &StoreFiles, blocks: &BlockList) {
+        // If the check fails, the directory is synced again to be safe.
+        let is_new = |block: &Block| {
+            block.written == 0 && files.has_file(&files.paths().block(block.index)) != Ok(true)
+        };
+        if blocks.back().is_some_and(is_new) {
+            self.names_changed();
+        }
     }
 }

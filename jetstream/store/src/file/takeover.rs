@@ -38,7 +38,7 @@ impl FileStore {
                 RecordKind::Erased => {}
             })?;
             for seq in stored {
-                let is_dead = seq <= self.totals.last.seq && self.position_of(seq).is_none();
+                let is_dead = seq <= self.totals.last.seq && self.blocks.position_of(seq).is_none();
                 if is_dead && !buried.remove(seq) {
                     let block = &mut self.blocks[position];
                     block.displaced.insert(seq);
@@ -48,7 +48,7 @@ impl FileStore {
 
             // Startup must not fill the disk. If space is low, the tombstones are written before
             // the next removal or index file instead.
-            if self.has_ample_room() {
+            if self.files.has_ample_room() {
                 self.append_tombstones_of_displaced(None)?;
             }
         }
@@ -62,7 +62,7 @@ impl FileStore {
         }
 
         for listed in &prior.blocks {
-            let Some(position) = self.position_of_block(listed.index) else { continue };
+            let Some(position) = self.blocks.position_of_block(listed.index) else { continue };
             let mut next = 0;
             while let Some(seq) = self.blocks[position].next_live(next)
                 && seq <= listed.last_seq
@@ -74,7 +74,7 @@ impl FileStore {
                 }
             }
         }
-        if self.has_ample_room() {
+        if self.files.has_ample_room() {
             self.append_tombstones_of_displaced(None)?;
         }
         Ok(())
@@ -83,7 +83,9 @@ impl FileStore {
     /// Returns whether the blocks continue the state that an index describes. If not, the messages
     /// that caused the index's removals may be lost, and its sequences may have been reused.
     fn has_last_record_of(&mut self, index: &IndexFile) -> StoreResult<bool> {
-        let Some(position) = self.position_of_block(index.last_block) else { return Ok(false) };
+        let Some(position) = self.blocks.position_of_block(index.last_block) else {
+            return Ok(false);
+        };
         let mut is_found = self.blocks[position].last_checksum == index.last_checksum;
         if !is_found {
             self.visit_records(position, |_, bytes| {

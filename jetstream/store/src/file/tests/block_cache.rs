@@ -405,9 +405,9 @@ fn blocks_are_found_however_unevenly_they_span_sequences() {
     let store = rig.store();
     for number in 0..store.totals.last.seq + 700 {
         let expected = store.blocks.partition_point(|block| block.last.seq < number);
-        assert_eq!(store.position_at_or_after(number), expected, "{number}");
+        assert_eq!(store.blocks.position_at_or_after(number), expected, "{number}");
     }
-    assert_eq!(store.position_at_or_after(u64::MAX), store.blocks.len());
+    assert_eq!(store.blocks.position_at_or_after(u64::MAX), store.blocks.len());
 }
 
 #[test]

@@ -6,7 +6,11 @@ use crate::file::maintenance::file_is_compressed;
 /// Which blocks are compressed in their files.
 pub(super) fn compressed(rig: &mut Rig) -> Vec<bool> {
     let store = rig.store.as_ref().unwrap();
-    store.blocks.iter().map(|block| file_is_compressed(store, block).expect("readable")).collect()
+    store
+        .blocks
+        .iter()
+        .map(|block| file_is_compressed(&store.files, block).expect("readable"))
+        .collect()
 }
 
 /// Asserts that recovery, with and without the index, finds the same state.
@@ -456,7 +460,7 @@ fn truncate_leaves_the_last_block_uncompressed_and_the_others_as_they_were() {
                 let all = compressed(rig);
                 let with_messages: Vec<bool> = all
                     .iter()
-                    .zip(&rig.store().blocks)
+                    .zip(rig.store().blocks.iter())
                     .filter(|(_, block)| !block.is_empty())
                     .map(|(packed, _)| *packed)
                     .collect();
@@ -539,7 +543,8 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     rig.maintenance();
     let block = &rig.store().blocks[tombstones];
     assert!(block.bytes * 2 < block.raw_len, "{} of {}", block.bytes, block.raw_len);
-    rig.store().look_for_garbage();
+    let store = rig.store();
+    store.reclaimer.look_for_garbage(&store.blocks, &store.block_size, store.now);
     assert_eq!(rig.store().reclaimer.next_pass(0), None, "it would only be written again");
     assert_recovers(&mut rig);
 }

@@ -511,5 +511,5 @@ fn blocks_of_small_messages_with_random_subjects_get_an_index() {
     }
     rig.sum_up();
     rig.reopen();
-    assert!(rig.store().index_of(0).unwrap().is_some());
+    assert!(rig.store().cold().index_of(0).unwrap().is_some());
 }

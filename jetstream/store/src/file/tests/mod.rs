@@ -83,6 +83,13 @@ pub(super) fn budget_for(whole_bytes: usize) -> crate::memory_budget::MemoryBudg
     crate::memory_budget::MemoryBudget::new(whole_bytes as u64 * super::cache::WHOLE_STREAMS)
 }
 
+impl FileStore {
+    /// Returns the index file that the store would write now.
+    fn index_content(&self) -> super::index_db::IndexFile {
+        super::index_db::IndexFile::of(&self.totals, &self.blocks, &self.subjects)
+    }
+}
+
 /// A stream on a simulated disk with a clock of its own.
 pub(super) struct Rig {
     pub disk: SimDisk,

@@ -11,7 +11,8 @@ use crate::deletes::{DeleteBlock, ReplicatedState};
 type Told = (bool, u64, u64, u64);
 
 fn told(rig: &mut Rig) -> Vec<Told> {
-    let blocks = rig.store().delete_blocks();
+    let store = rig.store();
+    let blocks = store.blocks.delete_blocks(&store.totals);
     blocks
         .iter()
         .map(|block| {

@@ -55,7 +55,7 @@ impl Rig {
         [
             store.expiry.ttls.as_ref().map(|it| it.encode(0)),
             store.expiry.schedules.as_ref().map(|it| it.encode(0)),
-            store.sources_content(),
+            store.sources.content(&store.totals),
         ]
     }
 

@@ -10,7 +10,7 @@ impl Rig {
         store.sync().unwrap();
         store.pin_last_blocks().unwrap();
         let mut file = store.index_content().encode();
-        if let Some(key) = &store.key {
+        if let Some(key) = store.keys.stream_key() {
             file = key.seal(&file, &mut |bytes| bytes.fill(7));
         }
         file.extend(store.name_hash.sum(&file));

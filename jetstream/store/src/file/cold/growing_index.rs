@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::FileStore;
-use super::block::Block;
-use super::block_index::{BlockIndex, EncodedIndex, Pages};
-use super::files::read_block;
-use super::lookup::{LOADED_DISCOUNT, visit_matches};
+use super::ColdReader;
 use super::point_read::Marks;
-use super::record::{RawRecord, RecordKind};
-use super::scan::{ScanItem, scan_verified};
-use super::summary::SubjectGroups;
 use crate::error::{StoreError, StoreResult};
+use crate::file::block::Block;
+use crate::file::block_index::{BlockIndex, EncodedIndex, Pages};
+use crate::file::files::read_block;
+use crate::file::lookup::{LOADED_DISCOUNT, visit_matches};
+use crate::file::record::{RawRecord, RecordKind};
+use crate::file::scan::{ScanItem, scan_verified};
+use crate::file::summary::SubjectGroups;
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};
 
@@ -30,21 +30,21 @@ const TAILS_PER_BLOCK: u64 = 8;
 impl Block {
     /// The first live sequence above `seq`.
     #[inline]
-    pub(super) fn first_after(&self, seq: u64) -> Option<u64> {
+    pub(in crate::file) fn first_after(&self, seq: u64) -> Option<u64> {
         if seq < self.last.seq { self.next_live(seq + 1) } else { None }
     }
 
     /// The first live message that was appended after `index` was built.
     #[inline]
-    pub(super) fn first_newer_than(&self, index: &BlockIndex) -> Option<u64> {
+    pub(in crate::file) fn first_newer_than(&self, index: &BlockIndex) -> Option<u64> {
         self.first_after(index.last_seq)
     }
 }
 
-impl FileStore {
+impl ColdReader<'_> {
     /// The index of a block that is not loaded, with all newer messages in the block's tail.
     /// Returns `None` if the block has no index, or its tail is too long to read or damaged.
-    pub(super) fn current_index(
+    pub(in crate::file) fn current_index(
         &mut self,
         position: usize,
     ) -> StoreResult<Option<Arc<BlockIndex>>> {
@@ -71,7 +71,7 @@ impl FileStore {
         }
 
         let start = u32::try_from(start).ok()?;
-        let content = Bytes::from(self.read_piece(block, start, end)?);
+        let content = Bytes::from(self.files.read_piece(self.meter, block, start, end)?);
         let mut offsets = Vec::new();
         visit_messages(block, &content, |at, record| {
             if block.is_live(record.seq) {
@@ -84,12 +84,12 @@ impl FileStore {
         block.extend_tail(start as usize, content, &offsets)?;
         self.cache.record_read(block, self.now);
         self.cache.arm(self.now);
-        self.cache.shrink(&mut self.blocks, position, self.now);
+        self.cache.shrink(self.blocks, position, self.now);
         Some(())
     }
 
     /// The matches from `start` on in a block whose tail reaches back to `start`.
-    pub(super) fn matches_in_tail(
+    pub(in crate::file) fn matches_in_tail(
         &mut self,
         position: usize,
         filter: &SubjectFilter,
@@ -98,14 +98,14 @@ impl FileStore {
         let is_indexed =
             self.blocks[position].loaded.as_ref().is_some_and(|it| it.deserves_index());
         if is_indexed && matches!(filter, SubjectFilter::Literal(_)) {
-            self.pay_for_index(position)?;
+            self.blocks.pay_for_index(self.meter, position)?;
         } else {
             self.pay_for_tail(position, start)?;
         }
 
         let loaded = self.blocks[position].loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
         let mut found = Vec::new();
-        visit_matches(loaded, filter, start..u64::MAX, &self.meter, |seq| {
+        visit_matches(loaded, filter, start..u64::MAX, self.meter, |seq| {
             found.push(seq);
             true
         });
@@ -114,7 +114,7 @@ impl FileStore {
 
     /// Charges for a scan of a block's tail from `start` on. Long scans count towards loading the
     /// block, which has faster ways to search.
-    pub(super) fn pay_for_tail(&mut self, position: usize, start: u64) -> StoreResult<()> {
+    pub(in crate::file) fn pay_for_tail(&mut self, position: usize, start: u64) -> StoreResult<()> {
         let block = &mut self.blocks[position];
         let records = block.live_from(start);
         if records <= MAX_VISITED as u64 {
@@ -126,14 +126,14 @@ impl FileStore {
     }
 
     /// Indexes the last block if its tail is too long for a search to read.
-    pub(super) fn index_last_block(&mut self) {
+    pub(in crate::file) fn index_last_block(&mut self) {
         let Some(block) = self.blocks.back().filter(|block| !block.is_empty()) else { return };
         let indexed = block.search.index().map_or(0, |index| index.raw_len);
         if block.raw_len.saturating_sub(indexed) <= self.block_size / TAILS_PER_BLOCK
             || !self.wants_index_in_memory()
             // Under memory pressure, thousands of small streams would otherwise read their trimmed
             // blocks again.
-            || (!block.is_loaded() && self.cache.is_small(&self.blocks))
+            || (!block.is_loaded() && self.cache.is_small(self.blocks))
         {
             return;
         }
@@ -153,8 +153,9 @@ impl FileStore {
     /// not keep the bytes, because it learns only at its end whether the stream exceeds its cache.
     fn index_file(&mut self, position: usize) -> Option<BlockIndex> {
         let block = self.blocks.get(position).filter(|block| block.pending() == 0)?;
-        let path = self.paths.block(block.index);
-        let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash).ok()?;
+        let path = self.files.paths().block(block.index);
+        let content =
+            read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash).ok()?;
         if content.compressed || content.data.len() as u64 != block.raw_len {
             return None;
         }
@@ -194,7 +195,7 @@ fn visit_messages(
 }
 
 /// Indexes the live messages of a block. Returns `None` unless all their outlines are in memory.
-pub(super) fn index_in_memory(block: &Block) -> Option<BlockIndex> {
+pub(in crate::file) fn index_in_memory(block: &Block) -> Option<BlockIndex> {
     let live = std::iter::successors(block.next_live(0), |seq| block.first_after(*seq));
     let messages = live.map(|seq| Some((seq, block.outline(seq)?.subject)));
     index_of_messages(block, messages.collect::<Option<_>>()?)

@@ -3,16 +3,15 @@
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
 //! some records ([`Marks`]), and any other block takes the offsets from its index. So only the span
-//! between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A
+//! between two marks is read, or a larger window for sequential readers ([`crate::file::readahead`]). A
 //! read that finds anything unexpected falls back to loading the block, which handles corruption.
 
 use bytes::Bytes;
 
-use super::FileStore;
-use super::block::Block;
-use super::readahead::{WINDOW, Window};
-use super::record::{RawRecord, RecordKind};
-use jetstream_disk::{OpenMode, read_full_at};
+use super::ColdReader;
+use crate::file::block::Block;
+use crate::file::readahead::{WINDOW, Window};
+use crate::file::record::{RawRecord, RecordKind};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 
 /// The minimum distance between two marks, in bytes.
@@ -29,11 +28,11 @@ const READS_BEFORE_LOADING: u32 = 32;
 /// loading the block adds marks for these bytes.
 const MAX_UNMARKED: u64 = 2 << 20;
 /// The minimum cost that a quick read is charged for a disk access.
-pub(super) const COST_OF_SEEK: u64 = 128 << 10;
+pub(in crate::file) const COST_OF_SEEK: u64 = 128 << 10;
 
 /// Where some records of a block begin: offset and sequence, both ascending.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
+pub(in crate::file) struct Marks {
     places: Vec<(u32, u64)>,
     /// The sequence of the last single read, and the number of such reads.
     last_read: u64,
@@ -47,7 +46,7 @@ pub(super) struct Marks {
 impl Marks {
     /// Records a message record. Records must be noted in offset order.
     #[inline]
-    pub(super) fn record(&mut self, offset: u32, seq: u64) {
+    pub(in crate::file) fn record(&mut self, offset: u32, seq: u64) {
         match self.places.last() {
             Some((last, _)) if offset - last < SPACING => {}
             _ => self.places.push((offset, seq)),
@@ -61,14 +60,14 @@ impl Marks {
         }
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(in crate::file) fn clear(&mut self) {
         self.places.clear();
         self.reads = 0;
         self.has_asked_index = false;
     }
 
     /// Appends the marks in the form that they have in a summary.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::file) fn encode(&self, out: &mut Vec<u8>) {
         put_uvarint(out, self.places.len() as u64);
         let (mut last_offset, mut last_seq) = (0_u32, 0_u64);
         for &(offset, seq) in &self.places {
@@ -80,7 +79,7 @@ impl Marks {
 
     /// Decodes marks from the start of `input`. Returns `None` unless they lie within `raw_len`
     /// bytes.
-    pub(super) fn decode(input: &mut &[u8], raw_len: u64) -> Option<Marks> {
+    pub(in crate::file) fn decode(input: &mut &[u8], raw_len: u64) -> Option<Marks> {
         let mut marks = Marks::default();
         let (mut offset, mut seq) = (0_u64, 0_u64);
         for _ in 0..take_uvarint(input)? {
@@ -102,7 +101,7 @@ impl Marks {
 
 /// A verified record that was read without loading its block.
 #[derive(Debug, Clone)]
-pub(super) struct ColdRecord {
+pub(in crate::file) struct ColdRecord {
     pub raw: RawRecord,
     /// The record's bytes up to the end of its payload.
     pub bytes: Bytes,
@@ -118,15 +117,15 @@ impl Block {
 
     /// Whether only the newest records are in memory, and they include all from `seq` on.
     #[inline]
-    pub(super) fn has_tail_from(&self, seq: u64) -> bool {
+    pub(in crate::file) fn has_tail_from(&self, seq: u64) -> bool {
         self.loaded.as_ref().is_some_and(|loaded| loaded.start > 0 && seq >= loaded.base)
     }
 }
 
-impl FileStore {
+impl ColdReader<'_> {
     /// Reads a live record without loading its block. Returns `None` if loading the block is
     /// cheaper, or on any problem.
-    pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
+    pub(in crate::file) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
         if block.packed && block.loaded.is_none() {
             return self.cache.find(block.index, seq, self.now);
@@ -153,7 +152,7 @@ impl FileStore {
         }
 
         let (start, end) = self.span_of(block, seq)?;
-        let piece = self.read_piece(block, start, end)?;
+        let piece = self.files.read_piece(self.meter, block, start, end)?;
         let (raw, at) = find(&piece, block, seq)?;
         let index = block.index;
         let marks = &mut self.blocks.get_mut(position)?.marks;
@@ -161,7 +160,7 @@ impl FileStore {
         marks.reads = marks.reads.saturating_add(1);
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
         let record = ColdRecord { raw, bytes };
-        if self.config.max_msgs_per_subject > 0 {
+        if self.is_bucket {
             self.cache.keep_record(index, record.clone(), self.now);
         }
         Some(record)
@@ -186,8 +185,8 @@ impl FileStore {
         }
     }
 
-    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads only the index.
-    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
+    /// Whether [`ColdReader::read_cold`] knows where to find the record. It reads only the index.
+    pub(in crate::file) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
         if !self.blocks.get(position).is_some_and(|block| block.is_cold(seq)) {
             return false;
         }
@@ -201,10 +200,10 @@ impl FileStore {
     /// Returns whether a reader that moves backwards should load the block for `seq`. Windows
     /// extend only forwards, and single-record reads never cause a block to be loaded if the stream
     /// exceeds the cache.
-    pub(super) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
+    pub(in crate::file) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
         let follows = |it: &Block| (1..=NEAR).contains(&it.marks.last_read.saturating_sub(seq));
         self.blocks.get(position).is_some_and(|it| it.is_cold(seq) && follows(it))
-            && !self.cache.fits(&self.blocks)
+            && !self.cache.fits(self.blocks)
     }
 
     /// Whether reading `seq` continues an earlier read.
@@ -216,7 +215,7 @@ impl FileStore {
 
     /// Returns the offsets between which a record lies, or `None` if loading its block is cheaper.
     fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
-        if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(&self.blocks) {
+        if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(self.blocks) {
             return None;
         }
         match block.marks.around(seq)? {
@@ -240,7 +239,7 @@ impl FileStore {
         // After the last mark, the record may be anywhere.
         let (end, len) = end.map_or((0, WINDOW), |end| (u64::from(end), len));
         let end = end.max(u64::from(start) + len).min(block.raw_len);
-        let piece = self.read_piece(block, start, end)?;
+        let piece = self.files.read_piece(self.meter, block, start, end)?;
         let window = Window::new(block.index, piece, &block.hash, self.now);
         let index = block.index;
         let marks = &mut self.blocks.get_mut(position)?.marks;
@@ -253,7 +252,7 @@ impl FileStore {
 
     /// Copies the window that begins with `seq` from a compressed block that was just loaded, if the
     /// next round of the budget may evict the block. The file cannot be read in pieces.
-    pub(super) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
+    pub(in crate::file) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
         if self.cache.is_under_pressure()
             && let Some(block) = self.blocks.get_mut(position).filter(|block| block.packed)
             && let Some(loaded) = &mut block.loaded
@@ -265,26 +264,36 @@ impl FileStore {
         }
     }
 
-    /// Returns the decrypted bytes of a block from `start` to `end`.
-    pub(super) fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
-        let start = u64::from(start);
-        let len = end.min(block.written).checked_sub(start)?;
-        self.meter.spend(len.max(COST_OF_SEEK)).ok()?;
-        let mut piece = vec![0; usize::try_from(len).ok()?];
-        let read = match &block.file {
-            Some(file) => read_full_at(file.as_ref(), &mut piece, start),
-            None => {
-                let file = self.disk.open(&self.paths.block(block.index), OpenMode::Read).ok()?;
-                read_full_at(file.as_ref(), &mut piece, start)
-            }
-        };
-        if read.ok()? != piece.len() {
-            return None;
+    /// Returns whether [`FileStore::take_out`] needs to read only the one record. To remove a
+    /// block's first message, it also needs the timestamp of the next message.
+    pub(in crate::file) fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
+        let block = &self.blocks[position];
+        block.has_tail_from(seq)
+            || (!self.is_worth_loading_to_remove(position, seq)
+                && self.can_read_cold(position, seq))
+    }
+
+    /// Returns whether to load a block in order to remove `seq`. The removal of a block's first
+    /// message is usually followed by the removal of the next messages. Under memory pressure,
+    /// however, an eviction round would evict the block before then.
+    pub(in crate::file) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
+        let block = &self.blocks[position];
+        block.first.seq == seq && !block.packed && !self.cache.is_under_pressure()
+    }
+
+    /// Returns whether a message has `subject`, according to its outline in memory or a read of its
+    /// record.
+    pub(in crate::file) fn confirms_subject(
+        &mut self,
+        position: usize,
+        seq: u64,
+        subject: &[u8],
+    ) -> bool {
+        if let Some(outline) = self.blocks[position].outline(seq) {
+            return outline.subject == subject;
         }
-        if let Some(key) = &block.key {
-            key.apply_keystream(&mut piece, start);
-        }
-        Some(piece)
+        self.read_cold(position, seq)
+            .is_some_and(|cold| cold.bytes.get(cold.raw.subject.clone()) == Some(subject))
     }
 }
 

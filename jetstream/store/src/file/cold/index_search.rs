@@ -16,18 +16,19 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::block::Block;
-use super::block_index::{BlockIndex, IndexReader, Pages};
-use super::growing_index::index_in_memory;
-use super::lookup::{Candidate, MAX_REQUESTED};
+use super::ColdReader;
 use super::point_read::{COST_OF_SEEK, Marks};
-use super::readahead::WINDOW;
-use super::summary::file_ends_with;
-use super::{COST_OF_INDEX_LOOKUP, FileStore, summary_file};
 use crate::error::{StoreError, StoreResult};
+use crate::file::block::Block;
+use crate::file::block_index::{BlockIndex, IndexReader, Pages};
+use crate::file::lookup::{Candidate, MAX_REQUESTED};
+use crate::file::readahead::WINDOW;
+use crate::file::subjects::Subjects;
+use crate::file::summary::file_ends_with;
+use crate::file::{COST_OF_INDEX_LOOKUP, summary_file};
 use crate::filter::SubjectFilter;
 use crate::memory_budget::Purpose;
-use crate::read_budget::COST_OF_VISIT;
+use crate::read_budget::ReadMeter;
 use jetstream_util::meter::Charge;
 
 /// The number of filters whose matches a block keeps.
@@ -40,7 +41,7 @@ const MATCHES_PER_WINDOW: usize = 8;
 
 /// How to search a block for a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prepared {
+pub(in crate::file) enum Prepared {
     /// The block has no match.
     RuledOut,
     /// [`Block::listed_from`] and [`Block::last_listed`] have the matches.
@@ -68,7 +69,7 @@ struct Matches {
 /// The state that a block keeps in memory for searches. Any change to the block's records, except
 /// an append, resets the state.
 #[derive(Debug, Default)]
-pub(super) struct BlockSearch {
+pub(in crate::file) struct BlockSearch {
     /// The index stays in memory when the block is unloaded, because each search checks many
     /// blocks.
     resident: Option<ResidentIndex>,
@@ -82,22 +83,22 @@ pub(super) struct BlockSearch {
 
 impl BlockSearch {
     /// Forgets the index and the matches, because the block's records change.
-    pub(super) fn reset(&mut self) {
+    pub(in crate::file) fn reset(&mut self) {
         *self = BlockSearch::default();
     }
 
     /// Frees the matches, which are evicted like the bytes of the block.
-    pub(super) fn forget_matches(&mut self) {
+    pub(in crate::file) fn forget_matches(&mut self) {
         self.recent = Vec::new();
         self.spent = 0;
     }
 
-    pub(super) fn has_matches(&self) -> bool {
+    pub(in crate::file) fn has_matches(&self) -> bool {
         !self.recent.is_empty()
     }
 
     /// The bytes of memory that the matches take.
-    pub(super) fn match_bytes(&self) -> usize {
+    pub(in crate::file) fn match_bytes(&self) -> usize {
         let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
         let entries = self.recent.iter();
         entries
@@ -105,14 +106,14 @@ impl BlockSearch {
             .sum()
     }
 
-    pub(super) fn index(&self) -> Option<&Arc<BlockIndex>> {
+    pub(in crate::file) fn index(&self) -> Option<&Arc<BlockIndex>> {
         self.resident.as_ref().map(|resident| &resident.index)
     }
 }
 
 impl Block {
     /// The live matches from `start` on, after a search that was [`Prepared::Listed`].
-    pub(super) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
+    pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
         let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
         lists
             .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
@@ -121,7 +122,7 @@ impl Block {
     }
 
     /// The last live match up to `end`, after a search that was [`Prepared::Listed`].
-    pub(super) fn last_listed(&self, end: u64) -> Option<u64> {
+    pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
         let list = &self.search.recent.first()?.sequences;
         let before = list.range(..list.partition_point(|seq| *seq <= end));
         before.copied().rfind(|seq| self.is_live(*seq))
@@ -129,7 +130,7 @@ impl Block {
 
     /// Returns the first listed match from `start` on. Requests a read window if more matches
     /// follow closely.
-    pub(super) fn next_listed(&mut self, start: u64) -> Option<u64> {
+    pub(in crate::file) fn next_listed(&mut self, start: u64) -> Option<u64> {
         let seq = self.listed_from(start).next()?;
         if self.is_read_densely(start) {
             self.marks.window_at = seq;
@@ -140,7 +141,7 @@ impl Block {
     }
 
     /// Whether searches have cost more than loading the block, which all its readers then share.
-    fn is_better_loaded(&self) -> bool {
+    pub(in crate::file) fn is_better_loaded(&self) -> bool {
         self.search.spent > self.raw_len
     }
 
@@ -186,69 +187,41 @@ impl Block {
     }
 }
 
-impl FileStore {
-    /// Prepares a block for a search of one subject.
-    pub(super) fn prepare_subject_search(
-        &mut self,
-        position: usize,
-        subject: &[u8],
-    ) -> StoreResult<Prepared> {
-        let block = &self.blocks[position];
-        let rules_out = |index: &Arc<BlockIndex>| {
-            !index.may_have(subject) && block.first_newer_than(index).is_none()
-        };
-        if block.search.index().is_some_and(rules_out) {
-            self.meter.spend(COST_OF_INDEX_LOOKUP)?;
-            return Ok(Prepared::RuledOut);
-        }
-        if !block.is_loaded() {
-            let filter = SubjectFilter::Literal(subject.into());
-            if let Some(prepared) = self.search_index(position, &filter, None)? {
-                return Ok(prepared);
-            }
-        }
-        self.load_for_index(position).map(|()| Prepared::Loaded)
-    }
-
-    /// Prepares a block for a search. `candidates` are all subjects that match, if they are known.
-    #[inline]
-    pub(super) fn prepare_search(
+impl ColdReader<'_> {
+    /// Makes the block's cached matches of `filter` current. Returns `false` if the block has no such
+    /// matches, or should be loaded instead.
+    pub(in crate::file) fn recall_matches(
         &mut self,
         position: usize,
         filter: &SubjectFilter,
-        candidates: Option<&[Candidate]>,
-    ) -> StoreResult<Prepared> {
-        if !self.blocks[position].is_loaded()
-            && let Some(prepared) = self.search_index(position, filter, candidates)?
-        {
-            return Ok(prepared);
-        }
-        self.load_block(position).map(|()| Prepared::Loaded)
-    }
-
-    /// Lists the matches of a block by its index. Returns `None` if the block must be loaded.
-    fn search_index(
-        &mut self,
-        position: usize,
-        filter: &SubjectFilter,
-        candidates: Option<&[Candidate]>,
-    ) -> StoreResult<Option<Prepared>> {
+    ) -> StoreResult<bool> {
         let block = &mut self.blocks[position];
         if !block.is_better_loaded() && block.recall_matches(filter) {
             self.cache.record_read(block, self.now);
             self.complete_matches(position, filter)?;
-            return Ok(Some(Prepared::Listed));
+            return Ok(true);
         }
+        Ok(false)
+    }
 
-        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
-        let pages = self.pages_for(position, &index, filter, candidates)?;
-        if pages.is_empty() && self.blocks[position].first_newer_than(&index).is_none() {
+    /// Reads the matches of `filter` from a block's index, and caches them in the block. Returns `None`
+    /// if the index is unusable.
+    pub(in crate::file) fn list_matches(
+        &mut self,
+        position: usize,
+        index: &BlockIndex,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Option<Prepared>> {
+        let pages = self.pages_for(position, index, filter, candidates)?;
+        if pages.is_empty() && self.blocks[position].first_newer_than(index).is_none() {
             return Ok(Some(Prepared::RuledOut));
         }
-        let found = self.read_index(position, &index, |reader| {
+        let meter = self.meter;
+        let found = self.read_index(position, index, |reader| {
             let mut found = Vec::new();
             reader.visit(pages, |entry| {
-                if reader.store.meter.matches(filter, entry.subject) {
+                if meter.matches(filter, entry.subject) {
                     reader.visit_live(entry, |seq| found.push(seq))?;
                 }
                 Some(())
@@ -268,7 +241,7 @@ impl FileStore {
         self.cache.arm(self.now);
         // Shrinking the cache visits all blocks, which is too expensive for only a few matches.
         if is_long {
-            self.cache.shrink(&mut self.blocks, position, self.now);
+            self.cache.shrink(self.blocks, position, self.now);
         }
         self.complete_matches(position, filter)?;
         Ok(Some(Prepared::Listed))
@@ -293,20 +266,21 @@ impl FileStore {
 
     /// Counts the live messages from `start` on whose subjects `is_counted` accepts. `is_counted`
     /// must accept only subjects in `candidates`. Returns `None` if the block must be loaded.
-    pub(super) fn count_in_index(
+    pub(in crate::file) fn count_in_index(
         &mut self,
         position: usize,
+        index: &BlockIndex,
         (filter, candidates): (&SubjectFilter, &[Candidate]),
         start: u64,
-        is_counted: impl Fn(&FileStore, &[u8]) -> bool,
+        is_counted: impl Fn(&ReadMeter, &Subjects, &[u8]) -> bool,
     ) -> StoreResult<Option<u64>> {
-        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
-        let pages = self.pages_for(position, &index, filter, Some(candidates))?;
-        let newer = self.blocks[position].first_newer_than(&index);
+        let (meter, subjects) = (self.meter, self.subjects);
+        let pages = self.pages_for(position, index, filter, Some(candidates))?;
+        let newer = self.blocks[position].first_newer_than(index);
         if let Some(first) = newer {
             self.pay_for_tail(position, first.max(start))?;
         }
-        self.read_index(position, &index, |reader| {
+        self.read_index(position, index, |reader| {
             let block = reader.block;
             let counts_all =
                 newer.is_none() && start <= block.first.seq && block.messages == index.messages;
@@ -314,10 +288,10 @@ impl FileStore {
             let first = newer.and_then(|first| block.next_live(first.max(start)));
             for seq in std::iter::successors(first, |seq| block.first_after(*seq)) {
                 let subject = block.loaded.as_ref()?.subject_of(seq)?;
-                count += u64::from(is_counted(reader.store, subject));
+                count += u64::from(is_counted(meter, subjects, subject));
             }
             reader.visit(pages, |entry| {
-                match is_counted(reader.store, entry.subject) {
+                match is_counted(meter, subjects, entry.subject) {
                     false => {}
                     true if counts_all => count = count.checked_add(entry.messages)?,
                     true => reader.visit_live(entry, |seq| count += u64::from(seq >= start))?,
@@ -354,14 +328,14 @@ impl FileStore {
 
     /// Runs `read` on the index of a block. If `read` returns `None`, rejects the index and returns
     /// `None`.
-    pub(super) fn read_index<T>(
+    pub(in crate::file) fn read_index<T>(
         &mut self,
         position: usize,
         index: &BlockIndex,
         read: impl FnOnce(&IndexReader<'_>) -> Option<T>,
     ) -> StoreResult<Option<T>> {
         let (result, cost) = {
-            let reader = IndexReader::new(self, &self.blocks[position], index);
+            let reader = IndexReader::new(self.files, self.meter, &self.blocks[position], index);
             (read(&reader).ok_or_else(|| reader.failure()), reader.cost())
         };
         if self.meter.is_exceeded() {
@@ -371,54 +345,28 @@ impl FileStore {
         let search = &mut self.blocks[position].search;
         if let Err(error) = &result {
             self.reject_index(position, Some(error));
-            self.maintenance.summaries.want_backlog();
+            self.summaries.want_backlog();
         } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
             search.spent += cost;
         }
         Ok(result.ok())
     }
 
-    /// Returns whether the block might be searchable without loading it.
-    pub(super) fn may_have_index(&self, block: &Block) -> bool {
-        block.search.resident.is_some() || self.maintenance.summaries.has(block.index)
-    }
-
-    /// Returns the index for a search of a block that is not loaded. Returns `None` if the block
-    /// has no index, or if loading the block is cheaper.
-    fn index_for_search(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
-        if self.blocks[position].is_better_loaded() {
-            return Ok(None);
-        }
-        if let Some(index) = self.current_index(position)? {
-            return Ok(Some(index));
-        }
-        if position + 1 < self.blocks.len() {
-            self.maintenance.summaries.want_backlog();
-        }
-
-        if !self.wants_index_in_memory() {
-            return Ok(None);
-        }
-        self.meter.spend_slowly(self.blocks[position].messages * COST_OF_VISIT)?;
-        self.load_outlines(position)?;
-        let block = &self.blocks[position];
-        let is_loaded = block.is_loaded();
-        let index = index_in_memory(block).map(|index| self.keep_index(position, index));
-        Ok(index.filter(|_| !is_loaded))
-    }
-
     /// Whether an index is worth building for a block that has none on the disk.
-    pub(super) fn wants_index_in_memory(&self) -> bool {
-        !self.is_log && self.has_room_for_index() && !self.cache.fits(&self.blocks)
+    pub(in crate::file) fn wants_index_in_memory(&self) -> bool {
+        !self.is_log && self.has_room_for_index() && !self.cache.fits(self.blocks)
     }
 
     /// The index of a block, if it has one in memory or in its summary file.
-    pub(super) fn index_of(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
+    pub(in crate::file) fn index_of(
+        &mut self,
+        position: usize,
+    ) -> StoreResult<Option<Arc<BlockIndex>>> {
         let block = &self.blocks[position];
         if let Some(index) = block.search.index() {
             return Ok(Some(index.clone()));
         }
-        if self.is_log || block.search.is_rejected || !self.maintenance.summaries.has(block.index) {
+        if self.is_log || block.search.is_rejected || !self.summaries.has(block.index) {
             return Ok(None);
         }
 
@@ -431,25 +379,12 @@ impl FileStore {
         Ok(None)
     }
 
-    /// The index in a block's summary file. Returns `None` if the summary has no index or is
-    /// incomplete, and fails unless the index is valid and agrees with the block's file.
-    fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
-        let found =
-            summary_file::read_directory(&*self.disk, &self.paths.summary(block.index), block)?;
-        let Some((directory, pages)) = found else { return Ok(None) };
-        let path = self.paths.block(block.index);
-        match BlockIndex::decode(&directory, Pages::File(pages), block) {
-            Some(index)
-                if file_ends_with(&*self.disk, &path, block.key.as_ref(), index.file_end)? =>
-            {
-                Ok(Some(index))
-            }
-            _ => Err(summary_file::corrupt("it does not match the block")),
-        }
-    }
-
     /// Caches `index` as the index of a block, if the store has memory for it.
-    pub(super) fn keep_index(&mut self, position: usize, index: BlockIndex) -> Arc<BlockIndex> {
+    pub(in crate::file) fn keep_index(
+        &mut self,
+        position: usize,
+        index: BlockIndex,
+    ) -> Arc<BlockIndex> {
         let index = Arc::new(index);
         self.blocks[position].search.resident = None;
         if self.has_room_for_index() {
@@ -469,9 +404,9 @@ impl FileStore {
 
     /// Frees index directories, oldest block first, while the directories of all stores exceed
     /// their share of the memory budget.
-    pub(super) fn release_directories(&mut self) {
+    pub(in crate::file) fn release_directories(&mut self) {
         let budget = self.cache.budget();
-        for block in &mut self.blocks {
+        for block in self.blocks.iter_mut() {
             if budget.used_for(Purpose::IndexDirectories) <= budget.directory_limit() {
                 break;
             }
@@ -485,22 +420,23 @@ impl FileStore {
         let block = &mut self.blocks[position];
         block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
         let number = block.index;
-        self.maintenance.summaries.plan_again(number);
+        self.summaries.plan_again(number);
         if let Some(error) = error {
-            self.warn(format!("The index of message block {number}.blk will be rebuilt: {error}"));
+            self.effects
+                .warn(format!("The index of message block {number}.blk will be rebuilt: {error}"));
         }
     }
 
     /// The marks in the index of a block.
-    pub(super) fn indexed_marks(&mut self, position: usize) -> Option<Marks> {
+    pub(in crate::file) fn indexed_marks(&mut self, position: usize) -> Option<Marks> {
         let index = self.index_of(position).ok()??;
         self.read_index(position, &index, |reader| reader.marks()).ok()?
     }
 
     /// Reads the directories of a store that was just opened and exceeds its cache. The first
     /// search would otherwise read them all.
-    pub(super) fn read_directories(&mut self) {
-        let is_large = !self.cache.fits(&self.blocks);
+    pub(in crate::file) fn read_directories(&mut self) {
+        let is_large = !self.cache.fits(self.blocks);
         for position in 0..self.blocks.len() {
             self.blocks[position].search.reset();
             if is_large && self.has_room_for_index() {
@@ -509,5 +445,30 @@ impl FileStore {
             }
         }
         self.index_last_block();
+    }
+
+    /// The index in a block's summary file. Returns `None` if the summary has no index or is
+    /// incomplete, and fails unless the index is valid and agrees with the block's file.
+    fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
+        let found = summary_file::read_directory(
+            self.files.disk().as_ref(),
+            &self.files.paths().summary(block.index),
+            block,
+        )?;
+        let Some((directory, pages)) = found else { return Ok(None) };
+        let path = self.files.paths().block(block.index);
+        match BlockIndex::decode(&directory, Pages::File(pages), block) {
+            Some(index)
+                if file_ends_with(
+                    self.files.disk().as_ref(),
+                    &path,
+                    block.key.as_ref(),
+                    index.file_end,
+                )? =>
+            {
+                Ok(Some(index))
+            }
+            _ => Err(summary_file::corrupt("it does not match the block")),
+        }
     }
 }

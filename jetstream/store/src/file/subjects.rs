@@ -1,0 +1,262 @@
+//! The stream-wide subject tree: how many messages each subject has, and in which blocks.
+//!
+//! Invariant: every subject in the tree has at least one message, and its first block is not after
+//! its last block.
+
+use std::ops::{Deref, DerefMut, RangeInclusive};
+
+use sublist::stree::SubjectTree;
+
+use super::SubjectInfo;
+use super::block::Block;
+use super::index_db::{IndexedSubject, IndexedSubjects};
+use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes};
+use super::remove::LAST_BLOCK_IS_BOUND;
+use super::subject_index::SubjectHash;
+use super::totals::Totals;
+use crate::error::StoreResult;
+use crate::filter::SubjectFilter;
+use crate::read_budget::ReadMeter;
+
+/// What the subject tree knows about the messages that match a filter.
+pub(super) struct MatchCount {
+    /// The number of matching messages, or `None` for subjects that are not indexed.
+    pub total: Option<u64>,
+    /// The number of matching subjects.
+    pub subjects: usize,
+    /// The numbers of the blocks that may hold matching messages.
+    pub blocks: RangeInclusive<u32>,
+}
+
+/// The state of a subject before a message was stored.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct HeldBefore {
+    pub messages: u64,
+    /// As in [`SubjectInfo::last`].
+    pub last: u64,
+}
+
+/// The subjects of a store's live messages.
+#[derive(Default)]
+pub(super) struct Subjects(SubjectTree<SubjectInfo>);
+
+impl Subjects {
+    /// Returns the matching subjects with their entries in the subject tree, sorted by subject.
+    pub(super) fn matching(&self, filter: &SubjectFilter) -> Vec<(Box<[u8]>, SubjectInfo)> {
+        let mut found: Vec<(Box<[u8]>, SubjectInfo)> = Vec::new();
+        filter.visit(&self.0, |subject, info| {
+            found.push((subject.into(), *info));
+            true
+        });
+        if matches!(filter, SubjectFilter::Any(_)) {
+            found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        }
+        found
+    }
+
+    /// Returns the matching subjects, each with the range of blocks that may hold it.
+    pub(super) fn candidates(
+        &self,
+        meter: &ReadMeter,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Vec<Candidate>> {
+        self.first_candidates(meter, filter, usize::MAX)
+    }
+
+    /// Like [`Subjects::candidates`], but `None` for a *wide* filter, which matches more than
+    /// [`MAX_REQUESTED`] subjects.
+    pub(super) fn few_candidates(
+        &self,
+        meter: &ReadMeter,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Option<Vec<Candidate>>> {
+        let found = self.first_candidates(meter, filter, MAX_REQUESTED + 1)?;
+        Ok((found.len() <= MAX_REQUESTED).then_some(found))
+    }
+
+    /// Returns the candidates with which a search continues after finding no match in a block or in
+    /// the rest of a block. A consumer has such a miss in most blocks, so the subjects of a wide
+    /// filter must not be listed each time.
+    pub(super) fn candidates_after_miss(
+        &self,
+        meter: &ReadMeter,
+        filter: &SubjectFilter,
+        is_whole_block: bool,
+    ) -> StoreResult<Option<Vec<Candidate>>> {
+        if is_whole_block {
+            self.candidates(meter, filter).map(Some)
+        } else {
+            self.few_candidates(meter, filter)
+        }
+    }
+
+    fn first_candidates(
+        &self,
+        meter: &ReadMeter,
+        filter: &SubjectFilter,
+        max: usize,
+    ) -> StoreResult<Vec<Candidate>> {
+        meter.walk(filter, &self.0)?;
+        let mut found = Vec::new();
+        filter.visit(&self.0, |subject, info| {
+            found.push(Candidate {
+                subject: subject.into(),
+                hash: SubjectHash::of(subject),
+                total: info.total,
+                first_block: info.first_block,
+                last_block: info.last_block,
+            });
+            found.len() < max
+        });
+        Ok(found)
+    }
+
+    /// Subtracts the removed message `seq`, which was in the block with the index `block`.
+    pub(super) fn forget_message(&mut self, subject: &[u8], seq: u64, block: u32) {
+        if subject.is_empty() {
+            return;
+        }
+        let Some(info) = self.find_mut(subject) else { return };
+        info.total -= 1;
+        if info.last == seq {
+            info.last = LAST_BLOCK_IS_BOUND;
+        } else if info.last == 0 && info.last_block == block {
+            // The message may have been the subject's last in this block.
+            info.last = LAST_BLOCK_IS_BOUND;
+        }
+
+        // Otherwise the next put of a key would search all blocks from the block of the value that
+        // was just removed.
+        if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
+            info.first_block = info.last_block;
+        }
+        if info.total == 0 {
+            self.delete(subject);
+        }
+    }
+
+    /// Takes truncated messages out of the subject tree. No block above `last_block` has messages.
+    pub(super) fn forget_truncated(&mut self, truncated: &IndexedSubjects, last_block: u32) {
+        for IndexedSubject { subject, total, .. } in truncated.iter() {
+            let Some(info) = self.find_mut(subject) else { continue };
+            info.total = info.total.saturating_sub(total);
+            info.last_block = info.last_block.min(last_block);
+            info.last = LAST_BLOCK_IS_BOUND;
+            if info.total == 0 {
+                self.delete(subject);
+            }
+        }
+    }
+
+    /// How many messages match, and in which blocks they may be.
+    pub(super) fn count_matches(&self, totals: &Totals, filter: &SubjectFilter) -> MatchCount {
+        if filter.is_all() {
+            return MatchCount { total: Some(totals.messages), subjects: 0, blocks: 0..=u32::MAX };
+        }
+        if let SubjectFilter::Literal(subject) = filter
+            && !sublist_indexes(subject)
+        {
+            // Subjects that are not indexed need a scan.
+            return MatchCount { total: None, subjects: 0, blocks: 0..=u32::MAX };
+        }
+        let (mut total, mut subjects) = (0, 0);
+        let (mut first, mut last) = (u32::MAX, 0);
+        filter.visit(&self.0, |_, info| {
+            total += info.total;
+            subjects += 1;
+            first = first.min(info.first_block);
+            last = last.max(info.last_block);
+            true
+        });
+        MatchCount { total: Some(total), subjects, blocks: first..=last }
+    }
+
+    /// Records the last sequences of all subjects whose last message is in this block, so that the
+    /// block need not be loaded again for each subject.
+    pub(super) fn learn_last(&mut self, block: &mut Block) {
+        let index = block.index;
+        let Some(loaded) = &mut block.loaded else { return };
+
+        loaded.visit_lasts(|subject, last| {
+            if let Some(info) = self.find_mut(subject)
+                && info.last == 0
+                && info.last_block == index
+            {
+                info.last = last;
+            }
+        });
+    }
+
+    /// Adds `messages` messages of a subject, which are in the block with the index `block`.
+    pub(super) fn add_many(&mut self, subject: &[u8], messages: u64, block: u32) {
+        if subject.is_empty() || messages == 0 {
+            return;
+        }
+        let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: 0 };
+        if let Some((info, _)) = self.entry_or_insert_with(subject, || fresh) {
+            info.total += messages;
+            info.first_block = info.first_block.min(block);
+            info.last_block = info.last_block.max(block);
+            info.last = 0;
+        }
+    }
+
+    /// Subtracts the `count` messages of a subject in a block that is being emptied.
+    pub(super) fn forget_many(&mut self, subject: &[u8], count: u64, block: u32) {
+        let Some(info) = self.find_mut(subject) else { return };
+        info.total = info.total.saturating_sub(count);
+        if info.last_block == block {
+            info.last = LAST_BLOCK_IS_BOUND;
+        } else if info.first_block == block {
+            info.first_block = block + 1;
+        }
+        if info.total == 0 {
+            self.delete(subject);
+        }
+    }
+
+    /// Panics unless the invariant in the module documentation holds. Returns the number of messages
+    /// of all subjects.
+    pub(super) fn check_invariants(&self) -> u64 {
+        let mut indexed = 0;
+        self.iter_unordered(|_, info| {
+            assert!(info.total > 0 && info.first_block <= info.last_block);
+            indexed += info.total;
+            true
+        });
+        indexed
+    }
+
+    /// Adds the new last message `seq` of a subject, which is in the block with the index `block`.
+    /// Returns the previous state of the subject.
+    #[inline]
+    pub(super) fn add_message(&mut self, subject: &[u8], seq: u64, block: u32) -> HeldBefore {
+        if !subject.is_empty() {
+            let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: seq };
+            if let Some((info, _)) = self.entry_or_insert_with(subject, || fresh) {
+                let held = HeldBefore { messages: info.total, last: info.last };
+                info.total += 1;
+                info.last_block = block;
+                info.last = seq;
+                return held;
+            }
+        }
+        HeldBefore::default()
+    }
+}
+
+impl Deref for Subjects {
+    type Target = SubjectTree<SubjectInfo>;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Subjects {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
