@@ -34,6 +34,43 @@ enum Names {
     Changed,
 }
 
+/// What a sync in progress does after it has made the appended records durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SyncKind {
+    /// The message directory stays in place.
+    Ordinary {
+        /// The sync ends by unlinking the index file and the dropped blocks.
+        unlinks: bool,
+        /// A purge has emptied blocks without writing tombstones before this sync started.
+        follows_purge: bool,
+    },
+    /// A purge replaces the message directory. The directory is not in place until the sync is done.
+    DirectorySwap,
+}
+
+/// The files of dropped blocks, which wait to be unlinked. The flags are independent of each other:
+/// each flag describes the content of some dropped block.
+#[derive(Default)]
+struct DroppedFiles {
+    /// The files to unlink once everything appended is durable, in the order of their removal.
+    paths: Vec<PathBuf>,
+    /// A file in `paths` has unsynced bytes, so the directory must be synced after the unlink.
+    has_unsynced: bool,
+    /// A dropped block holds displaced messages without tombstones. The flag stays set while the sync
+    /// that unlinks the block is in progress.
+    has_displaced: bool,
+    /// A purge has emptied a block without writing tombstones since the last sync started.
+    has_purged: bool,
+}
+
+impl DroppedFiles {
+    /// Returns the files, which the caller unlinks or forgets.
+    fn take_paths(&mut self) -> Vec<PathBuf> {
+        self.has_unsynced = false;
+        std::mem::take(&mut self.paths)
+    }
+}
+
 /// A sync in progress.
 struct InFlightSync {
     job: Arc<DiskJob>,
@@ -41,18 +78,12 @@ struct InFlightSync {
     last: u64,
     /// The sync covers no block with a lower number.
     first_block: u32,
-    /// Whether the sync ends by unlinking the index file and dropped blocks.
-    unlinks: bool,
-    /// Whether a purge has dropped any of those blocks.
-    unlinks_purged: bool,
+    kind: SyncKind,
     /// How many of the oldest index files can no longer reappear after a crash once this sync is
     /// done.
     indexes_gone: usize,
     /// Whether the sync renames staged meta files into place.
     changes_meta: bool,
-    /// Whether the sync includes a purge. If so, the message directory is not in place until the
-    /// sync is done.
-    purges: bool,
 }
 
 /// The first part of a sync, from [`SyncOrder::take_unsynced`]: all steps that precede the unlinks.
@@ -70,7 +101,18 @@ impl Syncs {
     }
 }
 
-/// The work of the next sync, and the sync in progress. The module doc gives the rules.
+/// The work of the next sync, and the sync in progress. The module documentation gives the rules.
+///
+/// The work of the next sync accumulates in every phase. The phase is the [`SyncKind`] of the sync in
+/// progress, if there is such a sync:
+///
+/// ```text
+///              start                start_purge
+///   no sync ----------> Ordinary -----------------> DirectorySwap
+///    ^   |                 |                          ^       |
+///    |   +-----------------|------ start_purge -------+       |
+///    +---------------------+----- finish or give_up ----------+
+/// ```
 #[derive(Default)]
 pub(super) struct SyncOrder {
     /// The steps that the next sync runs first.
@@ -82,14 +124,7 @@ pub(super) struct SyncOrder {
     /// The blocks, other than the last block, whose files have unsynced bytes.
     unsynced: Vec<u32>,
     names: Names,
-    /// Files to unlink once everything appended is durable.
-    dropped: Vec<PathBuf>,
-    /// A file in `dropped` has unsynced bytes.
-    dropped_unsynced: bool,
-    /// A dropped block that is not unlinked yet holds displaced messages without tombstones.
-    dropped_displaced: bool,
-    /// A file in `dropped` holds purged messages without tombstones.
-    dropped_purged: bool,
+    dropped: DroppedFiles,
     /// The last message that is followed by dependent tombstones.
     last_displacing: u64,
     under_way: Option<InFlightSync>,
@@ -178,35 +213,40 @@ impl SyncOrder {
     /// Makes the next sync unlink the files of an empty block.
     pub(super) fn drop_block(&mut self, block: Block, paths: &Paths) {
         assert!(block.is_empty(), "block {} has messages", block.index);
-        self.dropped_displaced |= !block.displaced.is_empty();
-        self.dropped_unsynced |= block.is_unsynced();
+        self.dropped.has_displaced |= !block.displaced.is_empty();
+        self.dropped.has_unsynced |= block.is_unsynced();
         self.drop_files_of(block.index, paths);
     }
 
     /// Makes the next sync unlink the files of a block that the store does not list.
     pub(super) fn drop_files_of(&mut self, index: u32, paths: &Paths) {
-        self.dropped.extend(paths.files_of(index));
+        self.dropped.paths.extend(paths.files_of(index));
     }
 
     /// Whether the next sync unlinks blocks.
     pub(super) fn has_dropped(&self) -> bool {
-        !self.dropped.is_empty()
+        !self.dropped.paths.is_empty()
     }
 
     /// Whether a crash could bring back a dropped block with displaced messages.
     pub(super) fn has_dropped_displaced(&self) -> bool {
-        self.dropped_displaced
+        self.dropped.has_displaced
     }
 
     /// Records that a purge has emptied a block without writing tombstones.
     pub(super) fn record_purged_block(&mut self) {
-        self.dropped_purged = true;
+        self.dropped.has_purged = true;
     }
 
     /// Whether a crash of the process would undo a purge, until the current or the next sync ends.
     pub(super) fn has_unfinished_purge(&self) -> bool {
-        (self.dropped_purged && self.has_dropped())
-            || self.under_way.as_ref().is_some_and(|sync| sync.purges || sync.unlinks_purged)
+        (self.dropped.has_purged && self.has_dropped())
+            || self.under_way.as_ref().is_some_and(|sync| {
+                matches!(
+                    sync.kind,
+                    SyncKind::DirectorySwap | SyncKind::Ordinary { follows_purge: true, .. }
+                )
+            })
     }
 
     /// Records that message `seq` has displaced others, which have dependent tombstones.
@@ -221,42 +261,38 @@ impl SyncOrder {
 
     /// Returns whether there are dropped blocks that may be unlinked before their sync.
     pub(super) fn can_unlink_early(&self) -> bool {
-        self.has_dropped() && !self.dropped_displaced && !self.has_unsynced_displacement()
+        self.has_dropped() && !self.dropped.has_displaced && !self.has_unsynced_displacement()
     }
 
     /// Returns the dropped files for the caller to unlink at once, to make room.
     pub(super) fn take_early(&mut self) -> Vec<PathBuf> {
         assert!(self.can_unlink_early(), "the displacing messages must be durable first");
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
-        self.dropped_unsynced = false;
-        std::mem::take(&mut self.dropped)
+        self.dropped.take_paths()
     }
 
     /// Returns the dropped files of a RAFT log, whose snapshot has durably replaced them.
     pub(super) fn take_compacted(&mut self) -> Vec<PathBuf> {
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
-        self.dropped_unsynced = false;
-        std::mem::take(&mut self.dropped)
+        self.dropped.take_paths()
     }
 
     /// Records that dropped files were unlinked.
     pub(super) fn record_unlinked(&mut self) {
         self.names_changed();
-        self.dropped_displaced &= self.has_dropped();
+        self.dropped.has_displaced &= self.has_dropped();
     }
 
     /// Forgets the dropped files, which a purge removes by itself.
     pub(super) fn forget_dropped(&mut self) {
-        self.dropped.clear();
-        self.dropped_unsynced = false;
+        self.dropped.take_paths();
     }
 
     /// Forgets all blocks, which a purge or a reset removes by itself.
     pub(super) fn forget_all_blocks(&mut self) {
         self.unsynced.clear();
-        self.dropped.clear();
-        self.dropped_unsynced = false;
-        self.dropped_displaced = false;
+        self.dropped.take_paths();
+        self.dropped.has_displaced = false;
         self.last_displacing = 0;
     }
 
@@ -331,10 +367,11 @@ impl SyncOrder {
             // A block that the index lists but that is missing would look like data loss.
             job.remove_file(disk.clone(), paths.index_db());
         }
-        for path in std::mem::take(&mut self.dropped) {
+        let had_unsynced = self.dropped.has_unsynced;
+        for path in self.dropped.take_paths() {
             job.remove_file(disk.clone(), path);
         }
-        if std::mem::take(&mut self.dropped_unsynced) {
+        if had_unsynced {
             // Such a file was never synced. If a crash brought it back, it would look damaged.
             job.sync_dir(disk.clone(), paths.msgs.clone());
         }
@@ -344,11 +381,12 @@ impl SyncOrder {
             job: job.clone(),
             last,
             first_block,
-            unlinks,
-            unlinks_purged: std::mem::take(&mut self.dropped_purged),
+            kind: SyncKind::Ordinary {
+                unlinks,
+                follows_purge: std::mem::take(&mut self.dropped.has_purged),
+            },
             indexes_gone: if covers_directory { index.replaced() } else { 0 },
             changes_meta: std::mem::take(&mut self.meta_staged),
-            purges: false,
         });
         Some(job)
     }
@@ -371,11 +409,9 @@ impl SyncOrder {
             job: Arc::new(job),
             last,
             first_block: 0,
-            unlinks: false,
-            unlinks_purged: false,
+            kind: SyncKind::DirectorySwap,
             indexes_gone: 0,
             changes_meta,
-            purges: true,
         });
     }
 
@@ -386,7 +422,7 @@ impl SyncOrder {
 
     /// Whether the sync in progress includes a purge.
     pub(super) fn is_purging(&self) -> bool {
-        self.under_way.as_ref().is_some_and(|sync| sync.purges)
+        self.under_way.as_ref().is_some_and(|sync| sync.kind == SyncKind::DirectorySwap)
     }
 
     /// Records that the job of the sync in progress has succeeded.
@@ -395,7 +431,7 @@ impl SyncOrder {
         // Syncs end in order, so the sequence decreases only after a truncation.
         self.durable = sync.last;
         index.forget(sync.indexes_gone);
-        if sync.unlinks {
+        if let SyncKind::Ordinary { unlinks: true, .. } = sync.kind {
             index.removed();
             self.record_unlinked();
         }
