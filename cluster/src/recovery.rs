@@ -4,7 +4,7 @@
 use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR, remove_disk_reserve};
 use cluster_raft::storage::StoredLogs;
 use jetstream::shard::Level;
-use jetstream_disk::{DAMAGED_JOURNAL_DIR, Replayed, sync_store_dir};
+use jetstream_disk::{DAMAGED_JOURNAL_DIR, ReplayReport, sync_store_dir};
 use std::io;
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     let Some(journal) = logs.disk.journal() else {
         return sync_store_dir(&*logs.disk, &logs.store_dir).map(|()| Vec::new());
     };
-    let Replayed { restored, is_damaged, was_stale, unrestored } = logs.replay(journal)?;
+    let ReplayReport { restored, is_damaged, was_stale, unrestored } = logs.replay(journal)?;
 
     let mut lines = Vec::new();
     if restored > 0 {

@@ -5,7 +5,7 @@ use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
-use jetstream_store::age::Expired;
+use jetstream_store::age::ExpiredRange;
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::Limits;
@@ -41,7 +41,7 @@ pub enum StreamOp {
     LossNotice,
     /// Messages have passed `max_age` or their time to live. Encoded as a field in the deletion of
     /// sequence 0. The Go server ignores the field, and expires messages by its own clock.
-    Expiry(Expired),
+    Expiry(ExpiredRange),
     /// The epochs of the next messages. Also encoded as a field in the deletion of sequence 0.
     Epochs(Box<EpochRecord>),
     /// A range of sequences is skipped.
@@ -314,11 +314,11 @@ impl StreamOp {
                     return Ok(StreamOp::Epochs(changes));
                 }
                 if let Some(last) = fields.take("expired")? {
-                    return Ok(StreamOp::Expiry(Expired::by_age(last)));
+                    return Ok(StreamOp::Expiry(ExpiredRange::by_age(last)));
                 }
                 if let Some((last, until)) = fields.take::<Option<(u64, i64)>>("ttls_ended")? {
                     let until = Timestamp::from_nanos(until);
-                    return Ok(StreamOp::Expiry(Expired::by_ttl(last, until)));
+                    return Ok(StreamOp::Expiry(ExpiredRange::by_ttl(last, until)));
                 }
                 StreamOp::Delete(Delete {
                     requested: ClientRequest::take(&mut fields)?,
@@ -372,10 +372,10 @@ impl StreamOp {
             }
             StreamOp::Marker(marker) => (DELETE, empty_deletion().field("marker", marker).end()),
             StreamOp::Epochs(changes) => (DELETE, empty_deletion().field("epochs", changes).end()),
-            StreamOp::Expiry(Expired { last, ttls_until: None }) => {
+            StreamOp::Expiry(ExpiredRange { last, ttls_until: None }) => {
                 (DELETE, empty_deletion().field("expired", &last.get()).end())
             }
-            StreamOp::Expiry(Expired { last, ttls_until: Some(until) }) => {
+            StreamOp::Expiry(ExpiredRange { last, ttls_until: Some(until) }) => {
                 (DELETE, empty_deletion().field("ttls_ended", &(last.get(), until.nanos())).end())
             }
             StreamOp::Gap { first, count } => {

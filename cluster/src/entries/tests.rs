@@ -2,7 +2,7 @@ use super::consumer;
 use super::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream_consumer::ConsumerOp;
-use jetstream_store::age::Expired;
+use jetstream_store::age::ExpiredRange;
 use jetstream_stream::{BatchPosition, ReplicatedMessage, Verdict};
 use jetstream_util::time::Timestamp;
 
@@ -58,8 +58,8 @@ fn stream_operations_round_trip() {
         StreamOp::Gap { first: 3, count: 4 },
         StreamOp::LossNotice,
         StreamOp::Epochs(serde_json::from_str(r#"{"own":"a:1,b:4"}"#).expect("a record")),
-        StreamOp::Expiry(Expired::by_age(7)),
-        StreamOp::Expiry(Expired::by_ttl(7, Timestamp::from_nanos(1_800_000_000_000_000_001))),
+        StreamOp::Expiry(ExpiredRange::by_age(7)),
+        StreamOp::Expiry(ExpiredRange::by_ttl(7, Timestamp::from_nanos(1_800_000_000_000_000_001))),
         StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),
     ] {
         let encoded = op.encode().expect("short");

@@ -11,7 +11,7 @@ use jetstream::shard::{StreamFiles, Unusable};
 use jetstream_api::config::{RetentionPolicy, StorageType, StreamConfig, StreamMeta};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
-use jetstream_store::frozen::Frozen;
+use jetstream_store::frozen::FrozenStore;
 use jetstream_store::seqset::SequenceSet;
 use jetstream_store::{Store, StoreEffect};
 use jetstream_stream::{Stream, StreamContext};
@@ -113,7 +113,7 @@ impl<'a> InspectedStream<'a> {
     ///
     /// # Errors
     /// The store cannot be frozen.
-    pub fn freeze(&mut self) -> StoreResult<Frozen> {
+    pub fn freeze(&mut self) -> StoreResult<FrozenStore> {
         let place = self.files.dir().join("export");
         self.store().freeze(&place)
     }

@@ -17,7 +17,7 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use jetstream_store::lease::StoreRef;
 use jetstream_store::limits::LARGE;
-use jetstream_store::{Pending, Store};
+use jetstream_store::{PendingCount, Store};
 use sublist::subject::MAX_SUBJECT_BYTES;
 
 /// Which messages are to be counted.
@@ -35,7 +35,7 @@ pub struct Count {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counted {
     count: Count,
-    pending: StoreResult<Pending>,
+    pending: StoreResult<PendingCount>,
     /// The skip list, if the count had to build it.
     built: Option<Box<SkipList>>,
 }
@@ -62,7 +62,7 @@ impl Count {
         }
     }
 
-    fn pending(&self, list: Option<&SkipList>, store: &mut dyn Store) -> StoreResult<Pending> {
+    fn pending(&self, list: Option<&SkipList>, store: &mut dyn Store) -> StoreResult<PendingCount> {
         let Some(list) = list else {
             // With one message for each subject, counting the subjects is equally exact and faster.
             let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
@@ -79,7 +79,7 @@ impl Count {
         // them off the list.
         let mut store = StoreRef::Free(store);
         let listed = list.sequences.keys().filter(|it| !is_gone(&mut store, **it)).count();
-        Ok(Pending { total: later.total + listed as u64, ..later })
+        Ok(PendingCount { total: later.total + listed as u64, ..later })
     }
 
     /// Counts for several consumers, reusing the result for consecutive identical counts.
@@ -263,7 +263,7 @@ impl Consumer {
         }
     }
 
-    fn set_pending(&mut self, pending: StoreResult<Pending>) {
+    fn set_pending(&mut self, pending: StoreResult<PendingCount>) {
         match pending {
             Ok(pending) => {
                 self.num_pending.set(pending.total);

@@ -51,7 +51,7 @@ pub use job::{DiskJob, JobError};
 pub use journal::CheckpointNeed;
 pub use journal::{
     DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES,
-    MAX_JOURNALED_REFILL_BYTES, OLD_JOURNAL_DIR, Replayed,
+    MAX_JOURNALED_REFILL_BYTES, OLD_JOURNAL_DIR, ReplayReport,
 };
 pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};

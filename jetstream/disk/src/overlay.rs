@@ -490,9 +490,9 @@ mod tests {
 
     /// A file of ones whose second sector is lost.
     #[derive(Debug)]
-    struct Scratched;
+    struct DamagedFile;
 
-    impl DiskFile for Scratched {
+    impl DiskFile for DamagedFile {
         fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
             if (offset..offset + buf.len() as u64).contains(&(SECTOR_BYTES as u64)) {
                 return Err(Errno::EIO.into());
@@ -524,7 +524,7 @@ mod tests {
         let content = Content { lower: Some("/f".into()), lower_len: len, len, changed: [].into() };
         let file = OverlayFile {
             content: Arc::new(Mutex::new(content)),
-            lower: Some(Box::new(Scratched)),
+            lower: Some(Box::new(DamagedFile)),
             pages: disk.pages.clone(),
             unreadable: disk.unreadable.clone(),
         };

@@ -52,7 +52,7 @@ pub struct SyncCounts {
 }
 
 #[derive(Debug, Clone)]
-enum Pending {
+enum PendingChange {
     Write { offset: usize, data: Vec<u8> },
     SetLen(usize),
 }
@@ -61,7 +61,7 @@ enum Pending {
 struct Inode {
     current: Vec<u8>,
     durable: Vec<u8>,
-    pending: Vec<Pending>,
+    pending: Vec<PendingChange>,
     /// Disk space is reserved up to this offset.
     kept: usize,
 }
@@ -225,16 +225,16 @@ fn not_found() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
 }
 
-fn apply(content: &mut Vec<u8>, change: &Pending) {
+fn apply(content: &mut Vec<u8>, change: &PendingChange) {
     match change {
-        Pending::Write { offset, data } => {
+        PendingChange::Write { offset, data } => {
             let end = offset + data.len();
             if content.len() < end {
                 content.resize(end, 0);
             }
             content[*offset..end].copy_from_slice(data);
         }
-        Pending::SetLen(len) => content.resize(*len, 0),
+        PendingChange::SetLen(len) => content.resize(*len, 0),
     }
 }
 
@@ -563,12 +563,13 @@ impl SimDisk {
                 let kept = if ordered { number < keep } else { state.random().is_multiple_of(2) };
                 if kept {
                     apply(&mut content, change);
-                } else if let Pending::Write { offset, data } = change
+                } else if let PendingChange::Write { offset, data } = change
                     && (!ordered || number == keep)
                     && state.random().is_multiple_of(2)
                 {
                     let part = state.below(data.len() + 1);
-                    let torn = Pending::Write { offset: *offset, data: data[..part].to_vec() };
+                    let torn =
+                        PendingChange::Write { offset: *offset, data: data[..part].to_vec() };
                     apply(&mut content, &torn);
                 }
                 if ordered && number >= keep {
@@ -648,7 +649,7 @@ impl SimDisk {
     pub(crate) fn drop_unsynced(&self, path: &Path) {
         let mut state = self.state.lock();
         if let Some(Node::File(inode)) = state.names.get(path).copied() {
-            state.inodes[inode].pending.retain(|change| matches!(change, Pending::SetLen(_)));
+            state.inodes[inode].pending.retain(|change| matches!(change, PendingChange::SetLen(_)));
         }
     }
 
@@ -666,7 +667,9 @@ impl SimDisk {
             Node::File(inode) => state.inodes[*inode].pending.as_slice(),
             Node::Dir => &[],
         });
-        changes.map(|it| if let Pending::Write { data, .. } = it { data.len() } else { 0 }).sum()
+        changes
+            .map(|it| if let PendingChange::Write { data, .. } = it { data.len() } else { 0 })
+            .sum()
     }
 
     /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
@@ -682,7 +685,7 @@ impl SimDisk {
             *byte ^= mask;
         }
         for change in &mut inode.pending {
-            if let Pending::Write { offset: start, data } = change
+            if let PendingChange::Write { offset: start, data } = change
                 && let Some(byte) = offset.checked_sub(*start).and_then(|at| data.get_mut(at))
             {
                 *byte ^= mask;
@@ -754,7 +757,7 @@ impl DiskFile for SimFile {
 
         if count > 0 {
             state.bytes_written += count as u64;
-            let change = Pending::Write { offset, data: data[..count].to_vec() };
+            let change = PendingChange::Write { offset, data: data[..count].to_vec() };
             let inode = &mut state.inodes[self.inode];
             apply(&mut inode.current, &change);
             inode.pending.push(change);
@@ -767,7 +770,7 @@ impl DiskFile for SimFile {
         self.check(&mut state)?;
         let late = state.change_atomic()?;
         let len = usize::try_from(len).map_err(|_| io_error("length out of range"))?;
-        let change = Pending::SetLen(len);
+        let change = PendingChange::SetLen(len);
         let inode = &mut state.inodes[self.inode];
         apply(&mut inode.current, &change);
         inode.pending.push(change);
@@ -837,7 +840,7 @@ impl Disk for SimDisk {
             Some(Node::File(inode)) => {
                 if mode == OpenMode::CreateTruncate && !state.inodes[inode].current.is_empty() {
                     let late = state.change_atomic()?;
-                    let change = Pending::SetLen(0);
+                    let change = PendingChange::SetLen(0);
                     apply(&mut state.inodes[inode].current, &change);
                     state.inodes[inode].pending.push(change);
                     if let Some(error) = late {

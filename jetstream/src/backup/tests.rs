@@ -4,7 +4,7 @@ use jetstream_api::types::{SequencePair, StreamState};
 use jetstream_consumer::store::state::{ConsumerState, PendingDelivery};
 use jetstream_store::error::StoreResult;
 use jetstream_store::file::compression::{StreamDecoder, StreamEncoder};
-use jetstream_store::frozen::{Frozen, FrozenMessages};
+use jetstream_store::frozen::{FrozenMessages, FrozenStore};
 use jetstream_store::message::StoredMessage;
 use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
@@ -42,7 +42,7 @@ fn written(messages: &[BackupMessage], consumers: Vec<ConsumerBackup>, last: u64
         let BackupMessage { subject, timestamp, sequence, header, payload } = message;
         StoredMessage::from_parts(subject, header, payload, *sequence, *timestamp)
     });
-    let frozen = Frozen {
+    let frozen = FrozenStore {
         state,
         sources: Default::default(),
         epochs: None,

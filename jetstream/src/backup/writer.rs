@@ -5,7 +5,7 @@ use super::{BackupState, ConsumerBackup, EntryHeader, MAGIC, Omitted, SequenceRa
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::file::compression::StreamEncoder;
-use jetstream_store::frozen::{Frozen, FrozenMessages};
+use jetstream_store::frozen::{FrozenMessages, FrozenStore};
 use jetstream_store::source_positions::ExportedPositions;
 use jetstream_util::time::Timestamp;
 use std::io::{self, Read};
@@ -41,12 +41,12 @@ pub struct BackupWriter {
 impl BackupWriter {
     /// Creates the backup of a stream with the given creation time and consumers.
     pub fn new(
-        frozen: Frozen,
+        frozen: FrozenStore,
         consumers: Vec<ConsumerBackup>,
         created: Timestamp,
         now: Timestamp,
     ) -> BackupWriter {
-        let Frozen { state, sources, epochs, messages } = frozen;
+        let FrozenStore { state, sources, epochs, messages } = frozen;
         let consumer_count = consumers.len() as u64;
         let state = StreamState { consumers: consumer_count, ..state };
         BackupWriter {

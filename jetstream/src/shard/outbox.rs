@@ -3,7 +3,7 @@
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use jetstream_api::error::ApiError;
 use jetstream_consumer::Unserved;
-use jetstream_store::Scrubbed;
+use jetstream_store::ScrubProgress;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_stream::{NotApplied, Outbound};
 use std::collections::{BTreeSet, VecDeque};
@@ -24,7 +24,7 @@ pub enum ShardEvent {
     /// the stream's files have everything up to it.
     Reached(GroupId, bool),
     /// The outcome of [`StreamEntry::start_scrub`](crate::shard::StreamEntry::start_scrub).
-    Scrubbed(StoreResult<Option<Scrubbed>>),
+    Scrubbed(StoreResult<Option<ScrubProgress>>),
     /// See [`ShardContext::spawn_encode`](crate::shard::ShardContext::spawn_encode).
     Encoded(GroupId, Vec<u8>),
     /// See [`ShardContext::spawn_decode`](crate::shard::ShardContext::spawn_decode).
@@ -33,7 +33,7 @@ pub enum ShardEvent {
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
     /// A job has read a block of this group's stream, whose other replicas are about to be removed.
-    Verified(GroupId, StoreResult<Option<Scrubbed>>),
+    Verified(GroupId, StoreResult<Option<ScrubProgress>>),
     /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
     /// A job has ended that a change of the assignments of this account's stream waits for.

@@ -26,7 +26,7 @@ const MAX_TTL_PROPOSALS: usize = 25;
 
 /// The messages that have expired by the leader's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Expired {
+pub struct ExpiredRange {
     /// The highest sequence that can belong to an expired message.
     pub last: StreamSequence,
     /// Selects the messages whose time to live ends by this time. With `None`, all messages up to
@@ -34,21 +34,21 @@ pub struct Expired {
     pub ttls_until: Option<Timestamp>,
 }
 
-impl Expired {
+impl ExpiredRange {
     /// The messages up to `last`, which have passed `max_age`.
-    pub fn by_age(last: u64) -> Expired {
-        Expired { last: last.into(), ttls_until: None }
+    pub fn by_age(last: u64) -> ExpiredRange {
+        ExpiredRange { last: last.into(), ttls_until: None }
     }
 
     /// The messages up to `last` whose time to live ends by `until`.
-    pub fn by_ttl(last: u64, until: Timestamp) -> Expired {
-        Expired { last: last.into(), ttls_until: Some(until) }
+    pub fn by_ttl(last: u64, until: Timestamp) -> ExpiredRange {
+        ExpiredRange { last: last.into(), ttls_until: Some(until) }
     }
 
     /// Excludes the messages after `last`.
     #[must_use]
-    pub fn up_to(self, last: StreamSequence) -> Expired {
-        Expired { last: self.last.min(last), ..self }
+    pub fn up_to(self, last: StreamSequence) -> ExpiredRange {
+        ExpiredRange { last: self.last.min(last), ..self }
     }
 }
 
@@ -75,7 +75,7 @@ pub enum AgeRule {
 
 /// What a pass does with one message that is too old.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Aged {
+pub(crate) enum AgeDecision {
     Remove,
     /// The message stays until the log removes it. The pass continues after this sequence.
     SkipThrough(u64),
@@ -120,7 +120,7 @@ impl AgeExpiry {
         if rule != before {
             self.has_aligned = false;
         }
-        self.waits_since().filter(|_| rule != before && rule != AgeRule::Keep)
+        if rule != before && rule != AgeRule::Keep { self.waits_since() } else { None }
     }
 
     /// Returns the time since which the expired messages that the last pass left in the store may
@@ -135,17 +135,17 @@ impl AgeExpiry {
     }
 
     /// Decides what to do with a message that is too old. A pass calls this in sequence order.
-    pub(crate) fn decide(&mut self, sequence: u64) -> Aged {
+    pub(crate) fn decide(&mut self, sequence: u64) -> AgeDecision {
         match self.rule {
-            AgeRule::Remove => Aged::Remove,
+            AgeRule::Remove => AgeDecision::Remove,
             AgeRule::Propose => {
                 self.has_left_message = true;
                 self.proposed_through = self.proposed_through.max(sequence);
-                Aged::SkipThrough(self.proposed_through)
+                AgeDecision::SkipThrough(self.proposed_through)
             }
             AgeRule::Keep => {
                 self.has_left_message = true;
-                Aged::Stop
+                AgeDecision::Stop
             }
         }
     }
@@ -161,7 +161,7 @@ impl AgeExpiry {
 
         let last = self.proposed_through;
         let reported = std::mem::replace(&mut self.reported_through, last);
-        (last > reported).then(|| StoreEffect::ProposeExpiry(Expired::by_age(last)))
+        (last > reported).then(|| StoreEffect::ProposeExpiry(ExpiredRange::by_age(last)))
     }
 
     /// Returns a past time if a new leader has yet to propose the expiry of messages that it has
@@ -187,7 +187,8 @@ impl AgeExpiry {
             (AgeRule::Keep, Some(cutoff)) => wheel.expired_after(cutoff, now).collect(),
             (AgeRule::Propose, Some(cutoff)) => {
                 for until in self.propose_ttls(wheel, cutoff, now) {
-                    effects.push_back(StoreEffect::ProposeExpiry(Expired::by_ttl(last, until)));
+                    effects
+                        .push_back(StoreEffect::ProposeExpiry(ExpiredRange::by_ttl(last, until)));
                 }
                 wheel.expired_after(cutoff, now).collect()
             }
@@ -233,22 +234,22 @@ mod tests {
     fn an_expired_message_is_proposed_once_and_not_removed_locally() {
         let at = Timestamp::from_seconds;
         let mut age = AgeExpiry::new(AgeRule::Keep);
-        assert_eq!(age.decide(1), Aged::Stop);
+        assert_eq!(age.decide(1), AgeDecision::Stop);
         assert_eq!(age.end_pass(true, at(1)), None);
 
         assert_eq!(age.set_rule(AgeRule::Propose), Some(at(1)));
-        assert_eq!(age.decide(1), Aged::SkipThrough(1));
-        assert_eq!(age.decide(2), Aged::SkipThrough(2));
+        assert_eq!(age.decide(1), AgeDecision::SkipThrough(1));
+        assert_eq!(age.decide(2), AgeDecision::SkipThrough(2));
         assert_eq!(
             age.end_pass(true, at(100)),
-            Some(StoreEffect::ProposeExpiry(Expired::by_age(2)))
+            Some(StoreEffect::ProposeExpiry(ExpiredRange::by_age(2)))
         );
-        assert_eq!(age.decide(1), Aged::SkipThrough(2));
+        assert_eq!(age.decide(1), AgeDecision::SkipThrough(2));
         assert_eq!(age.end_pass(true, at(109)), None);
 
-        assert_eq!(age.decide(3), Aged::SkipThrough(3));
+        assert_eq!(age.decide(3), AgeDecision::SkipThrough(3));
         age.set_rule(AgeRule::Keep);
-        assert_eq!(age.decide(1), Aged::Stop);
+        assert_eq!(age.decide(1), AgeDecision::Stop);
     }
 
     /// Runs a pass at `second`. Returns the proposals of the pass and the sequences that it
@@ -264,7 +265,7 @@ mod tests {
     }
 
     fn until(second: i64) -> StoreEffect {
-        StoreEffect::ProposeExpiry(Expired::by_ttl(99_999, Timestamp::from_seconds(second)))
+        StoreEffect::ProposeExpiry(ExpiredRange::by_ttl(99_999, Timestamp::from_seconds(second)))
     }
 
     #[test]

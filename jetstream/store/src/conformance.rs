@@ -9,7 +9,8 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::read_budget::{ALLOWANCE, quickly};
 use crate::{
-    DiscardNewCheck, Lookup, NewMessage, PurgeRequest, RandomSource, Store, StoreEffect, Stored,
+    DiscardNewCheck, Lookup, NewMessage, PurgeRequest, RandomSource, Store, StoreEffect,
+    StoreReceipt,
 };
 use jetstream_api::config::{DiscardPolicy, StorageType, StreamConfig};
 use jetstream_api::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
@@ -73,7 +74,7 @@ impl Bench {
         header: &str,
         payload: &[u8],
         ttl: MessageTtl,
-    ) -> StoreResult<Stored> {
+    ) -> StoreResult<StoreReceipt> {
         let (subject, header) = (subject.as_bytes(), header.as_bytes());
         self.store.store_message(NewMessage { subject, header, payload, ttl }, self.now)
     }
@@ -90,7 +91,11 @@ impl Bench {
         }
     }
 
-    pub(crate) fn put_raw(&mut self, subject: &str, check: DiscardNewCheck) -> StoreResult<Stored> {
+    pub(crate) fn put_raw(
+        &mut self,
+        subject: &str,
+        check: DiscardNewCheck,
+    ) -> StoreResult<StoreReceipt> {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
         self.store.store_raw_message(message, StreamSequence::ZERO, self.now, check, self.now)
     }
@@ -953,7 +958,7 @@ pub(crate) fn a_sealed_store_expires_ttls_only_when_its_log_says_so(make: Maker<
         assert_eq!(bench.ends(), (1, 2, 2));
     }
 
-    let committed = crate::age::Expired::by_ttl(1, bench.now);
+    let committed = crate::age::ExpiredRange::by_ttl(1, bench.now);
     bench.store.expire_through(committed).expect("removed");
     bench.run(Duration::from_secs(5));
     assert_eq!(bench.ends(), (2, 2, 1));

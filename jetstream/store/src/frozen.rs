@@ -22,7 +22,7 @@ pub trait FrozenMessages: Send {
 }
 
 /// What a store held at one moment.
-pub struct Frozen {
+pub struct FrozenStore {
     /// The stream's state, without lists.
     pub state: StreamState,
     /// The stream's positions in its sources.

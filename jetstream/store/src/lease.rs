@@ -25,10 +25,10 @@ use std::sync::Arc;
 pub struct StoreLease {
     store: Mutex<Option<Box<dyn Store>>>,
     /// Calls without a result, which are made before the store is next used.
-    postponed: Mutex<Vec<Postponed>>,
+    postponed: Mutex<Vec<PostponedCall>>,
 }
 
-type Postponed = Box<dyn FnOnce(&mut dyn Store) + Send>;
+type PostponedCall = Box<dyn FnOnce(&mut dyn Store) + Send>;
 
 impl StoreLease {
     fn lock(&self) -> MutexGuard<'_, Option<Box<dyn Store>>> {
@@ -47,7 +47,7 @@ impl StoreLease {
 }
 
 /// What a stream knows of its store while a job has the store.
-pub struct Lent {
+pub struct LeasedStore {
     config: StreamConfig,
     state: StreamState,
     durable: StreamSequence,
@@ -56,7 +56,7 @@ pub struct Lent {
     lease: Arc<StoreLease>,
 }
 
-impl Lent {
+impl LeasedStore {
     #[cold]
     fn wait(&self) -> MappedMutexGuard<'_, Box<dyn Store>> {
         MutexGuard::map(self.lease.lock(), |store| store.as_mut().expect("a lease has its store"))
@@ -68,14 +68,14 @@ pub enum StoreSlot {
     /// No job uses the store.
     Free(Box<dyn Store>),
     /// A job uses the store.
-    Leased(Box<Lent>),
+    Leased(Box<LeasedStore>),
 }
 
 impl StoreSlot {
     /// Lends the store, which must not be leased already.
     pub fn lend(&mut self) -> Arc<StoreLease> {
         let lease = Arc::new(StoreLease::default());
-        let lent = Lent {
+        let lent = LeasedStore {
             config: self.config().clone(),
             state: self.fast_state(),
             durable: self.durable_sequence(),
@@ -195,7 +195,7 @@ pub enum StoreRef<'a> {
     /// No job has the store, or the caller is that job.
     Free(&'a mut dyn Store),
     /// A job has the store.
-    Leased(&'a Lent),
+    Leased(&'a LeasedStore),
 }
 
 impl<'a> StoreRef<'a> {

@@ -58,12 +58,12 @@ pub mod seqset;
 pub mod source_positions;
 pub mod timewheel;
 
-use crate::age::{AgeRule, Expired};
+use crate::age::{AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
-use crate::frozen::Frozen;
+use crate::frozen::FrozenStore;
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::ReadMeter;
 use crate::schedules::ScheduleEvent;
@@ -94,7 +94,7 @@ pub struct NewMessage<'a> {
 
 /// Where a message was stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stored {
+pub struct StoreReceipt {
     /// The stream sequence of the message.
     pub sequence: StreamSequence,
     /// The timestamp of the message.
@@ -105,7 +105,7 @@ pub struct Stored {
 
 /// Another replica's copy of a lost message.
 #[derive(Clone, Copy, Debug)]
-pub struct Restored<'a> {
+pub struct RestoredMessage<'a> {
     /// The stream sequence of the message.
     pub sequence: StreamSequence,
     /// When the message was first stored.
@@ -116,7 +116,7 @@ pub struct Restored<'a> {
 
 /// A part of a store that was read and checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Scrubbed {
+pub struct ScrubProgress {
     /// Where the next part begins.
     pub next: StreamSequence,
     /// Bytes that were read.
@@ -221,7 +221,7 @@ impl Lookup {
 
 /// A count of messages to be delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pending {
+pub struct PendingCount {
     /// The number of matching messages.
     pub total: u64,
     /// The last sequence that was counted; later messages are not included.
@@ -296,7 +296,7 @@ pub enum StoreEffect {
     },
     /// Messages have passed `max_age` or their TTL. The leader proposes that all replicas call
     /// [`Store::expire_through`].
-    ProposeExpiry(Expired),
+    ProposeExpiry(ExpiredRange),
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
     /// a scheduled message.
     Publish {
@@ -365,8 +365,8 @@ pub struct ConsumerSnapshot {
     pub name: String,
     /// The contents of `meta.inf`.
     pub meta: Bytes,
-    /// The encoded state, or the text of the encoding error.
-    pub state: Result<Bytes, String>,
+    /// The encoded state, or the error that prevented reading the state.
+    pub state: StoreResult<Bytes>,
 }
 
 /// A snapshot being read out.
@@ -396,7 +396,11 @@ pub trait Store: Send {
 
     /// Appends a message with the next sequence and the time `now`, enforcing the limits of a
     /// stream that discards new messages.
-    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
+    fn store_message(
+        &mut self,
+        message: NewMessage<'_>,
+        now: Timestamp,
+    ) -> StoreResult<StoreReceipt>;
 
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
     /// next sequence, or 0 to let the store choose. Otherwise the call fails with
@@ -410,7 +414,7 @@ pub trait Store: Send {
         timestamp: Timestamp,
         check: DiscardNewCheck,
         now: Timestamp,
-    ) -> StoreResult<Stored>;
+    ) -> StoreResult<StoreReceipt>;
 
     /// Uses up the next sequence without a message; `sequence` as in
     /// [`Store::store_raw_message`].
@@ -590,7 +594,7 @@ pub trait Store: Send {
         start: StreamSequence,
         filter: &SubjectFilter,
         last_per_subject: bool,
-    ) -> StoreResult<Pending>;
+    ) -> StoreResult<PendingCount>;
 
     /// Returns the state, including the lost data and the first [`MAX_DELETED_LISTED`] deleted
     /// sequences.
@@ -654,7 +658,7 @@ pub trait Store: Send {
     fn mark_missing(&mut self, state: &ReplicatedState);
 
     /// Durably restores each of `messages` that is lost. Returns the number of restored messages.
-    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
+    fn restore(&mut self, messages: &[RestoredMessage<'_>]) -> StoreResult<u64>;
 
     /// The sequences from `first` to `last` whose messages are lost, lowest first.
     fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>>;
@@ -664,10 +668,10 @@ pub trait Store: Send {
 
     /// Reads and verifies a part of the store on the disk, at or after `from`. Corrupt messages are
     /// marked as lost. Returns `None` at the end of the store.
-    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>>;
 
     /// Like [`Store::scrub`], but bypasses the page cache, which may hide corruption on the disk.
-    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>>;
 
     /// Removes the sequences that another replica has deleted.
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
@@ -718,7 +722,7 @@ pub trait Store: Send {
     ///
     /// # Errors
     /// A block cannot be read, or the store has failed.
-    fn expire_through(&mut self, expired: Expired) -> StoreResult<()>;
+    fn expire_through(&mut self, expired: ExpiredRange) -> StoreResult<()>;
 
     /// Returns when [`Store::tick`] next has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;
@@ -735,12 +739,12 @@ pub trait Store: Send {
     /// The messages as they are now, readable while the store keeps changing. A file store
     /// preserves the data that the view needs in the directory `place`, which the caller must
     /// remove.
-    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
+    fn freeze(&mut self, place: &Path) -> StoreResult<FrozenStore> {
         self.freeze_after(place, 0)
     }
 
     /// Like [`Store::freeze`], but the view has only the sequences of the messages up to `after`.
-    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen>;
+    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<FrozenStore>;
 
     /// An archive of the stream in the form of servers before 2.15.
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;

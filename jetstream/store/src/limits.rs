@@ -60,7 +60,7 @@ impl Limits {
 
 /// The contents of a stream at the time when a new message arrives.
 #[derive(Clone, Copy, Debug)]
-pub struct Held {
+pub struct StreamUsage {
     /// The number of stored messages.
     pub messages: u64,
     /// The size of the stored messages.
@@ -83,7 +83,7 @@ impl Admission {
     /// Checks a message of `size` bytes against all limits that need no read.
     pub fn check(
         config: &StreamConfig,
-        held: Held,
+        held: StreamUsage,
         header: &[u8],
         size: u64,
     ) -> StoreResult<Admission> {

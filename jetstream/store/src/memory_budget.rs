@@ -71,10 +71,10 @@ impl Purpose {
 
 /// The budget that all shards of a server share. A clone is the same budget.
 #[derive(Clone, Debug)]
-pub struct MemoryBudget(Arc<Shared>);
+pub struct MemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct Shared {
+struct BudgetState {
     limit: u64,
     by_purpose: [Meter; Purpose::ALL.len()],
     /// The number of stores that hold any memory.
@@ -129,7 +129,7 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// An unused budget of `limit` bytes.
     pub fn new(limit: u64) -> MemoryBudget {
-        MemoryBudget(Arc::new(Shared {
+        MemoryBudget(Arc::new(BudgetState {
             limit,
             by_purpose: Default::default(),
             holders: Meter::default(),

@@ -35,6 +35,20 @@ const MAX_NAMES_BYTES: usize = 1024 * 1024;
 /// The maximum length of an origin's identity. Servers generate identities of 8 bytes.
 pub const MAX_IDENTITY_BYTES: usize = 64;
 
+/// The reason why the content of `sources.db` cannot be used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum PositionsDecodeError {
+    /// The file is shorter than its header.
+    #[error("short buffer")]
+    ShortBuffer,
+    /// The file has an unknown version.
+    #[error("sources: encoded version not known")]
+    UnknownVersion,
+    /// An entry is truncated.
+    #[error("unexpected EOF")]
+    UnexpectedEof,
+}
+
 /// The last message of a source that was stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourcePosition {
@@ -274,16 +288,16 @@ impl SourcePositions {
     /// stamp.
     ///
     /// # Errors
-    /// The file is invalid; the error is a text for the log. No position is loaded then.
-    pub fn decode(&mut self, file: &[u8]) -> Result<u64, &'static str> {
+    /// The file is invalid. In that case no position is loaded.
+    pub fn decode(&mut self, file: &[u8]) -> Result<u64, PositionsDecodeError> {
         let mut rest = file;
         let (count, stamp) = take_header(&mut rest).map_err(|error| match error {
-            WheelDecodeError::UnknownVersion => "sources: encoded version not known",
-            _ => "short buffer",
+            WheelDecodeError::UnknownVersion => PositionsDecodeError::UnknownVersion,
+            _ => PositionsDecodeError::ShortBuffer,
         })?;
         let mut found = Vec::new();
         for _ in 0..count {
-            found.push(take_entry(&mut rest).ok_or("unexpected EOF")?);
+            found.push(take_entry(&mut rest).ok_or(PositionsDecodeError::UnexpectedEof)?);
         }
 
         for (name, mut position) in found {
@@ -469,7 +483,7 @@ mod tests {
         }
         let mut newer = file;
         newer[0] = 2;
-        assert_eq!(read.decode(&newer), Err("sources: encoded version not known"));
+        assert_eq!(read.decode(&newer), Err(PositionsDecodeError::UnknownVersion));
         newer[0] = 1;
         newer[1..9].fill(0xff);
         assert_eq!(read.decode(&newer), Err("unexpected EOF"));

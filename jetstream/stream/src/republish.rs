@@ -10,7 +10,7 @@ use jetstream_api::destination::{Destination, DestinationError, Purpose};
 use jetstream_api::headers;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
-use jetstream_store::Stored;
+use jetstream_store::StoreReceipt;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use parser::compat::quote::quote;
@@ -87,7 +87,7 @@ impl Stream {
         last: StreamSequence,
         proposal: &Proposal,
         stored_header: &Bytes,
-        stored: &Stored,
+        stored: &StoreReceipt,
     ) -> Outbound {
         let mut header = open_block(&headers::without_conditions(stored_header), 128);
         put(&mut header, headers::STREAM, &self.config.name);

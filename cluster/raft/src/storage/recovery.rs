@@ -1,6 +1,6 @@
 //! Operations on all logs of a store directory at once, while no group is running.
 
-use jetstream_disk::{Journal, Replayed};
+use jetstream_disk::{Journal, ReplayReport};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -89,7 +89,7 @@ impl StoredLogs {
     ///
     /// # Errors
     /// The directory cannot be read or written. The journal is then kept for another attempt.
-    pub fn replay(&self, journal: &Journal) -> io::Result<Replayed> {
+    pub fn replay(&self, journal: &Journal) -> io::Result<ReplayReport> {
         journal.recover(|| {
             self.mark_damaged().and_then(|()| self.forget_epochs()).map_err(io::Error::other)
         })

@@ -23,7 +23,7 @@ use cluster_raft::types::{Index, PeerId, Term};
 use jetstream::shard::{AssetId, ClientId, GroupId, Level, ShardEvent};
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::responses::MigrationStatus;
-use jetstream_store::Scrubbed;
+use jetstream_store::ScrubProgress;
 use jetstream_store::error::StoreResult;
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
@@ -477,7 +477,7 @@ impl Migrations {
     pub(crate) fn end_verifying(
         &mut self,
         id: GroupId,
-        outcome: StoreResult<Option<Scrubbed>>,
+        outcome: StoreResult<Option<ScrubProgress>>,
         now: Time,
     ) {
         if let Some(since) =

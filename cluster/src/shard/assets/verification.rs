@@ -12,7 +12,7 @@ use jetstream::shard::{GroupId, ShardEvent, StreamId};
 use jetstream_api::config::StorageType;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
-use jetstream_store::{Scrubbed, Store};
+use jetstream_store::{ScrubProgress, Store};
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 
@@ -58,7 +58,7 @@ impl Verification {
 
     /// Records the outcome of a job. Returns the job's start time if the block was read, and `None`
     /// otherwise. After an error, which the store reports, the same block is read again.
-    pub(super) fn end_read(&mut self, outcome: StoreResult<Option<Scrubbed>>) -> Option<Time> {
+    pub(super) fn end_read(&mut self, outcome: StoreResult<Option<ScrubProgress>>) -> Option<Time> {
         let since = self.reading_since.take()?;
         match outcome.ok()? {
             Some(block) if Some(block.next) <= self.last => self.next = block.next,

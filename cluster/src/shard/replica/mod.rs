@@ -45,7 +45,7 @@ use jetstream::shard::{
 use jetstream_api::message::Incoming;
 use jetstream_api::metadata::Metadata;
 use jetstream_api::types::StreamState;
-use jetstream_store::Scrubbed;
+use jetstream_store::ScrubProgress;
 use jetstream_store::error::StoreResult;
 use jetstream_stream::sourcing::Withdrawal;
 use jetstream_util::time::Time;
@@ -499,7 +499,7 @@ impl Replicas {
     }
 
     /// Records the result of a scrub job.
-    pub(crate) fn scrubbed(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+    pub(crate) fn scrubbed(&mut self, outcome: StoreResult<Option<ScrubProgress>>) {
         self.scrub.record(outcome);
     }
 

@@ -9,7 +9,7 @@ use crate::shard::ClusterContext;
 use jetstream::shard::{GroupId, Level, StreamId};
 use jetstream_api::config::StorageType;
 use jetstream_api::types::StreamSequence;
-use jetstream_store::Scrubbed;
+use jetstream_store::ScrubProgress;
 use jetstream_store::error::StoreResult;
 use jetstream_util::time::Time;
 
@@ -39,7 +39,7 @@ impl Default for Scrub {
 #[derive(Default)]
 pub(crate) struct ScrubCursor {
     /// The result of the last job, until the next check of the replicas.
-    outcome: Option<StoreResult<Option<Scrubbed>>>,
+    outcome: Option<StoreResult<Option<ScrubProgress>>>,
     group: GroupId,
     next: StreamSequence,
     /// When the next block is due; `None` before the first pass.
@@ -101,7 +101,7 @@ impl ScrubCursor {
     }
 
     /// Keeps the result of a job for [`ScrubCursor::end`].
-    pub(crate) fn record(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+    pub(crate) fn record(&mut self, outcome: StoreResult<Option<ScrubProgress>>) {
         self.outcome = Some(outcome);
     }
 }

@@ -9,7 +9,7 @@ use super::failures::{Failures, Subtrees};
 use super::format::Kind;
 
 #[derive(Debug, Default)]
-struct Live {
+struct LivePath {
     /// The epoch of the path's last record.
     epoch: u64,
     /// The epoch of the record that creates the path, if the path is young.
@@ -25,13 +25,13 @@ struct Live {
 
 /// The files and directories that must be synced before records can be dropped.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedPaths {
     pub files: BTreeSet<PathBuf>,
     pub dirs: BTreeSet<PathBuf>,
 }
 
-impl Unsynced {
-    fn add(&mut self, path: &Path, live: &Live) {
+impl UnsyncedPaths {
+    fn add(&mut self, path: &Path, live: &LivePath) {
         if live.is_dir {
             self.dirs.insert(path.into());
         } else {
@@ -52,7 +52,7 @@ pub(super) type Removals = Vec<(PathBuf, u64)>;
 pub(super) struct LivePaths {
     /// The current epoch. Records are dropped by whole epochs, and no commit spans two epochs.
     epoch: u64,
-    paths: BTreeMap<PathBuf, Live>,
+    paths: BTreeMap<PathBuf, LivePath>,
     removed: BTreeMap<PathBuf, u64>,
     removals: u64,
     /// The number of paths that the last checkpoint has held. Another checkpoint would not release
@@ -129,14 +129,14 @@ impl LivePaths {
 
     /// The young directories at and above `path` that were each created as a whole.
     pub(super) fn young_roots<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
-        let is_young_root = |live: &Live| live.is_root && live.created.is_some();
+        let is_young_root = |live: &LivePath| live.is_root && live.created.is_some();
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
     }
 
     /// Adds a young root and all paths created with it to `unsynced`, and returns those paths.
     /// Replay recreates the root from its records alone, so no part can be forgotten before the
     /// whole. Separate creations inside the root, such as a stream's consumers, are independent.
-    pub(super) fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
+    pub(super) fn add_creation(&self, root: &Path, unsynced: &mut UnsyncedPaths) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         let mut nested = None;
         for (path, live) in below(&self.paths, root) {
@@ -186,7 +186,7 @@ impl LivePaths {
 
     /// Adds to `unsynced` the paths at and below `path` that are durable only through their
     /// records.
-    pub(super) fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
+    pub(super) fn add_unsynced(&self, path: &Path, unsynced: &mut UnsyncedPaths) {
         below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }
 

@@ -41,9 +41,9 @@ use self::directory::{Directory, Segments};
 use self::failures::{PathErrors, Subtrees, earlier_failure};
 use self::format::{FIRST_SECRET_NUMBER, Kind, put_record};
 pub use self::guard::JournaledDisk;
-use self::live::{LivePaths, Unsynced};
+use self::live::{LivePaths, UnsyncedPaths};
 use self::open_files::OpenFiles;
-pub use self::replay::Replayed;
+pub use self::replay::ReplayReport;
 use self::writer::Writer;
 use super::mounts::sync_mounts;
 use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
@@ -126,7 +126,7 @@ pub struct Journal {
     checkpoint_bytes: AtomicU64,
     /// The bytes of refills that no completed checkpoint has covered.
     refill_bytes: AtomicU64,
-    /// See [`Replayed::unrestored`]. Unset if everything was restored.
+    /// See [`ReplayReport::unrestored`]. Unset if everything was restored.
     unrestored: OnceLock<Subtrees>,
 }
 
@@ -166,7 +166,7 @@ impl Journal {
     ///
     /// # Errors
     /// The journal cannot be read, or the disk is full or fails. The journal stays for another try.
-    pub fn recover(&self, on_damage: impl FnOnce() -> io::Result<()>) -> io::Result<Replayed> {
+    pub fn recover(&self, on_damage: impl FnOnce() -> io::Result<()>) -> io::Result<ReplayReport> {
         let was_stale = self.directory.adopt_old()?;
         let segments = self.directory.list()?;
         self.directory.skip_to(segments.last().map_or(0, |(number, _)| *number));
@@ -187,7 +187,7 @@ impl Journal {
         } else {
             self.drop_records(&segments, &Subtrees::default())?;
         }
-        Ok(Replayed { was_stale, ..replayed })
+        Ok(ReplayReport { was_stale, ..replayed })
     }
 
     /// Returns the removed paths at and above `path` that still have records. Creating `path` syncs
@@ -273,7 +273,7 @@ impl Journal {
         // The commits that have counted these bytes end before the epoch does.
         let refill_bytes = self.refill_bytes.load(Ordering::Relaxed);
         let no_voiding = (attempt == Attempt::Repair).then(|| self.voiding.write());
-        let mut unsynced = Unsynced::default();
+        let mut unsynced = UnsyncedPaths::default();
         let (epoch, removals, suspects) = {
             let _no_commits = self.epoch.write();
             self.writer.switch_to(next.flatten());
@@ -464,7 +464,7 @@ impl Journal {
     /// Implements [`Journal::settle`]. Returns `false` if settling requires a checkpoint.
     fn try_settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<bool> {
         let _voiding = self.voiding.read();
-        let mut unsynced = Unsynced::default();
+        let mut unsynced = UnsyncedPaths::default();
         unsynced.dirs.extend(dir.map(Path::to_owned));
         let (epoch, around) = {
             let _no_commits = self.epoch.write();
@@ -512,7 +512,7 @@ impl Journal {
     ///
     /// # Errors
     /// The process lacks descriptors or memory, which is not the fault of a path.
-    fn sync(&self, unsynced: Unsynced, max_single: usize) -> io::Result<PathErrors> {
+    fn sync(&self, unsynced: UnsyncedPaths, max_single: usize) -> io::Result<PathErrors> {
         if unsynced.files.len() + unsynced.dirs.len() > max_single {
             return match self.sync_file_systems(&unsynced) {
                 Ok(()) => Ok(PathErrors::new()),
@@ -526,7 +526,7 @@ impl Journal {
             };
         }
 
-        let Unsynced { mut files, mut dirs } = unsynced;
+        let UnsyncedPaths { mut files, mut dirs } = unsynced;
         let mut errors = PathErrors::new();
         loop {
             let (synced, path) = if let Some(file) = files.pop_first() {
@@ -557,7 +557,7 @@ impl Journal {
         if self.live().failures.is_suspect(path) { Err(earlier_failure()) } else { Ok(()) }
     }
 
-    fn sync_file_systems(&self, Unsynced { files, dirs }: &Unsynced) -> io::Result<()> {
+    fn sync_file_systems(&self, UnsyncedPaths { files, dirs }: &UnsyncedPaths) -> io::Result<()> {
         self.disk.sync_file_system(&self.root)?;
         let parents = files.iter().filter_map(|file| file.parent());
         sync_mounts(&*self.disk, &self.root, parents.chain(dirs.iter().map(PathBuf::as_path)))?;

@@ -16,7 +16,7 @@ use crate::{
 
 /// The result of a replay.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayReport {
     /// The number of files and directories that lacked data from the journal.
     pub restored: usize,
     /// Records were unreadable or did not fit their files, so confirmed changes may be lost.
@@ -36,7 +36,11 @@ pub(super) struct Change {
 }
 
 /// Replays the records, and syncs the affected file systems other than the file system of `root`.
-pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::Result<Replayed> {
+pub(super) fn replay(
+    disk: &dyn Disk,
+    root: &Path,
+    contents: &Contents,
+) -> io::Result<ReplayReport> {
     let mut replay = Replay { disk, is_intact: contents.is_intact, has_mismatch: false };
     let mut restored = 0;
     let mut done = Vec::new();
@@ -66,7 +70,7 @@ pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::R
 
     sync_mounts(disk, root, done.iter().filter_map(|path| path.parent()))?;
     let unrestored = errors.into_iter().map(|(path, error)| (path, error.to_string())).collect();
-    Ok(Replayed { restored, is_damaged, was_stale: false, unrestored })
+    Ok(ReplayReport { restored, is_damaged, was_stale: false, unrestored })
 }
 
 /// Rewrites the recorded bytes of a file, while the file's owner may be appending to it. Returns

@@ -37,12 +37,12 @@ impl Store {
         Store::recover(&sim).expect("an empty store").0
     }
 
-    fn recover(sim: &SimDisk) -> io::Result<(Store, Replayed)> {
+    fn recover(sim: &SimDisk) -> io::Result<(Store, ReplayReport)> {
         Store::recover_on(sim, Arc::new(sim.clone()))
     }
 
     /// Recovers a store that reaches `sim` through `below`.
-    fn recover_on(sim: &SimDisk, below: SharedDisk) -> io::Result<(Store, Replayed)> {
+    fn recover_on(sim: &SimDisk, below: SharedDisk) -> io::Result<(Store, ReplayReport)> {
         let disk = JournaledDisk::new(below, ROOT.into());
         let store = Store { sim: sim.clone(), disk: Arc::new(disk) };
         let replayed = store.journal().recover(|| Ok(()))?;
@@ -50,7 +50,7 @@ impl Store {
         Ok((store, replayed))
     }
 
-    fn after_power_loss(&self) -> (Store, Replayed) {
+    fn after_power_loss(&self) -> (Store, ReplayReport) {
         self.sim.power_loss();
         Store::recover(&self.sim).expect("recovered")
     }
@@ -398,7 +398,7 @@ fn a_journal_is_not_replayed_over_what_a_go_server_has_written() {
         .write_atomic(&dir("S").join("state"), b"theirs", Durability::Synced)
         .expect("written");
     let (store, replayed) = Store::recover(&store.sim).expect("recovered");
-    assert_eq!(replayed, Replayed::default());
+    assert_eq!(replayed, ReplayReport::default());
     assert_eq!(store.files("S")["state"], b"theirs");
 }
 

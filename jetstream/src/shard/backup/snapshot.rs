@@ -451,7 +451,6 @@ impl TarEntry {
 
     fn encode(self, now: Timestamp) -> jetstream_store::ConsumerSnapshot {
         let state = self.state.map(|state| codec::encode(&state, now).into());
-        let state = state.map_err(|error| error.to_string());
         jetstream_store::ConsumerSnapshot { name: self.name, meta: self.meta.into(), state }
     }
 }

@@ -19,7 +19,7 @@ use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::ApiError;
 use jetstream_api::subjects::{Call, StreamCall};
 use jetstream_api::types::StreamSequence;
-use jetstream_store::age::Expired;
+use jetstream_store::age::ExpiredRange;
 use jetstream_store::deletes::ReplicatedState;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::limits::Limits;
@@ -348,7 +348,7 @@ impl StreamEntry {
     /// [`ShardEvent::Removed`] then follows.
     pub fn expire_committed(
         &mut self,
-        expired: Expired,
+        expired: ExpiredRange,
         cx: &mut ShardContext<'_>,
     ) -> Poll<Removed> {
         // Earlier entries must be finished before the store is leased.

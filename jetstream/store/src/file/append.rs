@@ -12,7 +12,7 @@ use super::files::disk_error;
 use super::record::{DEPENDENT_TIME, NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore};
 use crate::error::{StoreError, StoreResult};
-use crate::{DiscardNewCheck, NewMessage, StoreEffect, Stored};
+use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_disk::{OpenMode, is_full};
@@ -34,7 +34,7 @@ impl FileStore {
         sequence: u64,
         timestamp: i64,
         check: DiscardNewCheck,
-    ) -> StoreResult<Stored> {
+    ) -> StoreResult<StoreReceipt> {
         self.writable()?;
         self.overdue_limits.check()?;
         let seq = self.totals.next_sequence(sequence)?;
@@ -102,7 +102,7 @@ impl FileStore {
             let _ = self.flush_last();
         }
         self.index.mark_stale();
-        Ok(Stored {
+        Ok(StoreReceipt {
             sequence: StreamSequence::new(seq),
             timestamp: Timestamp::from_nanos(timestamp),
             bytes: len,

@@ -178,11 +178,11 @@ enum Phase {
 pub struct ArchiveReader {
     input: BytesMut,
     phase: Phase,
-    extended: Extended,
+    extended: ExtendedHeader,
 }
 
 #[derive(Debug, Default)]
-struct Extended {
+struct ExtendedHeader {
     path: Option<String>,
     size: Option<u64>,
 }
@@ -321,8 +321,8 @@ fn take_count(left: u64, available: usize) -> usize {
     usize::try_from(left).unwrap_or(usize::MAX).min(available)
 }
 
-fn parse_extended(mut data: &[u8]) -> Result<Extended, ArchiveError> {
-    let mut found = Extended::default();
+fn parse_extended(mut data: &[u8]) -> Result<ExtendedHeader, ArchiveError> {
+    let mut found = ExtendedHeader::default();
     while !data.is_empty() {
         let space = data.iter().position(|b| *b == b' ').ok_or(ArchiveError::Extended)?;
         let len: usize = std::str::from_utf8(&data[..space])

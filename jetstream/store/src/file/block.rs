@@ -1,6 +1,6 @@
 //! A message block in memory: its accounting, and its bytes while they are loaded.
 //!
-//! The accounting ([`Block`]) is always in memory. The bytes ([`Loaded`]) are in memory for the
+//! The accounting ([`Block`]) is always in memory. The bytes ([`LoadedRecords`]) are in memory for the
 //! block being written and for recently read blocks; readers get slices of these bytes. The bytes
 //! are held as segments, and no record spans two segments. The newest records of the block being
 //! written are in a tail buffer, which is not shared yet and becomes a segment when it is flushed.
@@ -24,7 +24,7 @@ use super::record::{
 };
 use super::scan::{ScanItem, scan_verified};
 use super::sketch;
-use super::sketch::{Sketch, Wanted};
+use super::sketch::{Sketch, SketchPatterns};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
 use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
@@ -166,7 +166,7 @@ pub(super) struct Block {
     /// the file.
     pub packed: bool,
     pub marks: Marks,
-    pub loaded: Option<Loaded>,
+    pub loaded: Option<LoadedRecords>,
     /// The message table from the block's summary. It is cached instead of `loaded` for work that
     /// needs no payloads.
     pub table: Option<Box<MessageTable>>,
@@ -352,7 +352,8 @@ impl Block {
     pub(super) fn append(&mut self, record: &NewRecord<'_>, spare: &mut SpareTails) -> Option<u64> {
         let len = record.encoded_len();
         let start = self.raw_len as usize;
-        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(start, self.last.seq + 1));
+        let loaded =
+            self.loaded.get_or_insert_with(|| LoadedRecords::partial(start, self.last.seq + 1));
         let (offset, checksum) = loaded.append(record, len, &self.hash, spare)?;
 
         self.last_checksum = checksum;
@@ -436,7 +437,7 @@ impl Block {
             *slots.get_mut(usize::try_from(seq.checked_sub(base)?).ok()?)? = offset;
         }
 
-        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(end, held_seq));
+        let loaded = self.loaded.get_or_insert_with(|| LoadedRecords::partial(end, held_seq));
         slots.append(&mut loaded.offsets);
         loaded.content.segments.insert(0, (start, content));
         (loaded.start, loaded.base, loaded.offsets) = (start, base, slots);
@@ -483,7 +484,7 @@ impl Block {
         self.search.forget_matches();
         if self.pending() > 0 {
             self.unload();
-        } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
+        } else if let Some(LoadedRecords { content: Content { segments, tail, .. }, .. }) =
             self.loaded.take()
         {
             drop(tail);
@@ -499,7 +500,7 @@ impl Block {
 
     /// Returns the memory used by the loaded bytes, the message table and the search matches.
     pub(super) fn loaded_bytes(&self) -> usize {
-        self.loaded.as_ref().map_or(0, Loaded::memory)
+        self.loaded.as_ref().map_or(0, LoadedRecords::memory)
             + self.table.as_deref().map_or(0, MessageTable::memory)
             + self.search.match_bytes()
     }
@@ -550,7 +551,7 @@ fn subject_of_record(bytes: &[u8]) -> Option<&[u8]> {
 
 /// The loaded bytes of a block, with the offsets of its live records.
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct LoadedRecords {
     /// The file offset of the first loaded byte, which is 0 if the whole block is loaded.
     pub start: usize,
     content: Content,
@@ -605,10 +606,10 @@ impl Slots for BlockSlots<'_> {
     }
 }
 
-impl Loaded {
+impl LoadedRecords {
     /// Creates an empty value that will hold only the records appended from file offset `start` on.
-    fn partial(start: usize, base: u64) -> Loaded {
-        Loaded {
+    fn partial(start: usize, base: u64) -> LoadedRecords {
+        LoadedRecords {
             start,
             content: Content { segments: Vec::new(), tail: BytesMut::new(), tail_start: start },
             base,
@@ -620,9 +621,9 @@ impl Loaded {
     }
 
     /// Creates a value that holds a block's content from its first byte on, and has no slots yet.
-    pub(super) fn whole(content: Bytes) -> Loaded {
+    pub(super) fn whole(content: Bytes) -> LoadedRecords {
         let len = content.len();
-        let mut loaded = Loaded::partial(0, 0);
+        let mut loaded = LoadedRecords::partial(0, 0);
         if len > 0 {
             loaded.content.segments.push((0, content));
         }
@@ -932,7 +933,7 @@ impl Loaded {
     pub(super) fn next_by_sketch(
         &mut self,
         from: u64,
-        wanted: &Wanted,
+        wanted: &SketchPatterns,
         matches: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
         let mut subjects = SlotSubjects::of(&self.content, &self.offsets);
@@ -1023,7 +1024,7 @@ impl Block {
         Some(missing).filter(|missing| !missing.sequences.is_empty())
     }
 
-    fn reset_slots(&self, loaded: &mut Loaded) {
+    fn reset_slots(&self, loaded: &mut LoadedRecords) {
         loaded.base = self.first.seq;
         loaded.offsets.clear();
         if !self.is_empty() {
@@ -1032,7 +1033,7 @@ impl Block {
         }
     }
 
-    fn index_sound(&mut self, loaded: &mut Loaded) -> bool {
+    fn index_sound(&mut self, loaded: &mut LoadedRecords) -> bool {
         self.reset_slots(loaded);
         work_counter::count(loaded.offsets.len());
         self.marks.clear();
@@ -1086,7 +1087,7 @@ impl Block {
         sound
     }
 
-    fn index_damaged(&mut self, loaded: &mut Loaded) -> MissingRecords {
+    fn index_damaged(&mut self, loaded: &mut LoadedRecords) -> MissingRecords {
         let content = loaded.contiguous();
         self.marks.clear();
         self.reset_slots(loaded);

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
 
 use super::COST_OF_INDEX_LOOKUP;
-use super::block::{Block, Loaded};
+use super::block::{Block, LoadedRecords};
 use super::lookup::corrupt_message;
 use super::record::{DEPENDENT_TIME, RawRecord, RecordError, RecordKind};
 use super::totals::Totals;
@@ -163,7 +163,7 @@ impl BlockList {
     /// Charges a quick read for a lookup among the loaded records of a block.
     pub(super) fn pay_for_index(&self, meter: &ReadMeter, position: usize) -> StoreResult<()> {
         let loaded = self.get(position).and_then(|block| block.loaded.as_ref());
-        let records = loaded.map_or(0, Loaded::unindexed);
+        let records = loaded.map_or(0, LoadedRecords::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
         if records > MAX_VISITED { meter.spend_slowly(cost) } else { meter.spend(cost) }
     }

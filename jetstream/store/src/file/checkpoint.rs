@@ -19,7 +19,7 @@ use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
 use super::store_files::kept_path;
 use crate::error::{StoreError, StoreResult};
-use crate::frozen::{Frozen, FrozenMessages};
+use crate::frozen::{FrozenMessages, FrozenStore};
 use crate::message::StoredMessage;
 use crate::seqset::SequenceSet;
 use jetstream_disk::SharedDisk;
@@ -153,7 +153,7 @@ impl FrozenBlock {
 
 impl FileStore {
     /// Flushes the store and returns a point-in-time view of its messages.
-    pub(super) fn freeze_messages(&mut self, place: &Path, after: u64) -> StoreResult<Frozen> {
+    pub(super) fn freeze_messages(&mut self, place: &Path, after: u64) -> StoreResult<FrozenStore> {
         self.check_open()?;
         self.settle_purge()?;
         self.flush_last()?;
@@ -188,7 +188,7 @@ impl FileStore {
         let blocks = blocks.collect();
         let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects };
         let sources = self.sources.positions().export();
-        Ok(Frozen {
+        Ok(FrozenStore {
             state: self.state_without_lists(),
             sources,
             epochs: self.epochs.record(),

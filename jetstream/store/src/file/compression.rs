@@ -180,7 +180,7 @@ pub fn compress_block(data: &[u8]) -> Result<Vec<u8>, CompressionError> {
 
 /// The content that can be recovered from a corrupt compressed block.
 #[derive(Debug)]
-pub struct Salvaged {
+pub struct SalvagedContent {
     /// Content up to the corruption.
     pub data: Vec<u8>,
     /// The decompression error, or `None` if the block is intact.
@@ -191,10 +191,10 @@ pub struct Salvaged {
 
 /// Decompresses a block as far as possible, keeping the chunks before any corruption. `max_len`
 /// guards against corrupt lengths.
-pub fn decompress_block(data: &[u8], max_len: usize) -> Salvaged {
+pub fn decompress_block(data: &[u8], max_len: usize) -> SalvagedContent {
     let mut rest = data.get(BLOCK_MAGIC.len() + 1..).unwrap_or_default();
     let stated = take_uvarint(&mut rest).unwrap_or(0);
-    let mut salvaged = Salvaged { data: Vec::new(), damage: None, stated };
+    let mut salvaged = SalvagedContent { data: Vec::new(), damage: None, stated };
     salvaged.damage = decompress_into(data, max_len, &mut salvaged.data).err();
     salvaged
 }

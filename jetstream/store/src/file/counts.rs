@@ -1,7 +1,7 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
-use super::cold::index_search::Prepared;
+use super::cold::index_search::SearchPlan;
 use super::last_sequences::SubjectEntry;
 use super::lookup::{Candidate, LOADED_DISCOUNT, MAX_REQUESTED, visit_matches};
 use super::remove::LAST_BLOCK_IS_BOUND;
@@ -11,7 +11,7 @@ use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, ReadMeter};
-use crate::{MAX_DELETED_LISTED, Pending};
+use crate::{MAX_DELETED_LISTED, PendingCount};
 use jetstream_api::types::{SimpleState, StreamSequence, StreamState};
 
 impl FileStore {
@@ -121,15 +121,15 @@ impl FileStore {
             }
 
             let prepared = if block.has_tail_from(start) {
-                Prepared::Loaded
+                SearchPlan::Loaded
             } else {
                 self.prepare_search(position, filter, None)?
             };
             let block = &mut self.blocks[position];
             match prepared {
-                Prepared::RuledOut => {}
-                Prepared::Listed => count += block.listed_from(start).count() as u64,
-                Prepared::Loaded => {
+                SearchPlan::RuledOut => {}
+                SearchPlan::Listed => count += block.listed_from(start).count() as u64,
+                SearchPlan::Loaded => {
                     self.meter.spend(messages * COST_OF_VISIT)?;
                     let loaded = block.loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
                     visit_matches(loaded, filter, start..u64::MAX, &self.meter, |_| {
@@ -216,11 +216,11 @@ impl FileStore {
         start: u64,
         filter: &SubjectFilter,
         last_per_subject: bool,
-    ) -> StoreResult<Pending> {
+    ) -> StoreResult<PendingCount> {
         self.check_open()?;
         let valid_through = StreamSequence::new(self.totals.last.seq);
         if self.totals.messages == 0 || start > self.totals.last.seq {
-            return Ok(Pending { total: 0, valid_through });
+            return Ok(PendingCount { total: 0, valid_through });
         }
 
         let start = start.max(self.totals.first.seq);
@@ -231,10 +231,10 @@ impl FileStore {
                 total += 1;
                 true
             });
-            return Ok(Pending { total, valid_through });
+            return Ok(PendingCount { total, valid_through });
         }
         if !last_per_subject {
-            return Ok(Pending { total: self.count_from(start, filter)?, valid_through });
+            return Ok(PendingCount { total: self.count_from(start, filter)?, valid_through });
         }
 
         let start_block =
@@ -253,7 +253,7 @@ impl FileStore {
 
         total +=
             self.resolve_lasts(undecided)?.into_iter().filter(|last| *last >= start).count() as u64;
-        Ok(Pending { total, valid_through })
+        Ok(PendingCount { total, valid_through })
     }
 
     /// The stream's state, including the lists of deleted and lost sequences.

@@ -10,7 +10,7 @@ use super::store_files::StoreFiles;
 use super::subjects::Subjects;
 use super::sync_order::SyncOrder;
 use super::totals::Totals;
-use crate::age::{AgeExpiry, AgeRule, Aged, rule_cutoff};
+use crate::age::{AgeDecision, AgeExpiry, AgeRule, rule_cutoff};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::markers::marker_for;
@@ -429,12 +429,12 @@ impl FileStore {
                 continue;
             }
             match self.expiry.age.decide(seq) {
-                Aged::Remove => self.remove_aged(seq)?,
-                Aged::SkipThrough(last) => {
+                AgeDecision::Remove => self.remove_aged(seq)?,
+                AgeDecision::SkipThrough(last) => {
                     is_at_cursor = false;
                     start = last + 1;
                 }
-                Aged::Stop => break,
+                AgeDecision::Stop => break,
             }
             *left -= 1;
         }

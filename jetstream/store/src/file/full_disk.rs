@@ -56,9 +56,9 @@ impl SpaceReserve {
 }
 
 /// A [`RandomSource`] that leaves the bytes unchanged instead of overwriting them.
-pub(super) struct Unchanged;
+pub(super) struct NoFiller;
 
-impl RandomSource for Unchanged {
+impl RandomSource for NoFiller {
     fn fill(&mut self, _: &mut [u8]) {}
 }
 
@@ -206,7 +206,7 @@ impl FileStore {
             return Ok(());
         }
         let wanted = self.erasures.take();
-        let erased = self.erase_records(&wanted, &mut Unchanged);
+        let erased = self.erase_records(&wanted, &mut NoFiller);
         if erased != Ok(true) {
             self.erasures.put_back(wanted);
         }
@@ -219,7 +219,7 @@ impl FileStore {
         let Some((wanted, waits_alone)) = self.blocks.waiting_tombstones() else {
             return Ok(false);
         };
-        if !self.erase_records(&wanted, &mut Unchanged)? {
+        if !self.erase_records(&wanted, &mut NoFiller)? {
             self.erasures.add(wanted);
             return Ok(false);
         }

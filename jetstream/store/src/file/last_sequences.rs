@@ -24,7 +24,7 @@ use jetstream_util::work_counter;
 pub(super) type SubjectEntry = (Box<[u8]>, SubjectInfo);
 
 /// A subject with the sequence that was found for it.
-type Resolved = (Box<[u8]>, u64);
+type SubjectSequence = (Box<[u8]>, u64);
 
 impl FileStore {
     /// The last sequence of every subject that matches, at or below `max`.
@@ -85,7 +85,7 @@ impl FileStore {
             return Ok(sequences);
         }
 
-        let mut unresolved = Unresolved::new(subjects);
+        let mut unresolved = UnresolvedSubjects::new(subjects);
         let end = (self.blocks.position_at_or_after(max) + 1).min(self.blocks.len());
         for position in (0..end).rev() {
             let block = &self.blocks[position];
@@ -119,8 +119,8 @@ impl FileStore {
         &mut self,
         position: usize,
         max: u64,
-        unresolved: &mut Unresolved,
-    ) -> StoreResult<Vec<Resolved>> {
+        unresolved: &mut UnresolvedSubjects,
+    ) -> StoreResult<Vec<SubjectSequence>> {
         // A stream that can stay loaded serves the next request faster from its blocks.
         if self.cache.fits(&self.blocks) {
             self.load_block(position)?;
@@ -149,7 +149,7 @@ impl FileStore {
 }
 
 /// The subjects for which a backward pass has found no message yet.
-struct Unresolved {
+struct UnresolvedSubjects {
     /// The subjects whose last block the pass has not reached yet, sorted by last block.
     waiting: Vec<SubjectEntry>,
     /// The subjects whose last block the pass has reached, each with its first block.
@@ -158,11 +158,11 @@ struct Unresolved {
     first_blocks: BTreeMap<u32, usize>,
 }
 
-impl Unresolved {
-    fn new(mut waiting: Vec<SubjectEntry>) -> Unresolved {
+impl UnresolvedSubjects {
+    fn new(mut waiting: Vec<SubjectEntry>) -> UnresolvedSubjects {
         waiting.sort_unstable_by_key(|(_, info)| info.last_block);
         let reached = HashMap::with_hasher(ahash::RandomState::new());
-        Unresolved { waiting, reached, first_blocks: BTreeMap::new() }
+        UnresolvedSubjects { waiting, reached, first_blocks: BTreeMap::new() }
     }
 
     /// Moves the pass back to the block with this index.
@@ -182,11 +182,11 @@ impl Unresolved {
     }
 
     /// Resolves subjects by the index of a loaded block.
-    fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<Resolved> {
+    fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<SubjectSequence> {
         // Iterating takes time in proportion to the capacity.
         self.reached.shrink_to_fit();
         work_counter::count(self.reached.len());
-        let mut found: Vec<Resolved> = Vec::new();
+        let mut found: Vec<SubjectSequence> = Vec::new();
         for subject in self.reached.keys() {
             if let Some(seq) = last_in_block(block, subject, max) {
                 found.push((subject.clone(), seq));
@@ -199,7 +199,7 @@ impl Unresolved {
     }
 
     /// Resolves subjects by the outlines of a block's messages.
-    fn scan(&mut self, block: &Block, max: u64) -> Vec<Resolved> {
+    fn scan(&mut self, block: &Block, max: u64) -> Vec<SubjectSequence> {
         let mut found = Vec::new();
         let mut next = block.previous_live(max);
         while let Some(seq) = next
@@ -232,7 +232,7 @@ impl Unresolved {
         cold: &mut ColdReader<'_>,
         position: usize,
         max: u64,
-    ) -> StoreResult<Option<Vec<Resolved>>> {
+    ) -> StoreResult<Option<Vec<SubjectSequence>>> {
         if cold.block(position).is_loaded() || self.reached.len() > MAX_REQUESTED {
             return Ok(None);
         }
@@ -248,7 +248,7 @@ impl Unresolved {
         cold.meter().spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
         let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
         let found = cold.read_index(position, &index, |reader| {
-            let mut found: Vec<Resolved> = Vec::new();
+            let mut found: Vec<SubjectSequence> = Vec::new();
             reader.visit(pages, |entry| {
                 let mut last = None;
                 if subjects.contains_key(entry.subject) {

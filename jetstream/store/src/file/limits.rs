@@ -12,10 +12,10 @@
 
 use super::FileStore;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
-use super::subjects::HeldBefore;
+use super::subjects::PriorSubjectState;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
-use crate::limits::{Admission, Held, Limits, limit};
+use crate::limits::{Admission, Limits, StreamUsage, limit};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect};
 use jetstream_api::config::DiscardPolicy;
 
@@ -73,7 +73,8 @@ impl FileStore {
         } else {
             0
         };
-        let held = Held { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
+        let held =
+            StreamUsage { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
         let admission = Admission::check(&self.config, held, message.header, len)?;
         admission.confirm(|| match self.first_of_subject(message.subject)? {
             Some(seq) => self.record_len(seq),
@@ -132,7 +133,7 @@ impl FileStore {
     pub(super) fn enforce_per_subject_on(
         &mut self,
         subject: &[u8],
-        before: HeldBefore,
+        before: PriorSubjectState,
     ) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         if before.messages < max {

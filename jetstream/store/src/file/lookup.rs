@@ -5,12 +5,12 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::FileStore;
-use super::block::{Block, Loaded};
-use super::cold::index_search::Prepared;
+use super::block::{Block, LoadedRecords};
+use super::cold::index_search::SearchPlan;
 use super::cold::point_read::COST_OF_SEEK;
 use super::record::{RawRecord, RecordError};
 use super::remove::LAST_BLOCK_IS_BOUND;
-use super::sketch::Wanted;
+use super::sketch::SketchPatterns;
 use super::subject_index::SubjectHash;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
@@ -28,14 +28,14 @@ pub(super) const MAX_REQUESTED: usize = 2048;
 const FEW_ASKED: usize = 32;
 
 /// A sequence with the position of its block.
-pub(super) type Found = (u64, usize);
+pub(super) type SequenceLocation = (u64, usize);
 
 /// Searching a loaded block is about this many times cheaper than reading the block.
 pub(super) const LOADED_DISCOUNT: u64 = 8;
 
 /// Where a forward search has stopped.
 enum Stop {
-    Match(Found),
+    Match(SequenceLocation),
     End,
     /// The allowance is used up. The search continues at this sequence.
     Pause(u64),
@@ -232,7 +232,7 @@ impl FileStore {
         &mut self,
         filter: &SubjectFilter,
         start: u64,
-    ) -> StoreResult<Option<Found>> {
+    ) -> StoreResult<Option<SequenceLocation>> {
         let mut allowance = u64::MAX;
         Ok(match self.find_within(filter, start, &mut allowance)? {
             Stop::Match(found) => Some(found),
@@ -307,14 +307,14 @@ impl FileStore {
 
             let prepared = if is_in_tail {
                 self.cache.record_read(&mut self.blocks[position], self.now);
-                Prepared::Loaded
+                SearchPlan::Loaded
             } else {
                 self.prepare_search(position, filter, candidates.as_deref())?
             };
             let found = match prepared {
-                Prepared::RuledOut => None,
-                Prepared::Listed => self.blocks[position].next_listed(start),
-                Prepared::Loaded => {
+                SearchPlan::RuledOut => None,
+                SearchPlan::Listed => self.blocks[position].next_listed(start),
+                SearchPlan::Loaded => {
                     *allowance = allowance.saturating_sub(if was_loaded { 0 } else { len });
                     self.next_in_loaded(position, filter, candidates.as_deref(), start)?
                 }
@@ -324,9 +324,9 @@ impl FileStore {
             }
 
             let cost = match prepared {
-                Prepared::RuledOut => 0,
-                Prepared::Listed => COST_OF_SEEK.min(len / LOADED_DISCOUNT),
-                Prepared::Loaded => len / LOADED_DISCOUNT,
+                SearchPlan::RuledOut => 0,
+                SearchPlan::Listed => COST_OF_SEEK.min(len / LOADED_DISCOUNT),
+                SearchPlan::Loaded => len / LOADED_DISCOUNT,
             };
             *allowance = allowance.saturating_sub(cost);
             start = start.max(self.blocks[position].last.seq.saturating_add(1));
@@ -361,7 +361,7 @@ impl FileStore {
     ) -> StoreResult<Option<u64>> {
         let Some(block) = self.blocks.get(position) else { return Ok(None) };
         let requested = candidates.filter(|all| prefers_index(block, filter, all.len()));
-        if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
+        if block.loaded.as_ref().is_some_and(LoadedRecords::deserves_index)
             || requested.is_some_and(|all| all.len() > 1)
         {
             self.blocks.pay_for_index(&self.meter, position)?;
@@ -379,7 +379,7 @@ impl FileStore {
         &mut self,
         filter: &SubjectFilter,
         start: u64,
-    ) -> StoreResult<Option<Found>> {
+    ) -> StoreResult<Option<SequenceLocation>> {
         let start = start.min(self.totals.last.seq);
         if self.totals.messages == 0 || start < self.totals.first.seq {
             return Ok(None);
@@ -417,9 +417,9 @@ impl FileStore {
 
             let requested = candidates.as_deref().filter(|all| all.len() <= MAX_REQUESTED);
             let found = match self.prepare_search(position, filter, requested)? {
-                Prepared::RuledOut => None,
-                Prepared::Listed => self.blocks[position].last_listed(start),
-                Prepared::Loaded => {
+                SearchPlan::RuledOut => None,
+                SearchPlan::Listed => self.blocks[position].last_listed(start),
+                SearchPlan::Loaded => {
                     self.meter.spend(self.blocks[position].raw_len / LOADED_DISCOUNT)?;
                     if let Some(candidates) = requested {
                         self.load_for_index(position)?;
@@ -470,8 +470,8 @@ impl FileStore {
     /// message, so this first checks the message's record for corruption.
     fn first_in_block(&mut self, position: usize, subject: &[u8]) -> StoreResult<Option<u64>> {
         match self.prepare_subject_search(position, subject)? {
-            Prepared::RuledOut => return Ok(None),
-            Prepared::Listed => {
+            SearchPlan::RuledOut => return Ok(None),
+            SearchPlan::Listed => {
                 let Some(seq) = self.blocks[position].listed_from(0).next() else {
                     return Ok(None);
                 };
@@ -481,7 +481,7 @@ impl FileStore {
                 }
                 self.load_for_index(position)?;
             }
-            Prepared::Loaded => {}
+            SearchPlan::Loaded => {}
         }
         let loaded = self.blocks[position].loaded.as_mut();
         Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
@@ -519,9 +519,9 @@ impl FileStore {
 
             let (index, was_loaded) = (block.index, block.is_loaded());
             let found = match self.prepare_subject_search(position, subject)? {
-                Prepared::RuledOut => None,
-                Prepared::Listed => self.blocks[position].last_listed(u64::MAX),
-                Prepared::Loaded => {
+                SearchPlan::RuledOut => None,
+                SearchPlan::Listed => self.blocks[position].last_listed(u64::MAX),
+                SearchPlan::Loaded => {
                     if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
                         self.subjects.learn_last(&mut self.blocks[position]);
                     }
@@ -641,11 +641,11 @@ pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Optio
 /// index costs more than many sketch searches, and an existing index is faster only for a few
 /// subjects.
 fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
-    let indexed = block.loaded.as_ref().is_some_and(Loaded::deserves_index);
+    let indexed = block.loaded.as_ref().is_some_and(LoadedRecords::deserves_index);
     match filter {
         SubjectFilter::Literal(_) => true,
         _ if indexed && subjects <= FEW_ASKED => true,
-        _ => subjects <= MAX_REQUESTED && Wanted::of(filter).is_none(),
+        _ => subjects <= MAX_REQUESTED && SketchPatterns::of(filter).is_none(),
     }
 }
 
@@ -685,7 +685,7 @@ fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> O
 /// `false`. One scan costs less than building the hash table, so only repeated searches build the
 /// table.
 pub(super) fn visit_matches(
-    loaded: &mut Loaded,
+    loaded: &mut LoadedRecords,
     filter: &SubjectFilter,
     sequences: Range<u64>,
     meter: &ReadMeter,
@@ -752,7 +752,7 @@ fn next_in_block(
 
     let loaded = block.loaded.as_mut()?;
     if loaded.deserves_sketches()
-        && let Some(wanted) = Wanted::of(filter)
+        && let Some(wanted) = SketchPatterns::of(filter)
     {
         return loaded.next_by_sketch(start, &wanted, |subject| meter.matches(filter, subject));
     }

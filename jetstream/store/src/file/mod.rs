@@ -325,7 +325,7 @@ pub struct FileStore {
     maintenance: maintenance::Maintenance,
     reclaimer: reclaimer::Reclaimer,
     expiry: expiry::Expiry,
-    snapshots: snapshot::Running,
+    snapshots: snapshot::SnapshotFlag,
 }
 
 impl fmt::Debug for FileStore {
@@ -431,7 +431,7 @@ impl FileStore {
                 content.truncate(loaded.start);
                 loaded.prepend(content);
             }
-            None => block.loaded = Some(block::Loaded::whole(content)),
+            None => block.loaded = Some(block::LoadedRecords::whole(content)),
         }
 
         block.table = None;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::FileStore;
-use super::block::{Block, Loaded, Mark};
-use super::cold::index_search::Prepared;
+use super::block::{Block, LoadedRecords, Mark};
+use super::cold::index_search::SearchPlan;
 use super::cold::point_read::COST_OF_SEEK;
 use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
@@ -438,14 +438,14 @@ impl FileStore {
 
         let prepared = if filter.is_all() {
             // No index lists the messages without a subject.
-            self.load_block(position).map(|()| Prepared::Loaded)?
+            self.load_block(position).map(|()| SearchPlan::Loaded)?
         } else {
             self.prepare_search(position, filter, candidates)?
         };
         match prepared {
-            Prepared::RuledOut => return Ok(found),
-            Prepared::Listed => return self.listed_for_purge(position, below, max),
-            Prepared::Loaded => {}
+            SearchPlan::RuledOut => return Ok(found),
+            SearchPlan::Listed => return self.listed_for_purge(position, below, max),
+            SearchPlan::Loaded => {}
         }
 
         let block = &mut self.blocks[position];
@@ -904,7 +904,7 @@ impl FileStore {
             block.set_empty();
         }
 
-        block.loaded = Some(Loaded::whole(kept));
+        block.loaded = Some(LoadedRecords::whole(kept));
         block.bytes = block.live_bytes_loaded();
         self.reclaimer.mark_unread(block);
         if let Some(missing) = block.index_loaded() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::block::{Block, Mark};
 use super::files::{disk_error, replace_block};
-use super::full_disk::Unchanged;
+use super::full_disk::NoFiller;
 use super::purge::highest;
 use super::record::{RawRecord, erase_in_place};
 use super::{FileStore, compression};
@@ -200,7 +200,7 @@ impl FileStore {
         block.packed = compress;
         block.set_written(&content);
         let content = Bytes::from(content);
-        block.loaded = Some(super::block::Loaded::whole(content));
+        block.loaded = Some(super::block::LoadedRecords::whole(content));
         let missing = block.index_loaded();
         if let Some(missing) = missing {
             self.declare_lost(position, missing);
@@ -248,7 +248,7 @@ impl FileStore {
             // If this rolls the block, the new one is appended, so `position` stays valid.
             match self.append_tombstone(seq, time.unwrap_or(timestamp)) {
                 Err(error) if error.is_passing() => {
-                    if !self.erase_records(&BTreeSet::from([seq]), &mut Unchanged)? {
+                    if !self.erase_records(&BTreeSet::from([seq]), &mut NoFiller)? {
                         return Err(error);
                     }
                 }

@@ -16,7 +16,7 @@ use super::record::{NewRecord, RecordKind};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
-use crate::{NewMessage, Restored, Scrubbed, StoreEffect};
+use crate::{NewMessage, RestoredMessage, ScrubProgress, StoreEffect};
 use jetstream_api::headers;
 use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_util::time::Timestamp;
@@ -44,10 +44,10 @@ impl SuspectBlocks {
 impl FileStore {
     /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.
     /// Returns the number restored.
-    pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+    pub(super) fn restore_lost(&mut self, messages: &[RestoredMessage<'_>]) -> StoreResult<u64> {
         self.writable()?;
 
-        let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
+        let mut by_block: BTreeMap<u32, BTreeMap<u64, &RestoredMessage<'_>>> = BTreeMap::new();
         for restored in messages {
             let seq = restored.sequence.get();
             if self.lost.sequences().contains(&seq) && self.blocks.position_of(seq).is_none() {
@@ -123,7 +123,7 @@ impl FileStore {
     fn merge_records(
         &mut self,
         position: usize,
-        restored: &BTreeMap<u64, &Restored<'_>>,
+        restored: &BTreeMap<u64, &RestoredMessage<'_>>,
     ) -> StoreResult<()> {
         self.load_block(position)?;
         let is_last = position + 1 == self.blocks.len();
@@ -163,9 +163,13 @@ impl FileStore {
         self.rewrite_block(position, merged, !is_last)
     }
 
-    fn account_restored(&mut self, position: usize, restored: &BTreeMap<u64, &Restored<'_>>) {
+    fn account_restored(
+        &mut self,
+        position: usize,
+        restored: &BTreeMap<u64, &RestoredMessage<'_>>,
+    ) {
         let Some(block) = self.blocks.get_mut(position) else { return };
-        for (&seq, Restored { timestamp, message, .. }) in restored {
+        for (&seq, RestoredMessage { timestamp, message, .. }) in restored {
             let mark = Mark { seq, timestamp: timestamp.nanos() };
             if seq < block.first.seq {
                 if seq + 1 < block.first.seq {
@@ -233,7 +237,7 @@ impl FileStore {
 
     /// Rereads the first non-empty block at or after `from` from the disk, and verifies every
     /// record.
-    pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
+    pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<ScrubProgress>> {
         self.check_open()?;
         let mut positions = self.blocks.position_at_or_after(from)..self.blocks.len();
         let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
@@ -253,6 +257,6 @@ impl FileStore {
         {
             block.unload();
         }
-        Ok(Some(Scrubbed { next, bytes }))
+        Ok(Some(ScrubProgress { next, bytes }))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::block_index::BlockIndex;
 use super::cold::growing_index::index_in_memory;
-use super::cold::index_search::Prepared;
+use super::cold::index_search::SearchPlan;
 use super::lookup::Candidate;
 use super::{COST_OF_INDEX_LOOKUP, FileStore};
 use crate::error::StoreResult;
@@ -17,14 +17,14 @@ impl FileStore {
         &mut self,
         position: usize,
         subject: &[u8],
-    ) -> StoreResult<Prepared> {
+    ) -> StoreResult<SearchPlan> {
         let block = &self.blocks[position];
         let rules_out = |index: &Arc<BlockIndex>| {
             !index.may_have(subject) && block.first_newer_than(index).is_none()
         };
         if block.search.index().is_some_and(rules_out) {
             self.meter.spend(COST_OF_INDEX_LOOKUP)?;
-            return Ok(Prepared::RuledOut);
+            return Ok(SearchPlan::RuledOut);
         }
         if !block.is_loaded() {
             let filter = SubjectFilter::Literal(subject.into());
@@ -32,7 +32,7 @@ impl FileStore {
                 return Ok(prepared);
             }
         }
-        self.load_for_index(position).map(|()| Prepared::Loaded)
+        self.load_for_index(position).map(|()| SearchPlan::Loaded)
     }
 
     /// Prepares a block for a search. `candidates` are all subjects that match, if they are known.
@@ -42,13 +42,13 @@ impl FileStore {
         position: usize,
         filter: &SubjectFilter,
         candidates: Option<&[Candidate]>,
-    ) -> StoreResult<Prepared> {
+    ) -> StoreResult<SearchPlan> {
         if !self.blocks[position].is_loaded()
             && let Some(prepared) = self.search_index(position, filter, candidates)?
         {
             return Ok(prepared);
         }
-        self.load_block(position).map(|()| Prepared::Loaded)
+        self.load_block(position).map(|()| SearchPlan::Loaded)
     }
 
     /// Lists the matches of a block by its index. Returns `None` if the block must be loaded.
@@ -57,9 +57,9 @@ impl FileStore {
         position: usize,
         filter: &SubjectFilter,
         candidates: Option<&[Candidate]>,
-    ) -> StoreResult<Option<Prepared>> {
+    ) -> StoreResult<Option<SearchPlan>> {
         if self.cold().recall_matches(position, filter)? {
-            return Ok(Some(Prepared::Listed));
+            return Ok(Some(SearchPlan::Listed));
         }
 
         let Some(index) = self.index_for_search(position)? else { return Ok(None) };

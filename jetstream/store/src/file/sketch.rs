@@ -53,13 +53,13 @@ struct Part {
 
 /// The sketch patterns of the subjects that may match a filter.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct SketchPatterns {
     parts: SmallVec<[Part; 1]>,
 }
 
-impl Wanted {
+impl SketchPatterns {
     /// The patterns for `filter`; `None` if sketches would not help.
-    pub(super) fn of(filter: &SubjectFilter) -> Option<Wanted> {
+    pub(super) fn of(filter: &SubjectFilter) -> Option<SketchPatterns> {
         let filters = filter.parts();
         if filters.len() > MAX_PARTS {
             return None;
@@ -72,7 +72,7 @@ impl Wanted {
             }
             parts.push(part);
         }
-        Some(Wanted { parts })
+        Some(SketchPatterns { parts })
     }
 
     /// Whether a subject with this sketch may match. True for an unknown sketch.
@@ -139,7 +139,7 @@ mod tests {
         let filters = ["a.*", "*.b", "orders.*.a", "orders.>", "*.*", "a.>", "a.b.c.*.e", "*.a.>"];
         let unions = [SubjectFilter::any(["a.*", "*.b"]), SubjectFilter::any(["a.b", "orders.>"])];
         for filter in filters.iter().map(SubjectFilter::new).chain(unions) {
-            let Some(wanted) = Wanted::of(&filter) else { panic!("{filter:?}") };
+            let Some(wanted) = SketchPatterns::of(&filter) else { panic!("{filter:?}") };
             let expected = all.iter().filter(|name| filter.matches(name.as_bytes())).count();
             let (mut from, mut found, mut passed) = (0, 0, 0);
             while let Some(next) = wanted.first_in(&sketches, from) {
@@ -155,10 +155,10 @@ mod tests {
     #[test]
     fn filter_without_a_literal_among_the_first_tokens_uses_no_sketches() {
         for filter in ["*.>", "*.*.*.*.e"] {
-            assert!(Wanted::of(&SubjectFilter::new(filter)).is_none(), "{filter}");
+            assert!(SketchPatterns::of(&SubjectFilter::new(filter)).is_none(), "{filter}");
         }
-        assert!(Wanted::of(&SubjectFilter::any(["a.*", "*.>"])).is_none());
-        assert!(Wanted::of(&SubjectFilter::any(["a", "b", "c", "d", "e"])).is_none());
-        assert!(Wanted::of(&SubjectFilter::All).is_none());
+        assert!(SketchPatterns::of(&SubjectFilter::any(["a.*", "*.>"])).is_none());
+        assert!(SketchPatterns::of(&SubjectFilter::any(["a", "b", "c", "d", "e"])).is_none());
+        assert!(SketchPatterns::of(&SubjectFilter::All).is_none());
     }
 }

@@ -30,10 +30,10 @@ use jetstream_util::time::Timestamp;
 
 /// Whether a snapshot is in progress; shared with its archive.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Running(Arc<AtomicBool>);
+pub(super) struct SnapshotFlag(Arc<AtomicBool>);
 
 /// Marks the snapshot as running until it is dropped.
-struct RunningGuard(Running);
+struct RunningGuard(SnapshotFlag);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
@@ -43,20 +43,32 @@ impl Drop for RunningGuard {
 
 /// An item still to be added to the archive.
 enum Part {
-    Bytes { name: String, content: Bytes },
-    Block { index: u32, path: PathBuf, key: Option<AssetKey>, hash: NamedHash, removed: Removed },
-    Index { content: Vec<u8>, last_checksum: [u8; 8] },
+    Bytes {
+        name: String,
+        content: Bytes,
+    },
+    Block {
+        index: u32,
+        path: PathBuf,
+        key: Option<AssetKey>,
+        hash: NamedHash,
+        removed: RemovedSequences,
+    },
+    Index {
+        content: Vec<u8>,
+        last_checksum: [u8; 8],
+    },
     Error(String),
 }
 
 /// The messages of a block that were removed before the snapshot began.
 #[derive(Default)]
-struct Removed {
+struct RemovedSequences {
     below: u64,
     deleted: SequenceSet,
 }
 
-impl Removed {
+impl RemovedSequences {
     /// Returns a block's content with the removed messages erased, and whether the content is
     /// corrupt. Erasing is necessary because compaction may drop the messages' tombstones before
     /// the archive reaches the blocks that hold them.
@@ -191,9 +203,9 @@ impl FileStore {
         for (position, block) in self.blocks.iter().enumerate() {
             // The last block has its own tombstones, and the index names its last record.
             let removed = if position + 1 == self.blocks.len() {
-                Removed::default()
+                RemovedSequences::default()
             } else {
-                Removed { below: block.first.seq, deleted: block.deleted.clone() }
+                RemovedSequences { below: block.first.seq, deleted: block.deleted.clone() }
             };
             parts.push_back(Part::Block {
                 index: block.index,

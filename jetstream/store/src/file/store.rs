@@ -8,20 +8,21 @@ use bytes::Bytes;
 use super::FileStore;
 use super::files::disk_error;
 use super::recovery::checked_config;
-use crate::age::{AgeRule, Expired};
+use crate::age::{AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
-use crate::frozen::Frozen;
+use crate::frozen::FrozenStore;
 use crate::limits::{Limits, raises_any};
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::{ALLOWANCE, ReadMeter};
 use crate::schedules::ScheduleEvent;
 use crate::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::{
-    Access, DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored,
-    Scrubbed, Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+    Access, DiscardNewCheck, Lookup, NewMessage, PendingCount, PurgeRequest, RandomSource,
+    RestoredMessage, ScrubProgress, Search, Snapshot, SnapshotRequest, Store, StoreEffect,
+    StoreReceipt,
 };
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{SimpleState, StreamSequence, StreamState};
@@ -34,7 +35,11 @@ impl Store for FileStore {
         &self.config
     }
 
-    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
+    fn store_message(
+        &mut self,
+        message: NewMessage<'_>,
+        now: Timestamp,
+    ) -> StoreResult<StoreReceipt> {
         self.record_time(now);
         self.store(message, 0, now.nanos(), DiscardNewCheck::Enforce)
     }
@@ -46,7 +51,7 @@ impl Store for FileStore {
         timestamp: Timestamp,
         check: DiscardNewCheck,
         now: Timestamp,
-    ) -> StoreResult<Stored> {
+    ) -> StoreResult<StoreReceipt> {
         self.record_time(now);
         self.store(message, sequence.get(), timestamp.nanos(), check)
     }
@@ -272,7 +277,7 @@ impl Store for FileStore {
         start: StreamSequence,
         filter: &SubjectFilter,
         last_per_subject: bool,
-    ) -> StoreResult<Pending> {
+    ) -> StoreResult<PendingCount> {
         self.pending(start.get(), filter, last_per_subject)
     }
 
@@ -360,7 +365,7 @@ impl Store for FileStore {
         );
     }
 
-    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+    fn restore(&mut self, messages: &[RestoredMessage<'_>]) -> StoreResult<u64> {
         self.restore_lost(messages)
     }
 
@@ -372,11 +377,11 @@ impl Store for FileStore {
         self.lost.give_up(&self.files, &mut self.effects, first.get(), last.get());
     }
 
-    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>> {
         self.scrub_block(from.get())
     }
 
-    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>> {
         let position = self.blocks.position_at_or_after(from.get());
         if let Some(block) = self.blocks.iter().skip(position).find(|block| !block.is_empty()) {
             self.files.disk().evict(&self.files.paths().block(block.index));
@@ -488,7 +493,7 @@ impl Store for FileStore {
         self.expiry.arm_alignment(&self.config, &self.totals);
     }
 
-    fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
+    fn expire_through(&mut self, expired: ExpiredRange) -> StoreResult<()> {
         let last = expired.last.get();
         match expired.ttls_until {
             Some(until) => self.end_ttls(last, until),
@@ -540,7 +545,7 @@ impl Store for FileStore {
         })
     }
 
-    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen> {
+    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<FrozenStore> {
         let frozen = self.freeze_messages(place, after)?;
         self.lost.check_repaired().map(|()| frozen)
     }

@@ -268,7 +268,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Test slots in which each record's offset is ten times its slot number.
-    struct Listed {
+    struct TestSlots {
         live: BTreeSet<u32>,
     }
 
@@ -276,7 +276,7 @@ mod tests {
         [b"a", b"b", b"c"][(slot % 3) as usize]
     }
 
-    impl Slots for Listed {
+    impl Slots for TestSlots {
         fn subject(&self, offset: u32) -> Option<&[u8]> {
             Some(name(offset / 10))
         }
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn subjects_are_found_among_others_and_after_removals() {
         let mut index = SubjectIndex::with_slots(0);
-        let mut slots = Listed { live: BTreeSet::new() };
+        let mut slots = TestSlots { live: BTreeSet::new() };
         for slot in 0..300 {
             slots.live.insert(slot);
             index.append(slot, name(slot), slot * 10, &slots);
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn a_search_does_not_resume_at_an_unlinked_slot() {
         let mut index = SubjectIndex::with_slots(0);
-        let mut slots = Listed { live: BTreeSet::from([0, 99]) };
+        let mut slots = TestSlots { live: BTreeSet::from([0, 99]) };
         let hash = SubjectHash::of(b"a");
         index.append(0, b"a", 0, &slots);
         index.append(99, b"a", 990, &slots);

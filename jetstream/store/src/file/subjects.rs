@@ -30,7 +30,7 @@ pub(super) struct MatchCount {
 
 /// The state of a subject before a message was stored.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct HeldBefore {
+pub(super) struct PriorSubjectState {
     pub messages: u64,
     /// As in [`SubjectInfo::last`].
     pub last: u64,
@@ -230,18 +230,23 @@ impl Subjects {
     /// Adds the new last message `seq` of a subject, which is in the block with the index `block`.
     /// Returns the previous state of the subject.
     #[inline]
-    pub(super) fn add_message(&mut self, subject: &[u8], seq: u64, block: u32) -> HeldBefore {
+    pub(super) fn add_message(
+        &mut self,
+        subject: &[u8],
+        seq: u64,
+        block: u32,
+    ) -> PriorSubjectState {
         if !subject.is_empty() {
             let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: seq };
             if let Some((info, _)) = self.entry_or_insert_with(subject, || fresh) {
-                let held = HeldBefore { messages: info.total, last: info.last };
+                let held = PriorSubjectState { messages: info.total, last: info.last };
                 info.total += 1;
                 info.last_block = block;
                 info.last = seq;
                 return held;
             }
         }
-        HeldBefore::default()
+        PriorSubjectState::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::StoreEffect;
-use crate::age::{Aged, rule_cutoff};
+use crate::age::{AgeDecision, rule_cutoff};
 use crate::error::StoreResult;
 use crate::limits::limit;
 use crate::markers::marker_for;
@@ -86,8 +86,11 @@ impl MemoryStore {
     /// is the time until the oldest message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
         // A sealed store tracks TTLs only to apply the expiries that are already in its log.
-        let next_ttl =
-            self.wheel.as_ref().filter(|_| !self.config.sealed).and_then(TimeWheel::next_expiry);
+        let next_ttl = if self.config.sealed {
+            None
+        } else {
+            self.wheel.as_ref().and_then(TimeWheel::next_expiry)
+        };
         let max_age = self.max_age();
         if max_age.is_none() && next_ttl.is_none() {
             self.age_deadline = None;
@@ -193,12 +196,12 @@ impl MemoryStore {
                 continue;
             }
             match self.age.decide(sequence) {
-                Aged::Remove => _ = self.remove_one(sequence),
-                Aged::SkipThrough(last) => {
+                AgeDecision::Remove => _ = self.remove_one(sequence),
+                AgeDecision::SkipThrough(last) => {
                     is_at_cursor = false;
                     from = last.saturating_add(1);
                 }
-                Aged::Stop => break,
+                AgeDecision::Stop => break,
             }
             *budget -= 1;
         }

@@ -243,7 +243,7 @@ impl MemoryStore {
         SimpleState {
             messages,
             first: sequence(self.slots.next(start)),
-            last: sequence(self.slots.previous(self.last).filter(|_| messages > 0)),
+            last: sequence(if messages > 0 { self.slots.previous(self.last) } else { None }),
         }
     }
 

@@ -17,13 +17,13 @@ mod record;
 mod slots;
 mod subjects;
 
-use crate::age::{AgeExpiry, AgeRule, Expired};
+use crate::age::{AgeExpiry, AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
-use crate::frozen::{Frozen, FrozenMessages};
-use crate::limits::{Admission, Held, MAX_PURGED_QUICKLY, limit};
+use crate::frozen::{FrozenMessages, FrozenStore};
+use crate::limits::{Admission, MAX_PURGED_QUICKLY, StreamUsage, limit};
 use crate::markers::MarkerProposals;
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::ReadMeter;
@@ -32,9 +32,9 @@ use crate::seqset::SequenceSet;
 use crate::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::timewheel::TimeWheel;
 use crate::{
-    Access, DiscardNewCheck, ListedMessages, Lookup, MAX_DELETED_LISTED, NewMessage, Pending,
-    PurgeRequest, RandomSource, Restored, Scrubbed, Search, Snapshot, SnapshotRequest, Store,
-    StoreEffect, Stored,
+    Access, DiscardNewCheck, ListedMessages, Lookup, MAX_DELETED_LISTED, NewMessage, PendingCount,
+    PurgeRequest, RandomSource, RestoredMessage, ScrubProgress, Search, Snapshot, SnapshotRequest,
+    Store, StoreEffect, StoreReceipt,
 };
 use bytes::Bytes;
 use cursor::MatchCursor;
@@ -115,7 +115,7 @@ impl FrozenMessages for FrozenRecords {
 }
 
 /// A removed message.
-struct Removed {
+struct RemovedRecord {
     record: Arc<[u8]>,
     bytes: u64,
 }
@@ -183,9 +183,10 @@ impl MemoryStore {
             return Ok(());
         }
 
-        let subject = self.subjects.find(message.subject).filter(|_| !message.subject.is_empty());
+        let subject =
+            if message.subject.is_empty() { None } else { self.subjects.find(message.subject) };
         let of_subject = subject.map_or(0, |subject| subject.messages);
-        let held = Held { messages: self.slots.len(), bytes: self.bytes, of_subject };
+        let held = StreamUsage { messages: self.slots.len(), bytes: self.bytes, of_subject };
         Admission::check(&self.config, held, message.header, bytes)?.confirm(|| {
             let oldest = subject.and_then(|subject| self.slots.get(subject.first));
             Ok(oldest.map_or(0, |slot| Record(&slot.record).accounted_size()))
@@ -200,7 +201,7 @@ impl MemoryStore {
         timestamp: Timestamp,
         check: DiscardNewCheck,
         now: Timestamp,
-    ) -> StoreResult<Stored> {
+    ) -> StoreResult<StoreReceipt> {
         self.check_open()?;
         let bytes = record::accounted_size(
             message.subject.len(),
@@ -240,7 +241,7 @@ impl MemoryStore {
         if let Some(schedules) = &mut self.schedules {
             schedules.on_stored(sequence, message.subject, message.header, timestamp, now);
         }
-        Ok(Stored { sequence: sequence.into(), timestamp, bytes })
+        Ok(StoreReceipt { sequence: sequence.into(), timestamp, bytes })
     }
 
     /// Removes the oldest messages of a subject above its limit.
@@ -292,7 +293,7 @@ impl MemoryStore {
     }
 
     /// Removes a message from all indexes and totals, without reporting it.
-    fn take_out(&mut self, sequence: u64) -> Option<Removed> {
+    fn take_out(&mut self, sequence: u64) -> Option<RemovedRecord> {
         let slot = self.slots.remove(sequence)?;
         let record = Record(&slot.record);
         let bytes = record.accounted_size();
@@ -309,7 +310,7 @@ impl MemoryStore {
         if let Some(schedules) = &mut self.schedules {
             schedules.remove(sequence);
         }
-        Some(Removed { bytes, record: slot.record })
+        Some(RemovedRecord { bytes, record: slot.record })
     }
 
     /// Removes all messages. The next message gets the sequence `first`, or the sequence after the
@@ -396,7 +397,11 @@ impl Store for MemoryStore {
         &self.config
     }
 
-    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
+    fn store_message(
+        &mut self,
+        message: NewMessage<'_>,
+        now: Timestamp,
+    ) -> StoreResult<StoreReceipt> {
         self.store(&message, StreamSequence::ZERO, now, DiscardNewCheck::Enforce, now)
     }
 
@@ -407,7 +412,7 @@ impl Store for MemoryStore {
         timestamp: Timestamp,
         check: DiscardNewCheck,
         now: Timestamp,
-    ) -> StoreResult<Stored> {
+    ) -> StoreResult<StoreReceipt> {
         let stored = self.store(&message, sequence, timestamp, check, now)?;
         self.record_replicated(timestamp, now);
         Ok(stored)
@@ -532,14 +537,14 @@ impl Store for MemoryStore {
         start: StreamSequence,
         filter: &SubjectFilter,
         last_per_subject: bool,
-    ) -> StoreResult<Pending> {
+    ) -> StoreResult<PendingCount> {
         self.check_open()?;
         let total = if last_per_subject {
             self.subjects_ending_from(start.get(), filter)
         } else {
             self.state_from(start.get(), filter).messages
         };
-        Ok(Pending { total, valid_through: self.last.into() })
+        Ok(PendingCount { total, valid_through: self.last.into() })
     }
 
     fn state(&mut self) -> StreamState {
@@ -799,7 +804,7 @@ impl Store for MemoryStore {
         self.arm_alignment();
     }
 
-    fn expire_through(&mut self, expired: Expired) -> StoreResult<()> {
+    fn expire_through(&mut self, expired: ExpiredRange) -> StoreResult<()> {
         self.check_open()?;
         let last = expired.last.get();
         match expired.ttls_until {
@@ -858,7 +863,7 @@ impl Store for MemoryStore {
         self.effects.pop_front()
     }
 
-    fn freeze_after(&mut self, _place: &Path, after: u64) -> StoreResult<Frozen> {
+    fn freeze_after(&mut self, _place: &Path, after: u64) -> StoreResult<FrozenStore> {
         self.check_open()?;
         let state = self.fast_state();
         let mut records = Vec::new();
@@ -872,7 +877,7 @@ impl Store for MemoryStore {
         }
         jetstream_util::work_counter::count(state.messages as usize);
         let sources = self.sources.export();
-        Ok(Frozen {
+        Ok(FrozenStore {
             state,
             sources,
             epochs: self.epochs.clone(),
@@ -1022,7 +1027,7 @@ impl Store for MemoryStore {
 
     fn mark_missing(&mut self, _state: &ReplicatedState) {}
 
-    fn restore(&mut self, _messages: &[Restored<'_>]) -> StoreResult<u64> {
+    fn restore(&mut self, _messages: &[RestoredMessage<'_>]) -> StoreResult<u64> {
         Ok(0)
     }
 
@@ -1032,11 +1037,11 @@ impl Store for MemoryStore {
 
     fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
 
-    fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+    fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<ScrubProgress>> {
         Ok(None)
     }
 
-    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>> {
         self.scrub(from)
     }
 }

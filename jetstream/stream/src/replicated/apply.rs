@@ -26,7 +26,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::limits::LARGE;
 use jetstream_store::schedules::ScheduleEvent;
 use jetstream_store::source_positions::ExportedPositions;
-use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
+use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, RestoredMessage, Store};
 use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 
@@ -96,7 +96,7 @@ impl Repairs {
             let ttl = rules::ttl(&PublishHeaders::parse(header)).unwrap_or_default();
             let sequence = StreamSequence::new(*after);
             let message = NewMessage { subject, header, payload, ttl };
-            restored.push(Restored { sequence, timestamp: *timestamp, message });
+            restored.push(RestoredMessage { sequence, timestamp: *timestamp, message });
         }
         let count = store.restore(&restored)?;
 

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use jetstream_api::guarantees::ReadConsistency;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::Use;
-use jetstream_store::age::{AgeRule, Expired};
+use jetstream_store::age::{AgeRule, ExpiredRange};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::Limits;
@@ -118,7 +118,7 @@ pub enum Change {
     /// Remove a message that has expired, or that no consumer needs.
     Removal(StreamSequence),
     /// Remove messages that have passed `max_age` or their time to live.
-    Expiry(Expired),
+    Expiry(ExpiredRange),
     /// Remove all messages up to this one: an interest stream has no consumers.
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.

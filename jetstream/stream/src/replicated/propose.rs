@@ -19,11 +19,11 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, expected_sequence, 
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::Use;
-use jetstream_store::age::Expired;
+use jetstream_store::age::ExpiredRange;
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
-use jetstream_store::limits::{Admission, Held, Limits, limit};
+use jetstream_store::limits::{Admission, Limits, StreamUsage, limit};
 use jetstream_store::{Access, Cause};
 use jetstream_util::meter::Charge;
 use jetstream_util::time::Timestamp;
@@ -800,7 +800,7 @@ impl Stream {
             0
         };
         let state = self.store.fast_state();
-        let held = Held { messages: state.messages, bytes: state.bytes, of_subject };
+        let held = StreamUsage { messages: state.messages, bytes: state.bytes, of_subject };
 
         let size = stored_size(header, &proposal.payload);
         Admission::check(&self.config, held, header, size)?.confirm(|| {
@@ -856,7 +856,7 @@ impl Stream {
     }
 
     /// Proposes to remove expired messages. A follower does nothing.
-    pub(crate) fn propose_expiry(&mut self, expired: Expired) {
+    pub(crate) fn propose_expiry(&mut self, expired: ExpiredRange) {
         if let Some(leader) = self.leader_mut() {
             leader.proposals.push(Change::Expiry(expired));
         }

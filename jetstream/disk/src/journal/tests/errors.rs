@@ -29,7 +29,7 @@ impl FailingDisk {
         FailingDisk { sim: Store::new(seed).sim, plan: Arc::default() }
     }
 
-    fn start(&self) -> (Store, Replayed) {
+    fn start(&self) -> (Store, ReplayReport) {
         Store::recover_on(&self.sim, Arc::new(self.clone())).expect("recovered")
     }
 

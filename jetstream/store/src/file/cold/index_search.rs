@@ -41,7 +41,7 @@ const MATCHES_PER_WINDOW: usize = 8;
 
 /// How to search a block for a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::file) enum Prepared {
+pub(in crate::file) enum SearchPlan {
     /// The block has no match.
     RuledOut,
     /// [`Block::listed_from`] and [`Block::last_listed`] have the matches.
@@ -112,7 +112,7 @@ impl BlockSearch {
 }
 
 impl Block {
-    /// The live matches from `start` on, after a search that was [`Prepared::Listed`].
+    /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
     pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
         let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
         lists
@@ -121,7 +121,7 @@ impl Block {
             .filter(|seq| self.is_live(*seq))
     }
 
-    /// The last live match up to `end`, after a search that was [`Prepared::Listed`].
+    /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
     pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
         let list = &self.search.recent.first()?.sequences;
         let before = list.range(..list.partition_point(|seq| *seq <= end));
@@ -212,10 +212,10 @@ impl ColdReader<'_> {
         index: &BlockIndex,
         filter: &SubjectFilter,
         candidates: Option<&[Candidate]>,
-    ) -> StoreResult<Option<Prepared>> {
+    ) -> StoreResult<Option<SearchPlan>> {
         let pages = self.pages_for(position, index, filter, candidates)?;
         if pages.is_empty() && self.blocks[position].first_newer_than(index).is_none() {
-            return Ok(Some(Prepared::RuledOut));
+            return Ok(Some(SearchPlan::RuledOut));
         }
         let meter = self.meter;
         let found = self.read_index(position, index, |reader| {
@@ -244,7 +244,7 @@ impl ColdReader<'_> {
             self.cache.shrink(self.blocks, position, self.now);
         }
         self.complete_matches(position, filter)?;
-        Ok(Some(Prepared::Listed))
+        Ok(Some(SearchPlan::Listed))
     }
 
     /// Extends the most recent matches, which belong to `filter`, with the messages appended since

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::Restored;
+use crate::RestoredMessage;
 use crate::deletes::{DeleteBlock, ReplicatedState};
 
 /// A delete block as first and last sequence and count, with `true` for a range.
-type Told = (bool, u64, u64, u64);
+type DeleteSpan = (bool, u64, u64, u64);
 
-fn told(rig: &mut Rig) -> Vec<Told> {
+fn told(rig: &mut Rig) -> Vec<DeleteSpan> {
     let store = rig.store();
     let blocks = store.blocks.delete_blocks(&store.totals);
     blocks
@@ -22,11 +22,11 @@ fn told(rig: &mut Rig) -> Vec<Told> {
         .collect()
 }
 
-fn range(first: u64, count: u64) -> Told {
+fn range(first: u64, count: u64) -> DeleteSpan {
     (true, first, first + count - 1, count)
 }
 
-fn set(first: u64, last: u64, count: u64) -> Told {
+fn set(first: u64, last: u64, count: u64) -> DeleteSpan {
     (false, first, last, count)
 }
 
@@ -37,7 +37,7 @@ fn gaps_between_blocks_are_ranges_and_deletes_within_are_sets() {
         rig.put("foo", &"x".repeat(20));
     }
     assert_eq!(rig.spans(), [(1, 4), (5, 8), (9, 12), (13, 16), (17, 20)]);
-    let steps: [(&[u64], &[Told]); 9] = [
+    let steps: [(&[u64], &[DeleteSpan]); 9] = [
         (&[9], &[range(9, 1)]),
         (&[10], &[range(9, 2)]),
         (&[8], &[set(8, 8, 1), range(9, 2)]),
@@ -63,7 +63,7 @@ fn adjacent_removed_blocks_merge_into_one_range_and_others_stay_separate() {
         rig.put("foo", &"x".repeat(256));
     }
     assert_eq!(rig.spans().len(), 20);
-    let steps: [(&[u64], &[Told]); 9] = [
+    let steps: [(&[u64], &[DeleteSpan]); 9] = [
         (&[10], &[range(10, 1)]),
         (&[15], &[range(10, 1), range(15, 1)]),
         (&[11], &[range(10, 2), range(15, 1)]),
@@ -201,7 +201,7 @@ fn messages_that_only_this_replica_has_removed_are_restored_permanently() {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
         let timestamp = rig.time();
         let all: Vec<_> =
-            (1..=9).map(|it| Restored { sequence: seq(it), timestamp, message }).collect();
+            (1..=9).map(|it| RestoredMessage { sequence: seq(it), timestamp, message }).collect();
         assert_eq!(rig.store().restore(&all), Ok(removed.len() as u64));
         rig.lose_index();
         assert_eq!(rig.sequences(), [1, 3, 4, 5, 6, 7, 8, 9], "{removed:?}");

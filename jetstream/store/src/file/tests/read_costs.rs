@@ -18,7 +18,7 @@ const MESSAGES: u64 = 4_400;
 const HISTORY: u64 = 4;
 
 /// A stream in which message `n + 1` has the subject with the number `n % subjects`.
-struct Large {
+struct LargeStream {
     rig: Rig,
     subjects: u64,
 }
@@ -27,8 +27,8 @@ fn subject(number: u64) -> String {
     format!("s.{number:05}.e")
 }
 
-impl Large {
-    fn new(messages: u64, compression: StoreCompression, cipher: Option<Cipher>) -> Large {
+impl LargeStream {
+    fn new(messages: u64, compression: StoreCompression, cipher: Option<Cipher>) -> LargeStream {
         let mut rig = Rig::with(|config| {
             config.max_msgs_per_subject = HISTORY as i64;
             config.compression = compression;
@@ -49,7 +49,7 @@ impl Large {
             rig.store().store_message(message, now).unwrap();
         }
         rig.sum_up();
-        Large { rig, subjects }
+        LargeStream { rig, subjects }
     }
 
     fn store(&mut self) -> &mut FileStore {
@@ -85,7 +85,7 @@ impl Large {
 }
 
 /// A name, the maximum number of blocks that hold a part of the result, and the operation.
-type Operation = (&'static str, u64, fn(&mut Large));
+type Operation = (&'static str, u64, fn(&mut LargeStream));
 
 /// Each operation has its own subjects. The operations that remove the oldest messages come last.
 const OPERATIONS: &[Operation] = &[
@@ -195,7 +195,8 @@ const OPERATIONS: &[Operation] = &[
 ];
 
 fn check_costs(compression: StoreCompression, cipher: Option<Cipher>, prepare: fn(&mut Rig)) {
-    let mut streams = [MESSAGES, 10 * MESSAGES].map(|count| Large::new(count, compression, cipher));
+    let mut streams =
+        [MESSAGES, 10 * MESSAGES].map(|count| LargeStream::new(count, compression, cipher));
     let mut failures = Vec::new();
     for (name, blocks, operation) in OPERATIONS {
         let [small, large] = streams.each_mut().map(|stream| {

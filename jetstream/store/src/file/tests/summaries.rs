@@ -4,7 +4,7 @@ use super::*;
 use crate::error::StoreResult;
 use crate::file::block::{Block, Mark};
 use crate::file::files::SUMMARY_SUFFIX;
-use crate::file::full_disk::Unchanged;
+use crate::file::full_disk::NoFiller;
 use crate::file::record::NamedHash;
 use crate::file::summary::Summary;
 use crate::file::summary_file::{self, Part};
@@ -218,7 +218,7 @@ fn no_crash_in_a_change_of_blocks_leaves_a_false_summary() {
     type Change = fn(&mut FileStore, Timestamp) -> StoreResult<()>;
     let changes: [(&str, Change); 6] = [
         ("erase", |store, _| store.erase(seq(7), &mut TestRandom(1)).map(drop)),
-        ("erase in place", |store, _| store.erase_records(&[7].into(), &mut Unchanged).map(drop)),
+        ("erase in place", |store, _| store.erase_records(&[7].into(), &mut NoFiller).map(drop)),
         ("compact", |store, _| store.compact(seq(15)).map(drop)),
         ("truncate", |store, now| store.truncate(seq(38), now)),
         ("reset", |store, now| store.compact(seq(11)).and_then(|_| store.truncate(seq(0), now))),

@@ -1,7 +1,7 @@
 //! Age, time to live, delete markers and schedules.
 
 use super::*;
-use crate::age::{AgeRule, Expired};
+use crate::age::{AgeRule, ExpiredRange};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -330,7 +330,7 @@ fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() 
     rig.effects();
     rig.store().set_age_rule(AgeRule::Propose);
     rig.tick_after(1.0);
-    let expired = Expired::by_ttl(1, rig.time());
+    let expired = ExpiredRange::by_ttl(1, rig.time());
     assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
 
