@@ -1,9 +1,10 @@
 //! A store directory on a file system that ignores case.
 //!
 //! On such a file system, the path of the stream `ORDERS` leads to the directory of the stream
-//! `orders`. The same holds for consumers and accounts. A path is an *alias* if it leads to a
-//! directory that the parent's listing has under another name. The file system thus decides which
-//! names are equal, also beyond ASCII.
+//! `orders`. The same holds for consumers and accounts. A path is an *alias* if the path leads to
+//! an existing directory, but the parent directory lists that directory under a different name.
+//! This definition leaves it to the file system to decide which names are equal, including names
+//! that are not ASCII.
 //!
 //! Invariant: no call reaches a directory through an alias. An alias is treated as nonexistent, and
 //! creating an alias fails with [`NameConflict`].
@@ -44,7 +45,8 @@ impl std::error::Error for NameConflict {}
 /// # Errors
 /// The directory cannot be read.
 pub fn ignores_case(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
-    // If the disk is full, the other entries serve instead of the probe.
+    // If the probe file cannot be created because the disk is full, the existing entries of the
+    // directory are tested instead.
     let probe = dir.join("_test_case");
     let _ = write_new(disk, &probe, b"");
     let test = || {
@@ -61,7 +63,8 @@ pub fn ignores_case(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     ignores
 }
 
-/// Wraps a disk that [ignores case](ignores_case); see the module.
+/// Wraps a disk that [ignores case](ignores_case), and makes directory names case-sensitive. See
+/// the module documentation.
 #[derive(Debug)]
 pub struct ExactNamesDisk {
     disk: SharedDisk,
@@ -75,7 +78,7 @@ pub struct ExactNamesDisk {
 }
 
 impl ExactNamesDisk {
-    /// Checks the paths below `root`.
+    /// Creates a wrapper that checks the paths below `root` for aliases.
     pub fn new(disk: SharedDisk, root: PathBuf) -> ExactNamesDisk {
         let (changes, exact, removed) = Default::default();
         ExactNamesDisk { disk, root, changes, exact, removed }
@@ -109,7 +112,8 @@ impl ExactNamesDisk {
         if self.is_alias(path)? { Err(io::ErrorKind::NotFound.into()) } else { Ok(()) }
     }
 
-    /// Checks the directory of a file. Only the server chooses the names of files.
+    /// Fails if the directory of `file` is an alias. The file's own name needs no check, because
+    /// only the server chooses the names of files.
     fn refuse_alias_above(&self, file: &Path) -> io::Result<()> {
         self.refuse_alias(file.parent().unwrap_or(file))
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::io;
 use std::path::Path;
 
-/// Lets calls pass until it is closed.
+/// A switch that allows a job's disk calls until the job is abandoned.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     is_closed: Mutex<bool>,
@@ -31,7 +31,7 @@ impl Gate {
         if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
     }
 
-    /// The disk behind this gate.
+    /// Returns a view of `disk` whose calls must pass this gate.
     pub(super) fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
         GatedDisk { gate: self, disk: disk.as_ref() }
     }

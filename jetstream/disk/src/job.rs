@@ -25,9 +25,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// The longest append that goes through the journal even if it is alone in its commit. For a longer
-/// append, the journal's file grows just as the target file does, so syncing the journal would be
-/// no cheaper.
+/// The maximum size of an append that uses the journal even if no other job shares the commit. A
+/// longer append would make the journal's file grow just like the target file, so syncing the
+/// journal would cost as much as syncing the target file.
 const MAX_LONE_APPEND_BYTES: u64 = 32 << 10;
 
 /// One operation of a job.
@@ -205,7 +205,7 @@ impl JobError {
 enum State {
     Waiting(Vec<DiskStep>),
     Done(Result<(), JobError>),
-    /// The first of these steps failed and may be retried.
+    /// The job has stopped with these steps left. The first step has failed and may be retried.
     Stuck(Vec<DiskStep>, JobError),
 }
 
@@ -236,7 +236,7 @@ impl DiskJob {
         }
     }
 
-    /// Adds a sync of a file; the path is for the error.
+    /// Adds a sync of an open file. The path is used only to report an error.
     pub fn sync_file(&mut self, file: Arc<dyn DiskFile>, path: PathBuf) {
         self.add(DiskStep::SyncFile(file, path));
     }
@@ -270,9 +270,9 @@ impl DiskJob {
         self.new_dir = Some(dir);
     }
 
-    /// Declares that the job syncs data that a catch-up has written. Such data should be written
-    /// back to its own files, and not only be durable, so the journal accepts only [a limited
-    /// amount](super::MAX_JOURNALED_REFILL_BYTES).
+    /// Declares that the job syncs data that a catch-up has written. Such data should reach its own
+    /// files soon, instead of accumulating for the next checkpoint. The journal therefore accepts
+    /// only [a limited amount](super::MAX_JOURNALED_REFILL_BYTES).
     pub fn mark_refill(&mut self) {
         self.is_refill = true;
     }
@@ -382,8 +382,8 @@ impl DiskJob {
 
     /// Cancels the job and the jobs that it runs [after](DiskJob::after). From now on, these jobs
     /// change no file by path, and count as done. If a thread is running one of the jobs, this
-    /// waits for a current call that names a file. It does not wait for a sync, unless the journal
-    /// must settle that file first.
+    /// waits for a current call that names a file. This method does not wait for a sync, unless the
+    /// journal must sync the file before that call.
     pub fn abandon(&self) {
         self.gate.close();
         self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
@@ -411,14 +411,14 @@ impl DiskJob {
     /// Runs the jobs so that all jobs that [share syncs](DiskJob::shares_syncs) need only one sync.
     /// The jobs' owners get the results from [`DiskJob::run`].
     pub fn run_together(jobs: &[&DiskJob]) {
-        // A job that is locked is being run by its owner.
+        // If a job is locked, another thread is already running the job.
         let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
             jobs.iter().filter_map(|job| Some((*job, job.state.try_lock()?))).collect();
         commit_to_journal(
             &mut locked.iter_mut().map(|(job, state)| (*job, &mut **state)).collect::<Vec<_>>(),
         );
         locked.into_iter().for_each(|(job, mut state)| _ = job.run_steps(&mut state));
-        // This waits for the jobs that other threads are running.
+        // `run` also waits for the jobs that other threads are running.
         jobs.iter().for_each(|job| _ = job.run());
     }
 
@@ -458,7 +458,8 @@ impl DiskJob {
         steps.iter().filter(is_outer).all(|step| step.run(&self.gate).is_ok())
     }
 
-    /// Adds the records of steps. Returns the files that they have staged.
+    /// Adds the journal records of `steps` to the commit. Returns the files that the steps have
+    /// staged.
     fn add_records(&self, steps: &[DiskStep], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
         if self.is_refill {
             let sizes = steps.iter().filter_map(|step| step.journal_bytes(None));

@@ -1,4 +1,5 @@
-//! All access to files goes through [`Disk`]: the stores never use `std::fs`. Start with that trait.
+//! All access to files goes through [`Disk`]: the stores never use `std::fs`. Start with that
+//! trait.
 //!
 //! ```
 //! use jetstream_disk::{Disk, Durability, RealDisk};
@@ -82,7 +83,8 @@ pub enum OpenMode {
 pub enum Durability {
     /// The file and its directory are synced.
     Synced,
-    /// Left to the operating system: atomic for other readers, not durable.
+    /// The directory is not synced. Readers see the replacement atomically, but a power loss may
+    /// undo the replacement.
     Lazy,
 }
 
@@ -177,7 +179,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Renames a file or directory, replacing a file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Renames a directory whose content nobody needs any more.
+    /// Renames a directory that is about to be removed, so its content need not be durable.
     fn discard(&self, dir: &Path, to: &Path) -> io::Result<()> {
         self.rename(dir, to)
     }
@@ -245,10 +247,10 @@ pub trait Disk: Debug + Send + Sync {
     /// Hints that the next read of a file should not come from the page cache. Errors are ignored.
     fn evict(&self, _path: &Path) {}
 
-    /// Replaces a small file as a whole: staged as `<name>.tmp`, then renamed over `path`, so
-    /// that a reader, or a restart, finds the old content or the new, never a mixture. The staged
-    /// bytes are synced before the rename, since a rename may become durable before the data
-    /// does.
+    /// Replaces a small file atomically. The content is written to `<name>.tmp`, which is then
+    /// renamed to `path`. A reader, or the server after a restart, finds either the old or the new
+    /// content, but never a mixture. The staged bytes are synced before the rename, since a rename
+    /// may become durable before the data does.
     fn write_atomic(&self, path: &Path, data: &[u8], durability: Durability) -> io::Result<()> {
         let staged = staging_path(path);
         let written = (|| {
@@ -288,8 +290,8 @@ pub trait Disk: Debug + Send + Sync {
     }
 }
 
-/// Turns the errors that prove that a path does not exist into `None`. Any other error says nothing
-/// about what is stored there.
+/// Turns the errors that prove that a path does not exist into `None`. Any other error is returned,
+/// because it does not show whether the path exists.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
     match result {
@@ -414,7 +416,8 @@ pub fn stage_together(disk: &dyn Disk, files: &[(PathBuf, Vec<u8>)]) -> io::Resu
         files.iter().try_for_each(|(path, content)| write_new(disk, &staging_path(path), content));
     if staged.is_err() {
         for (path, _) in files {
-            // As in `write_atomic`.
+            // The staged file is useless now. Report the original error even if removing the file
+            // fails too.
             let _ = disk.remove_file(&staging_path(path));
         }
     }

@@ -9,8 +9,9 @@ use super::Disk;
 /// The depth of the directories of streams and RAFT logs below the store directory.
 const ASSET_DEPTH: usize = 3;
 
-/// Makes a store directory durable as it is found. Call this before anything reads it: a killed
-/// process, a Go server or a copy may have left any file or name in the page cache only.
+/// Makes the current content of a store directory durable. Call this before anything reads the
+/// directory, because a killed process, a Go server or a copy may have left any file or name in the
+/// page cache only.
 ///
 /// # Errors
 /// The directory cannot be listed or synced. A missing directory is not an error.
@@ -40,7 +41,7 @@ pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Syncs the file systems that are mounted below `root`, on the way to any of `dirs`.
+/// Syncs the file systems whose mount points lie on the path from `root` to any of `dirs`.
 pub(super) fn sync_mounts<'a>(
     disk: &dyn Disk,
     root: &Path,

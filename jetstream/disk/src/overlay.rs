@@ -42,13 +42,13 @@ pub struct OverlayDisk {
 #[derive(Clone, Debug)]
 enum Node {
     Absent,
-    /// Whatever the lower disk has at that path.
+    /// The unchanged file or directory at this path of the lower disk.
     Lower(PathBuf),
     NewDir,
     File(Arc<Mutex<Content>>),
 }
 
-/// A file as the changes to a file of the lower disk.
+/// A file, represented as a file of the lower disk and the changes to that file.
 #[derive(Debug, Default)]
 struct Content {
     lower: Option<PathBuf>,
@@ -148,7 +148,7 @@ impl OverlayDisk {
     }
 }
 
-/// Where `path` is once its ancestor `from` has become `to`.
+/// Returns the new name of `path` after its ancestor `from` was renamed to `to`.
 fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
     to.components().chain(path.components().skip(from.components().count())).collect()
 }

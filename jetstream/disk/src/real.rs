@@ -143,9 +143,9 @@ impl Disk for RealDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        // The last user of a directory frees its blocks, which can wait for the disk. Without this
-        // handle, the last user would be `rmdir`, which holds the parent's lock and would block
-        // shards that create or rename their streams there.
+        // The kernel frees a directory's blocks when the last reference is dropped, which can wait
+        // for the disk. Without this handle, `rmdir` would drop the last reference. `rmdir` holds
+        // the parent's lock and would block shards that create or rename their streams there.
         let _last_user = File::open(path);
         fs::remove_dir_all(path)
     }

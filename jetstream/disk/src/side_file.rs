@@ -20,7 +20,7 @@ const VERSION: u8 = 1;
 /// The first byte of an encoded set of sequences.
 const BARE_SEQUENCE_SET: u8 = 22;
 
-/// A kind of side file; see the module.
+/// A kind of side file. The module documentation describes the common format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SideFile {
     /// The sequences that a replica has lost and must fetch from a peer.
@@ -33,7 +33,8 @@ pub enum SideFile {
     Emptied,
     /// The fact that a replica has started without its files, and has not caught up since.
     Refilling,
-    /// The log that a stream or consumer gives up as it scales down to one replica.
+    /// Identifies the RAFT log that a stream or consumer stops using when it is scaled down to one
+    /// replica.
     LastLog,
     /// The epochs of a stream and of its sources.
     Epochs,

@@ -123,13 +123,14 @@ impl AgeExpiry {
         if rule != before && rule != AgeRule::Keep { self.waits_since() } else { None }
     }
 
-    /// Returns the time since which the expired messages that the last pass left in the store may
-    /// have been waiting.
+    /// If the last pass has left expired messages in the store, returns the earliest time at which
+    /// those messages may have started to wait for their removal.
     pub(crate) fn waits_since(&self) -> Option<Timestamp> {
         self.waits_since
     }
 
-    /// Forgets the proposals, after a change of the age, the leader or the sequences.
+    /// Forgets the proposals. Call this after `max_age` or the leader has changed, or after a purge
+    /// or truncation.
     pub(crate) fn forget(&mut self) {
         *self = AgeExpiry::new(self.rule);
     }
@@ -164,9 +165,9 @@ impl AgeExpiry {
         (last > reported).then(|| StoreEffect::ProposeExpiry(ExpiredRange::by_age(last)))
     }
 
-    /// Returns a past time if a new leader has yet to propose the expiry of messages that it has
-    /// already removed for their time to live. Under a Go leader each replica removes such messages
-    /// independently, so the followers may still have them.
+    /// Returns a time in the past if a new leader must still propose the expiry of messages that
+    /// its own store has already removed because their TTL ended. Under a Go leader each replica
+    /// removes such messages independently, so the followers may still have them.
     pub(crate) fn alignment_due(&self) -> Option<Timestamp> {
         (self.rule == AgeRule::Propose && !self.has_aligned).then_some(Timestamp::from_nanos(0))
     }

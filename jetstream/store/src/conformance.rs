@@ -1164,8 +1164,8 @@ pub(crate) fn closed_store_refuses_calls(make: Maker<'_>) {
     assert_eq!(bench.store.next_deadline(), None);
 }
 
-/// Once the read allowance is spent, a long subject appears not to match. That false result must
-/// not be cached in any cursor, count or subject bound.
+/// When a quick read has used up its allowance, a long subject is reported as not matching. That
+/// false result must not be cached in any cursor, count or subject bound.
 pub(crate) fn read_that_gives_up_changes_no_later_answer(make: Maker<'_>) {
     type Read = fn(&mut dyn Store, &SubjectFilter) -> Option<u64>;
     let reads: [(Read, u64); 5] = [

@@ -199,7 +199,8 @@ pub struct SourceEpochs {
     /// The recorded rewind of the source, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
-    /// After this sequence, the source's predecessors have copied different messages.
+    /// The last sequence up to which the source's predecessors have copied the same history. The
+    /// messages that they copied after this sequence are different messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessors_end: Option<u64>,
 }
@@ -221,12 +222,13 @@ pub struct EpochRecord {
     /// The last sequence of the backup from which the stream was restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_through: Option<u64>,
-    /// The sequences beyond a mirror's end that a purge has skipped. No log entry of epochs has
-    /// this field: each replica sets the field when it applies the purge.
+    /// The sequences that a mirror has skipped because a purge reached beyond the mirror's last
+    /// sequence. The log entries that carry epochs never include this field: each replica sets the
+    /// field when it applies the purge.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub purged_ahead: Option<RangeInclusive<u64>>,
-    /// The epochs of each source, by index name. The entry of a removed source stays for the
-    /// source's successors.
+    /// The epochs of each source, by index name. The entry of a removed source is kept, because a
+    /// later source with the same origin may need the entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, SourceEpochs>,
 }

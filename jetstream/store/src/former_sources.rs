@@ -5,7 +5,8 @@
 //! those jobs would run again. The new source therefore skips the messages that its
 //! [`Predecessor`]s have stored.
 //!
-//! Invariant: an entry may be missing or behind, which only causes duplicates, but is never ahead.
+//! Invariant: an entry never has a higher position than its source has copied. An entry may be
+//! missing or too low, which only causes duplicates.
 //!
 //! The entries are saved and exported among the positions, as `.<start time> <index name>`. A
 //! stream name cannot contain a dot, so a Go server and version 0.1 match the entries to no source.
@@ -82,7 +83,8 @@ impl FormerSources {
         self.entries.retain(|_, position| !is_lost(position));
     }
 
-    /// The latest former sources whose messages `source` does not store again.
+    /// Returns the most recent predecessors of `source`. The source skips the messages that they
+    /// have stored.
     pub(super) fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
         let Some(start) = start_of(source) else { return Vec::new() };
         let prefix = format!("{start} {} ", old_origin_name(source));

@@ -16,8 +16,9 @@ pub trait FrozenMessages: Send {
     /// A message cannot be read; the caller should stop.
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>>;
 
-    /// Reports the sequences of the messages that [`Store::freeze_after`](crate::Store::freeze_after)
-    /// has left out, in ascending ranges. Reads no file. Call it before the first message is read.
+    /// Reports the sequences of the messages that
+    /// [`Store::freeze_after`](crate::Store::freeze_after) has left out, in ascending ranges. Reads
+    /// no file. Call it before the first message is read.
     fn list_omitted(&self, _each: &mut dyn FnMut(RangeInclusive<u64>)) {}
 }
 

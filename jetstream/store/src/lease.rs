@@ -20,7 +20,7 @@ use jetstream_util::time::Timestamp;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::Arc;
 
-/// A lent store; empty once the store has been taken back.
+/// A store that is lent to a job. The lease is empty once the store has been taken back.
 #[derive(Default)]
 pub struct StoreLease {
     store: Mutex<Option<Box<dyn Store>>>,
@@ -190,7 +190,7 @@ impl StoreSlot {
     }
 }
 
-/// A stream's store during one call; see the module.
+/// A reference to a stream's store, which may be leased. See the module documentation.
 pub enum StoreRef<'a> {
     /// No job has the store, or the caller is that job.
     Free(&'a mut dyn Store),

@@ -156,7 +156,8 @@ pub enum Access<'a> {
     Remove(StreamSequence),
     /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
     Expire(StreamSequence),
-    /// This purge. It is never cached unless it removes only a few messages of one subject.
+    /// Running this purge. A purge counts as cached only if it removes a few messages of one
+    /// subject.
     Purge(PurgeRequest),
     /// Skipping this many sequences.
     Skip(u64),
@@ -240,8 +241,9 @@ pub struct PurgeRequest {
 }
 
 impl PurgeRequest {
-    /// Whether a purge of at most `wanted` of a store's `held` messages reports a
-    /// [`StoreEffect::Listed`]. A smaller store is quick to count.
+    /// Whether a purge reports a [`StoreEffect::Listed`]. The purge removes at most `wanted`
+    /// messages from a store that has `held` messages. A small store needs no list, because
+    /// consumers can recount its messages quickly.
     fn is_listed(&self, wanted: u64, held: u64) -> bool {
         !self.filter.is_all() && wanted <= limits::LARGE && held > limits::LARGE
     }
@@ -279,8 +281,9 @@ pub enum StoreEffect {
         /// The accounted size of the removed messages, in bytes.
         bytes: u64,
     },
-    /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
-    /// no such effect. A large store lists a small purge, so that consumers need not recount.
+    /// The messages that the [`StoreEffect::RemovedMany`] of a purge stands for. The list is empty
+    /// if the purge has no such effect. A store reports this list for a small purge of a large
+    /// stream, so that consumers need not recount their pending messages.
     Listed(ListedMessages),
     /// The accounted bytes changed although no message was added or removed. The change is negative
     /// when the store stops, and positive when a recovered store is added to the account's usage.
@@ -332,9 +335,9 @@ pub enum StoreEffect {
     },
 }
 
-/// The expired message or the schedule for which a timer publishes a message. The publish removes
-/// the subject's messages, so the publish is valid only while the cause is stored and has no
-/// successor.
+/// The expired message or the schedule for which a timer publishes a message. The published message
+/// removes the subject's earlier messages. It is therefore valid only if the cause is still stored
+/// and no newer message has the same subject.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
     /// The sequence of the expired message or the schedule.
@@ -369,7 +372,7 @@ pub struct ConsumerSnapshot {
     pub state: StoreResult<Bytes>,
 }
 
-/// A snapshot being read out.
+/// A snapshot whose archive is being read.
 pub struct Snapshot {
     /// The state of the stream when the snapshot was taken.
     pub state: StreamState,
@@ -389,7 +392,7 @@ pub const MAX_DELETED_LISTED: usize = 1 << 20;
 
 /// A store of the messages of one stream.
 ///
-/// No operation has a default that does nothing, so that no store can omit an operation unnoticed.
+/// No method has an empty default implementation, so a store cannot omit an operation by accident.
 pub trait Store: Send {
     /// The configuration in force.
     fn config(&self) -> &StreamConfig;
@@ -455,8 +458,9 @@ pub trait Store: Send {
     /// Whether the disk has space for a message of `bytes` bytes.
     fn has_room(&mut self, bytes: u64) -> bool;
 
-    /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a sync
-    /// will block, for example to free space on a full disk. Those calls also report any error.
+    /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a
+    /// sync will block, for example to free space on a full disk. Those calls also report any
+    /// error.
     fn try_flush(&mut self) -> bool;
 
     /// Writes all appended data to the operating system, so that the data survives a process crash.
@@ -573,8 +577,8 @@ pub trait Store: Send {
     ) -> StoreResult<SimpleState>;
 
     /// The number of messages of every matching subject, in byte order of the subjects. The filter
-    /// is a text because an empty filter matches everything in a file store and nothing in a memory
-    /// store.
+    /// is passed as bytes, not as a [`SubjectFilter`], because an empty filter matches everything
+    /// in a file store and nothing in a memory store.
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
 
     /// Returns the last sequence, at or below `max_sequence` (0 for no limit), of each subject that
@@ -617,8 +621,9 @@ pub trait Store: Send {
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
     fn removal_waits(&self) -> bool;
 
-    /// Does the disk work that must precede a removal, so that another thread can wait for the
-    /// disk. The preparation is valid at least until a limit displaces the next message.
+    /// Performs the disk work that must precede a removal. The caller can run this on another
+    /// thread, so that the removal itself does not block. The preparation is valid at least until a
+    /// limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()>;
 
     /// Like [`Store::remove`], and overwrites the message's bytes.

@@ -5,8 +5,8 @@
 //! nearly used up, an eviction *round* begins. In a round, every shard makes its stores release
 //! memory, because only a store's own shard may access the store.
 //!
-//! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working memory
-//! has no copy on the disk, so a full meter must refuse work instead of evicting.
+//! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working
+//! memory has no copy on the disk, so a full meter must refuse work instead of evicting.
 
 use jetstream_util::meter::{Charge, Meter};
 use jetstream_util::time::Timestamp;
@@ -181,7 +181,8 @@ impl MemoryBudget {
         held.saturating_sub(excess).max(shared / self.0.holders.total().max(1))
     }
 
-    /// The bytes of directories that a round leaves to all stores together: half of the limit.
+    /// Returns how many bytes of index directories all stores together may keep in an eviction
+    /// round, which is half of the limit.
     pub(crate) fn directory_limit(&self) -> u64 {
         (self.0.limit / 2).max(MIN_DIRECTORY_BYTES)
     }

@@ -21,7 +21,7 @@ pub(crate) const COST_OF_VISIT: u64 = 128;
 /// The maximum number of ordinary subjects that a quick read visits, or of records that it indexes.
 pub const MAX_VISITED: usize = 16_384;
 
-/// A store's count of what a quick read has spent.
+/// Tracks the remaining allowance of the quick read that is running on a store.
 #[derive(Debug, Default)]
 pub struct ReadMeter(Cell<Limit>);
 
@@ -53,7 +53,8 @@ impl ReadMeter {
         Some(found)
     }
 
-    /// Announces work of the given cost that is too slow for any quick read.
+    /// Charges for work that is too slow for any quick read. A quick read gives up, and a brief
+    /// read pays `cost`.
     pub(crate) fn spend_slowly(&self, cost: u64) -> StoreResult<()> {
         if matches!(self.0.get(), Limit::Quick(_)) { self.give_up() } else { self.spend(cost) }
     }
@@ -63,7 +64,8 @@ impl ReadMeter {
         Err(StoreError::WouldBlock)
     }
 
-    /// Announces work of the given cost. The work is allowed while any allowance is left.
+    /// Charges `cost` for work that is about to begin. The read gives up only if no allowance is
+    /// left.
     #[inline]
     pub(crate) fn spend(&self, cost: u64) -> StoreResult<()> {
         match self.0.get() {
@@ -84,7 +86,7 @@ impl ReadMeter {
         (extra == 0 || self.spend(extra as u64 * COST_OF_VISIT).is_ok()) && filter.matches(subject)
     }
 
-    /// Announces a search of `tree`.
+    /// Charges for a search of `tree` that is about to begin.
     pub(crate) fn walk<V>(&self, filter: &SubjectFilter, tree: &SubjectTree<V>) -> StoreResult<()> {
         if self.can_walk(filter, tree) { Ok(()) } else { self.give_up() }
     }

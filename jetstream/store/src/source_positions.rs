@@ -11,10 +11,10 @@
 //! The stamp is the first stream sequence that the entries do not cover. A Go server ignores the
 //! times, and writes none.
 //!
-//! Sequence 0 says that nothing of a source was stored yet, so the source begins at its configured
-//! start. A Go server writes no such entries, and passes no positions to replicas or backups. The
-//! position of a source that a Go server omits is *lost*: its messages may have been stored and
-//! removed.
+//! Sequence 0 means that no message of a source was stored yet, so the source begins at its
+//! configured start. A Go server writes no such entries, and passes no positions to replicas or
+//! backups. The position of a source that a Go server omits is *lost*: its messages may have been
+//! stored and removed.
 
 use crate::former_sources::{FormerSources, Predecessor, index_name_in, removed_sources};
 use crate::timewheel::{WheelDecodeError, put_header, take_header};
@@ -26,8 +26,8 @@ use jetstream_util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// With this many positions, no unconfigured source is added. The value is twice a stream's limit
-/// on sources.
+/// Once a store has this many positions, it records no further sources that the configuration
+/// lacks. The value is twice a stream's limit on sources.
 const MAX_POSITIONS: usize = 2_000;
 /// No unconfigured source is added if the index names would exceed this size, because a publisher
 /// can forge names. The value is twice the size limit of a stream's configuration.
@@ -108,7 +108,7 @@ impl SourcePositions {
         self.follow(&new.sources);
     }
 
-    /// The former sources whose messages `source` does not store again.
+    /// Returns the predecessors of `source`. The source skips the messages that they have stored.
     pub fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
         self.former.predecessors(source)
     }
@@ -236,7 +236,8 @@ impl SourcePositions {
     }
 
     /// Adopts the positions of the store from which this store has received its messages. If
-    /// `exported` is `None`, the positions that the messages have not shown are lost.
+    /// `exported` is `None`, a position counts as lost unless it was recovered from a received
+    /// message.
     pub fn import(&mut self, exported: Option<ExportedPositions>) {
         let Some(all) = exported else { return self.forget(|position| position.sequence == 0) };
         for (name, position) in all {
@@ -479,14 +480,17 @@ mod tests {
         let mut read = positions();
         for cut in 0..file.len() {
             let expected = if cut < 17 { "short buffer" } else { "unexpected EOF" };
-            assert_eq!(read.decode(&file[..cut]), Err(expected), "{cut}");
+            assert_eq!(read.decode(&file[..cut]).unwrap_err().to_string(), expected, "{cut}");
         }
         let mut newer = file;
         newer[0] = 2;
-        assert_eq!(read.decode(&newer), Err(PositionsDecodeError::UnknownVersion));
+        assert_eq!(
+            read.decode(&newer).unwrap_err().to_string(),
+            "sources: encoded version not known"
+        );
         newer[0] = 1;
         newer[1..9].fill(0xff);
-        assert_eq!(read.decode(&newer), Err("unexpected EOF"));
+        assert_eq!(read.decode(&newer).unwrap_err().to_string(), "unexpected EOF");
         assert_eq!(read.get("A > >"), None);
     }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 /// Smaller differences are drift between the two clocks, too small to affect deadlines.
 const SMALLEST_STEP: Duration = Duration::from_millis(250);
 
-/// Returns the offset in nanoseconds that converts times of another clock, which has already shown
-/// the time `shown`, to the clock that shows `now`. The offset is never positive: a clock that is
-/// ahead can be detected, but a clock that is behind cannot be distinguished from elapsed time.
+/// Returns the offset in nanoseconds that converts the times of another clock to the times of the
+/// local clock. `shown` is a time that the other clock has already reached, and `now` is the local
+/// time. The offset is never positive: a clock that is ahead can be detected, but a clock that is
+/// behind cannot be distinguished from elapsed time.
 pub fn offset_from(shown: Timestamp, now: Timestamp) -> i64 {
     now.nanos().saturating_sub(shown.nanos()).min(0)
 }

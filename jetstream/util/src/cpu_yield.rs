@@ -1,9 +1,10 @@
 //! Lets a long computation offer its processor to other threads.
 //!
-//! Linux does not let a thread that has just used its share of the processor preempt another
-//! thread, regardless of their time slices. If all processors are busy, that thread waits for the
-//! next timer tick, which takes up to 4 ms. Long loops therefore call [`offer_processor`]. The call
-//! changes no result, and does nothing unless the driver runs the loop in [`paced`].
+//! On Linux, a thread that wakes up after it has recently used its share of the processor cannot
+//! preempt a running thread, regardless of their time slices. If all processors are busy, the woken
+//! thread waits for the next timer tick, which takes up to 4 ms. Long loops therefore call
+//! [`offer_processor`]. The call changes no result, and does nothing unless the driver runs the
+//! loop in [`paced`].
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -45,9 +46,9 @@ pub fn offer_processor() {
     }
 }
 
-/// Returns the time of the next offer. On a busy server, an offer can cost a whole time slice. So
-/// the thread makes no offer for as long as the last offer took, and keeps at least half of its
-/// share.
+/// Returns the time of the next offer. On a busy server, an offer can cost a whole time slice.
+/// After an offer, the thread therefore computes for at least as long as the offer took. The thread
+/// thus keeps at least half of its share of the processor.
 fn next_offer(began: Instant, ended: Instant) -> Instant {
     ended + INTERVAL.max(ended - began)
 }

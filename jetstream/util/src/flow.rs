@@ -1,8 +1,9 @@
 //! Distinguishing a steady flow of writes from occasional writes.
 //!
 //! Work that no client waits for can share the next log entry or sync. Sharing helps only if a
-//! write follows soon, so such work is deferred only during a steady flow. Writes arrive at random,
-//! so a flow continues across a pause that is too long for the deferred work to wait.
+//! write follows soon, so such work is deferred only during a steady flow. Writes arrive at random
+//! intervals. A pause that exceeds the waiting time of deferred work therefore does not end the
+//! flow.
 
 use super::clock::ClockStep;
 use super::time::Timestamp;

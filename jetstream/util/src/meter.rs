@@ -43,7 +43,8 @@ impl Charge {
     /// Replaces the number of bytes. The meter is written only if the number changes.
     pub fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
-            // The addition wraps too, so this subtracts if the charge shrinks.
+            // Both the subtraction and the addition wrap around, so the total decreases if the
+            // charge shrinks.
             self.meter.0.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }

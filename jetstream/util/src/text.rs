@@ -8,7 +8,7 @@ pub fn friendly_bytes(bytes: i64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    // Floating point, as values just below a unit are expected to round up to it.
+    // Use floating point, so that a value just below a unit is rounded up to that unit.
     let value = bytes as f64;
     let exponent = ((value.ln() / 1024f64.ln()) as usize).clamp(1, UNITS.len());
     let unit = UNITS.get(exponent - 1).copied().unwrap_or('E');

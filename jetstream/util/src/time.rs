@@ -18,7 +18,7 @@ const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// The Unix epoch as a calendar date. Times are computed relative to this date, because
 /// `jiff::Timestamp` ends a day before the end of the year 9999.
 const EPOCH: civil::DateTime = civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
-/// Seconds from 0001-01-01 to 1970-01-01, negated: the zero time of the JSON forms.
+/// The zero time of the JSON forms, 0001-01-01, in seconds since the Unix epoch.
 const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 
 /// Nanoseconds since the Unix epoch. Messages carry their time in this form.
@@ -40,7 +40,8 @@ impl Timestamp {
     /// the purge tombstones of unused stores carry that value on disk.
     pub const ZERO: Timestamp = Timestamp::from_nanos(-6_795_364_578_871_345_152);
 
-    /// The time `nanos` nanoseconds after the Unix epoch; the earliest is one after `i64::MIN`.
+    /// Returns the time `nanos` nanoseconds after the Unix epoch. The earliest possible time is
+    /// `i64::MIN + 1`.
     pub const fn from_nanos(nanos: i64) -> Self {
         match NonZeroU64::new(nanos.cast_unsigned() ^ EARLIEST) {
             Some(count) => Timestamp(count),

@@ -1,7 +1,7 @@
-//! Variable-length integers as the store's files use them: seven bits a byte, low
-//! group first; signed values in zigzag form.
+//! Variable-length integers, as used in the store's files. Each byte holds seven bits, least
+//! significant bits first. Signed values use zigzag encoding.
 
-/// Most bytes a 64-bit value takes.
+/// The maximum length of an encoded 64-bit value, in bytes.
 pub const MAX_LEN: usize = 10;
 
 /// Appends an unsigned value.

@@ -36,7 +36,7 @@ impl<'a> Commit<'a> {
         Commit { journal, records: Vec::new(), _epoch: epoch }
     }
 
-    /// Keeps the records that `add` adds, unless it fails.
+    /// Calls `add`. If `add` fails, discards all records that it has added.
     pub(crate) fn all_or_none<T>(
         &mut self,
         add: impl FnOnce(&mut Self) -> io::Result<T>,
@@ -76,7 +76,7 @@ impl<'a> Commit<'a> {
         self.add(Kind::Append, path, range.start, &data)
     }
 
-    /// Adds a new file as it is now.
+    /// Adds a new file with its current content.
     pub(crate) fn add_new_file(&mut self, path: &Path) -> io::Result<()> {
         let data = self.read(path)?;
         self.add(Kind::Create, path, 0, &data)

@@ -19,7 +19,8 @@ pub const JOURNAL_DIR: &str = ".snap-staging/journal";
 pub const DAMAGED_JOURNAL_DIR: &str = ".snap-staging/damaged-journal";
 /// The journal's path in earlier versions, which create this directory at every startup.
 pub const OLD_JOURNAL_DIR: &str = ".journal";
-/// A file that exists only if no Go server has run since such an earlier version.
+/// A marker file that those earlier versions create. A Go server removes the file, so its presence
+/// proves that no Go server has run since.
 pub(super) const OLD_WITNESS: &str = ".snap-staging/journal-is-current";
 
 /// Segments by number and path, the oldest first.
@@ -27,7 +28,7 @@ pub(super) type Segments = Vec<(u64, PathBuf)>;
 
 /// The contents of a set of segments.
 pub(super) struct Contents {
-    /// The records that no other record voids, oldest first.
+    /// The records that no later record has invalidated, oldest first.
     pub records: Vec<Record>,
     /// Whether no frame is lost. A lost frame may have replaced or voided any other record.
     pub is_intact: bool,
@@ -40,7 +41,8 @@ pub(super) struct Directory {
     disk: SharedDisk,
     root: PathBuf,
     last_number: AtomicU64,
-    /// Whether this process has synced the names that lead to the directory.
+    /// Whether this process has synced the directory entries on the path to the journal's
+    /// directory.
     is_durable: AtomicBool,
 }
 
@@ -124,7 +126,8 @@ impl Directory {
         Ok(records)
     }
 
-    /// Removes all records but `kept` from the segments, and the segments that are then empty.
+    /// Removes all records except `kept` from the segments. Also removes the segments that become
+    /// empty.
     pub(super) fn reduce(&self, segments: &Segments, kept: &[Record]) -> io::Result<()> {
         for (number, path) in segments {
             let mut body = Vec::new();
@@ -132,7 +135,7 @@ impl Directory {
                 put_record(&mut body, (it.kind, it.epoch, it.offset), &it.path, &it.data);
             }
             if body.is_empty() {
-                // A crash in the other branch may have left a staged file.
+                // A crash during an earlier rewrite of this segment may have left a staged file.
                 remove_file_if_exists(&*self.disk, &crate::staging_path(path))?;
                 remove_file_if_exists(&*self.disk, path)?;
                 self.disk.sync_dir(&self.path())?;

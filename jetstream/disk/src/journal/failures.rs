@@ -58,7 +58,8 @@ impl Subtrees {
 /// Invariant: none of these paths gets new records, so a failing file cannot fill the journal.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
-    /// The suspect files, each with the length up to which its owner knows of no loss.
+    /// The suspect files, each with the length up to which the file's owner assumes that the file
+    /// is intact.
     suspect: BTreeMap<PathBuf, u64>,
     /// Files that may have lost bytes of which the journal has no record.
     unreported: BTreeSet<PathBuf>,
@@ -69,7 +70,7 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Whether a checkpoint has to expect errors.
+    /// Whether any path has failed, so that a checkpoint must expect errors.
     pub(super) fn any(&self) -> bool {
         !self.suspect.is_empty() || !self.held.is_empty()
     }

@@ -31,8 +31,8 @@ const END: u8 = 0xff;
 /// The first byte of a seal. No record begins with this value.
 const SEAL: u8 = 0xfe;
 const SEAL_LEN: usize = 9;
-/// Segment numbers from this value on are random, so no client can make a payload look like a frame
-/// of such a segment.
+/// Segment numbers from this value on are random. Checksums depend on the segment number, so no
+/// client can craft a payload that looks like a valid frame of such a segment.
 pub(super) const FIRST_SECRET_NUMBER: u64 = 1 << 62;
 /// The smallest unit that a disk writes atomically.
 const SECTOR_LEN: usize = 512;
@@ -40,7 +40,7 @@ const SECTOR_LEN: usize = 512;
 /// checksum of a block's previous record.
 pub(super) const ANCHOR_LEN: u64 = 8;
 
-/// What a record says about its path.
+/// The type of a record, which defines the state that replay gives to the record's path.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Kind {
     /// The path is a directory.
@@ -53,9 +53,10 @@ pub(super) enum Kind {
     Put,
     /// If the file exists, it has exactly the data.
     Replace,
-    /// The records of this path and all below it are void, up to and including the epoch.
+    /// Invalidates the records of this path and of all paths below it, up to and including the
+    /// record's epoch.
     Forget,
-    /// The records of this path alone are void, up to and including the epoch.
+    /// Invalidates only the records of this path, up to and including the record's epoch.
     ForgetOne,
 }
 
@@ -205,7 +206,8 @@ pub(super) fn read_segment(
                 return Ok(is_intact && content.get(offset..start).is_some_and(is_zero));
             };
             if segment < FIRST_SECRET_NUMBER {
-                // What looks like a frame may be a client's payload.
+                // Bytes that look like a frame may be part of a client's payload, so the search
+                // must not continue.
                 return Ok(false);
             }
             is_intact = false;

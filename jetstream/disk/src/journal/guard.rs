@@ -32,8 +32,8 @@ impl JournaledDisk {
         JournaledDisk(Arc::new(Journal::new(disk, root)))
     }
 
-    /// Fails if a call on `path` affects a path that replay could not restore, as `touches`
-    /// determines.
+    /// Fails if a call on `path` affects a path that replay could not restore. `touches` decides
+    /// whether the call affects such a path.
     fn check_restored(&self, path: &Path, touches: fn(&Subtrees, &Path) -> bool) -> io::Result<()> {
         if self.0.unrestored.get().is_some_and(|unrestored| touches(unrestored, path)) {
             return Err(io::Error::other("not restored from the journal; a restart tries again"));
@@ -144,9 +144,9 @@ impl Disk for JournaledDisk {
         let is_young = live.is_young(dir);
         drop(live);
 
-        // A path that still exists could not be removed. Its errors must not affect its neighbours,
-        // so it is left to a checkpoint. If in doubt, the path is settled, because replay must not
-        // undo a removal.
+        // If a path still exists, its removal has failed. Such a path is left to the next
+        // checkpoint, so that its errors do not affect other paths. If it is unknown whether a path
+        // exists, the path is settled, because replay must not undo a removal.
         with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
         let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
         if paths.is_empty() && !is_young {
@@ -227,8 +227,8 @@ impl DiskFile for GuardedFile {
         if self.end.load(Ordering::Relaxed) != offset {
             self.before_changing(offset)?;
         }
-        // Only the end of the file is certain to stay beyond all bytes that the journal records
-        // later.
+        // Only a write at the end of the file is guaranteed not to overlap bytes that the journal
+        // records later.
         let is_at_end = self.end.load(Ordering::Relaxed) == offset || self.file.len()? <= offset;
         let end = if is_at_end { offset.saturating_add(data.len() as u64) } else { u64::MAX };
         self.end.store(end, Ordering::Relaxed);

@@ -17,7 +17,7 @@ struct LivePath {
     /// The offset at which the path's recorded bytes end.
     len: u64,
     is_dir: bool,
-    /// The path is the outermost directory of one creation.
+    /// The path is the outermost directory of a tree that a single job has created.
     is_root: bool,
     /// Another file was renamed over this path.
     is_replaced: bool,
@@ -43,7 +43,7 @@ impl UnsyncedPaths {
     }
 }
 
-/// The paths that were removed or renamed at some time, each with the number of that removal.
+/// Paths that were removed or renamed, each with the serial number of its removal.
 pub(super) type Removals = Vec<(PathBuf, u64)>;
 
 /// Invariant: a path is in `paths` from before its record is written until no replay would apply
@@ -55,13 +55,13 @@ pub(super) struct LivePaths {
     paths: BTreeMap<PathBuf, LivePath>,
     removed: BTreeMap<PathBuf, u64>,
     removals: u64,
-    /// The number of paths that the last checkpoint has held. Another checkpoint would not release
-    /// them.
+    /// The number of paths whose records the last checkpoint had to keep. These paths do not count
+    /// towards the need for another checkpoint.
     held_paths: usize,
     pub failures: Failures,
 }
 
-/// The entries at and below `path`, which follow each other in the order of paths.
+/// Returns the entries at and below `path`. These entries are adjacent in the sorted map.
 fn below<'a, T>(
     map: &'a BTreeMap<PathBuf, T>,
     path: &'a Path,
@@ -97,7 +97,7 @@ impl LivePaths {
         Some(self.epoch)
     }
 
-    /// Marks a directory that was just added as the outermost of its creation.
+    /// Marks a directory that was just added as the root of a newly created tree.
     pub(super) fn set_root(&mut self, dir: &Path) {
         if let Some(live) = self.paths.get_mut(dir) {
             live.is_root = true;
@@ -122,12 +122,14 @@ impl LivePaths {
         self.created(path).is_some()
     }
 
-    /// Whether replay would bring a file back on its own, and not only with its whole directory.
+    /// Whether the file was created later than its directory. Replay would then recreate the file
+    /// even if it did not recreate the directory.
     pub(super) fn is_younger_than_its_dir(&self, path: &Path) -> bool {
         self.is_young(path) && self.created(path) != path.parent().and_then(|dir| self.created(dir))
     }
 
-    /// The young directories at and above `path` that were each created as a whole.
+    /// Returns the roots of the newly created trees that contain `path`, if the trees are durable
+    /// only through the journal.
     pub(super) fn young_roots<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
         let is_young_root = |live: &LivePath| live.is_root && live.created.is_some();
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
@@ -190,7 +192,8 @@ impl LivePaths {
         below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }
 
-    /// The paths that still need their records if those in `unsynced` could not be synced.
+    /// Returns the paths whose records must be kept because the paths in `unsynced` could not be
+    /// synced.
     pub(super) fn relying_on<'a>(&self, unsynced: impl Iterator<Item = &'a PathBuf>) -> Subtrees {
         let mut relying: Vec<&PathBuf> = Vec::new();
         for failed in unsynced {
@@ -201,7 +204,8 @@ impl LivePaths {
             let changed = named.chain(below(&self.removed, failed).map(|(path, _)| path));
             relying.extend(changed.filter(|path| path.parent() == Some(failed)));
         }
-        // No part of a creation can be forgotten before the whole.
+        // Replay recreates a new directory tree from its records alone, so the records of the whole
+        // tree must be kept together.
         relying.into_iter().map(|it| self.young_roots(it).last().unwrap_or(it).to_owned()).collect()
     }
 

@@ -3,8 +3,8 @@
 //!
 //! A change is written to its own file, unsynced, and to the journal, which is synced. A Go server
 //! therefore finds everything after a kill or a stop. After a power loss, [`Journal::recover`]
-//! restores what the files lack. Records hold the bytes of the files, so those of an encrypted
-//! store are encrypted.
+//! restores what the files lack. Records hold the bytes exactly as they are in the files, so the
+//! records of an encrypted store are encrypted too.
 //!
 //! A **checkpoint** begins a new segment, syncs all files for which the old segments have records,
 //! and removes the old segments. To **settle** a path is to do the same for that path alone: its
@@ -48,15 +48,16 @@ use self::writer::Writer;
 use super::mounts::sync_mounts;
 use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
 
-/// The maximum size of a job that goes through the journal. A larger job is not worth writing
-/// twice.
+/// The maximum size of a job that goes through the journal. For a larger job, writing the data
+/// twice costs more than the shared sync saves.
 pub const MAX_JOB_BYTES: u64 = 128 << 10;
 /// The maximum number of [refill](super::DiskJob::mark_refill) bytes that are durable only through
 /// the journal. The refills' own files stay unsynced until a checkpoint, which writes them in one
 /// burst.
 pub const MAX_JOURNALED_REFILL_BYTES: u64 = 2 << 20;
 /// One refill may use at most the unused part of [`MAX_JOURNALED_REFILL_BYTES`], divided by this
-/// value. The space therefore goes to small refills, of which a restart has thousands.
+/// value. The limit reserves the space for small refills, because a restart causes thousands of
+/// small refills.
 const REFILL_SHARES: u64 = 64;
 /// The segment length and the number of live paths at which a checkpoint becomes urgent.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
@@ -126,7 +127,7 @@ pub struct Journal {
     checkpoint_bytes: AtomicU64,
     /// The bytes of refills that no completed checkpoint has covered.
     refill_bytes: AtomicU64,
-    /// See [`ReplayReport::unrestored`]. Unset if everything was restored.
+    /// The paths of [`ReplayReport::unrestored`]. Not set if replay has restored all paths.
     unrestored: OnceLock<Subtrees>,
 }
 
@@ -160,12 +161,13 @@ impl Journal {
     }
 
     /// Replays the journal of an earlier process, makes the whole store directory durable, and
-    /// removes the old journal. If the old journal is corrupt, `on_damage` must first durably
-    /// record that fact wherever it matters, and the journal is then set aside. Call this before
+    /// removes the old journal. If the old journal is corrupt, `on_damage` is called and must
+    /// durably record that data may have been lost. The journal is then set aside. Call this before
     /// anything reads the directory.
     ///
     /// # Errors
-    /// The journal cannot be read, or the disk is full or fails. The journal stays for another try.
+    /// The journal cannot be read, or the disk is full or fails. The old journal is kept, so that
+    /// the recovery can be repeated.
     pub fn recover(&self, on_damage: impl FnOnce() -> io::Result<()>) -> io::Result<ReplayReport> {
         let was_stale = self.directory.adopt_old()?;
         let segments = self.directory.list()?;
@@ -270,7 +272,8 @@ impl Journal {
         let is_open = self.is_open.load(Ordering::Relaxed);
         let next = is_open.then(|| self.directory.create_segment().ok());
 
-        // The commits that have counted these bytes end before the epoch does.
+        // Every commit that has added to this count finishes before the epoch ends, so this
+        // checkpoint covers the counted bytes.
         let refill_bytes = self.refill_bytes.load(Ordering::Relaxed);
         let no_voiding = (attempt == Attempt::Repair).then(|| self.voiding.write());
         let mut unsynced = UnsyncedPaths::default();
@@ -367,13 +370,14 @@ impl Journal {
     }
 
     fn raise_need(&self, need: CheckpointNeed) {
-        // All shards read this in every pass, so it is written only when it changes.
+        // All shards read `need` in every pass, so the value is written only when it changes.
         if self.need.load(Ordering::Relaxed) < need as u8 {
             self.need.fetch_max(need as u8, Ordering::Relaxed);
         }
     }
 
-    /// Begins a commit; `None` if jobs have to sync their own files for now.
+    /// Begins a commit. Returns `None` if the journal is currently unavailable, in which case jobs
+    /// sync their own files.
     pub(super) fn begin(&self) -> Option<Commit<'_>> {
         let epoch = self.epoch.read();
         let Some(len) = self.writer.len() else {
@@ -548,12 +552,13 @@ impl Journal {
     fn sync_file(&self, path: &Path) -> io::Result<()> {
         let file = self.disk.open(path, OpenMode::Read)?;
         if let Err(error) = file.sync_data() {
-            // Without a length, any byte may be lost.
+            // If the file's length is unknown, assume that any byte may be lost.
             let len = file.len().unwrap_or(u64::MAX);
             self.live().failures.add_suspect(path, len);
             return Err(error);
         }
-        // The operating system reports an error once, perhaps to another thread.
+        // The operating system reports a write error only once, and another thread may have
+        // received the error.
         if self.live().failures.is_suspect(path) { Err(earlier_failure()) } else { Ok(()) }
     }
 

@@ -1,5 +1,5 @@
-//! The names of the files that are open for writing. Records name their files by path, so the
-//! journal has to know where an open file is now.
+//! The names of the files that are open for writing. Records identify their files by path, so the
+//! journal must know the current path of an open file after a rename.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

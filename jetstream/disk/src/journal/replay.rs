@@ -28,7 +28,7 @@ pub struct ReplayReport {
     pub unrestored: Vec<(PathBuf, String)>,
 }
 
-/// A record, with the appends that continue it.
+/// A record, merged with the appends that directly follow its data.
 pub(super) struct Change {
     kind: Kind,
     offset: u64,
@@ -60,8 +60,8 @@ pub(super) fn replay(
         }
     }
 
-    // A resource shortage is not specific to one path, and a corrupt journal cannot be kept
-    // partially.
+    // A shortage of resources affects all paths, so it fails the whole replay. So does any error if
+    // the journal is corrupt, because a corrupt journal cannot be kept for only some paths.
     let is_damaged = !contents.is_intact || replay.has_mismatch;
     let fatal = errors.iter().find(|(_, it)| is_damaged || is_full(it) || is_exhausted(it));
     if let Some((path, error)) = fatal {
@@ -89,7 +89,7 @@ pub(super) fn rewrite(disk: &dyn Disk, path: &Path, changes: &[Change]) -> io::R
     Ok(end)
 }
 
-/// Removes the records that are void, and those that void them.
+/// Removes the invalidated records, and the `Forget` and `ForgetOne` records that invalidate them.
 pub(super) fn retain_in_force(records: &mut Vec<Record>) {
     let voids = |it: &mut Record| matches!(it.kind, Kind::Forget | Kind::ForgetOne);
     let voiding: Vec<Record> = records.extract_if(.., voids).collect();

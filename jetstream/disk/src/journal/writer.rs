@@ -43,7 +43,8 @@ impl Segment {
         }
         if end > self.file_len {
             // A power loss frees the space of unsynced writes, and other writers may take that
-            // space before the replay. So a segment reserves its own length again after its end.
+            // space before the replay. A segment therefore reserves as much space after its end as
+            // it occupies, and replay releases that space.
             let with_replay = 2 * (self.len + frame.len() as u64);
             let from = 2 * self.file_len;
             self.file.reserve(from, with_replay - from)?;
@@ -75,7 +76,7 @@ struct State {
     is_writing: bool,
     /// The number of bytes submitted to the segment.
     len: u64,
-    /// The records of the frame after `begun`.
+    /// The records that wait for the next frame, whose number is `begun + 1`.
     pending: Vec<u8>,
     begun: u64,
     synced: u64,

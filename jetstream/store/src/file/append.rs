@@ -45,8 +45,9 @@ impl FileStore {
         }
 
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
-            // Recovery or expiry has removed these messages, and storing this message may make room
-            // for them again.
+            // Recovery or expiry has removed messages without writing tombstones. Storing this
+            // message may free room under the limits, and the next recovery would then keep those
+            // messages.
             self.append_tombstones_of_displaced(None)?;
         }
         // If the caller supplies the sequence, the timestamp comes from an origin or a backup. Such
@@ -168,8 +169,9 @@ impl FileStore {
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
         if self.index.repeats_tail(&self.blocks, &record) {
-            // The index would look up to date, and recovery would miss the records between the two
-            // copies.
+            // The index file names an identical tombstone as the block's last record. If the index
+            // file stayed, it would look up to date, and recovery would miss the records between
+            // the two tombstones.
             self.drop_index_file()?;
             self.sync_names()?;
         }

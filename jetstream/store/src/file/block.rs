@@ -1,9 +1,10 @@
 //! A message block in memory: its accounting, and its bytes while they are loaded.
 //!
-//! The accounting ([`Block`]) is always in memory. The bytes ([`LoadedRecords`]) are in memory for the
-//! block being written and for recently read blocks; readers get slices of these bytes. The bytes
-//! are held as segments, and no record spans two segments. The newest records of the block being
-//! written are in a tail buffer, which is not shared yet and becomes a segment when it is flushed.
+//! The accounting ([`Block`]) is always in memory. The bytes ([`LoadedRecords`]) are in memory for
+//! the block being written and for recently read blocks; readers get slices of these bytes. The
+//! bytes are held as segments, and no record spans two segments. The newest records of the block
+//! being written are in a tail buffer, which is not shared yet and becomes a segment when it is
+//! flushed.
 //!
 //! Invariants: a sequence is live in a block when it lies in `first..=last` and is not in
 //! `deleted`; `messages` counts them. An empty block has `first = last + 1`. Live sequences of
@@ -45,7 +46,7 @@ const NO_RECORD: u32 = u32::MAX;
 /// The maximum number of sequences that a block may span. The value is far beyond what writers
 /// produce, and bounds the memory that a corrupt or malicious file can make the store allocate.
 pub(super) const MAX_SPAN: u64 = 1 << 24;
-/// Scanning this many sketches costs as much as checking one record.
+/// Scanning this many sketches takes as long as checking the subject of one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
 /// The capacity of a tail buffer. A larger record gets its own buffer. The capacity exceeds the
 /// flush threshold by one ordinary record, so that a flush needs only one write.
@@ -400,7 +401,8 @@ impl Block {
         }
     }
 
-    /// Adds a skip of all sequences up to `last`, which was just appended, to the block's accounting.
+    /// Adds a skip of all sequences up to `last`, which was just appended, to the block's
+    /// accounting.
     pub(super) fn count_skip(&mut self, last: Mark) {
         self.file_first = self.file_first.min(last.seq);
         if self.is_empty() {

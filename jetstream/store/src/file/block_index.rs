@@ -92,8 +92,8 @@ pub(super) struct EncodedIndex {
 }
 
 impl EncodedIndex {
-    /// Indexes a block whose file has `file_len` bytes. `sequences` has the sequence of each message
-    /// in `groups`.
+    /// Indexes a block whose file has `file_len` bytes. `sequences` has the sequence of each
+    /// message in `groups`.
     pub(super) fn new(
         block: &Block,
         file_len: u64,

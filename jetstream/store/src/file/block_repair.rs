@@ -58,8 +58,8 @@ impl FileStore {
 }
 
 impl BlockRepair<'_> {
-    /// Scans a block, and repairs or re-encrypts its file if necessary. Returns `None` if the block is
-    /// unusable and was set aside. `before` is the last message of the earlier blocks.
+    /// Scans a block, and repairs or re-encrypts its file if necessary. Returns `None` if the block
+    /// is unusable and was set aside. `before` is the last message of the earlier blocks.
     pub(super) fn recover_block(
         &mut self,
         number: u32,
@@ -332,8 +332,8 @@ impl BlockRepair<'_> {
         Ok(())
     }
 
-    /// Keeps a block's file as `.bad` too, before a rewrite drops valid records. Returns whether
-    /// that copy exists.
+    /// Creates a hard link with the suffix `.bad` to a block's file, before a rewrite drops valid
+    /// records. Returns whether the link was created.
     fn keep_copy(&mut self, number: u32, reason: &str) -> bool {
         let paths = [self.files.paths().block(number), self.files.paths().block_key(number)];
         let kept = paths.iter().try_for_each(|path| {

@@ -38,8 +38,8 @@ impl Findings {
     /// Records `bytes` bytes of corruption between the valid sequences `before` and `after`.
     pub(super) fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
         let count = after.saturating_sub(before).saturating_sub(1);
-        // If more sequences are missing than records fit in the damaged bytes, the gap existed
-        // before.
+        // If more sequences are missing than records would fit into the corrupt bytes, the gap
+        // existed before the corruption.
         if count > 0 && count <= bytes / EMPTY_RECORD_LEN as u64 {
             self.lost_ranges.push((before + 1, after - 1));
         }
@@ -71,8 +71,8 @@ pub(super) struct BlockScan<'a> {
     /// Where `data` begins in the block.
     data_start: usize,
     pub block: Block,
-    /// The marks for a summary. The block does not get the marks, because recovery may still
-    /// rewrite the block's file.
+    /// The record offsets for the block's summary. They are not stored in the block, because
+    /// recovery may still rewrite the block's file.
     pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,

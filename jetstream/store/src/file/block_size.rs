@@ -42,7 +42,8 @@ impl BlockSize {
         self.bytes = size.clamp(MIN_BLOCK_SIZE, MAX_ADAPTED_BLOCK_SIZE);
     }
 
-    /// Whether the last block has grown for traffic that has ended, or in an earlier process.
+    /// Whether the last block is larger than the stream needs, because a burst of traffic has ended
+    /// or the block was written before a restart.
     pub(super) fn has_oversized_block(&self, blocks: &BlockList, now: i64) -> bool {
         let Some((last, filled_at)) = blocks.back().zip(self.filled_at) else { return false };
         let is_quiet = now.abs_diff(filled_at) >= QUIET_NANOS;

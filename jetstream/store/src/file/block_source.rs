@@ -1,4 +1,5 @@
-//! Read-only access to the files of a store's blocks: their keys, their summaries and their records.
+//! Read-only access to the files of a store's blocks: their keys, their summaries and their
+//! records.
 
 use std::io;
 use std::ops::RangeInclusive;

@@ -5,11 +5,12 @@
 //! charges them to the server's [`MemoryBudget`].
 //!
 //! The operating system's page cache has every written byte, so a store keeps few blocks even if
-//! the budget has room. A store keeps more blocks only while readers reload evicted blocks.
+//! the budget has room. A store raises its target size, the *wanted size*, only while readers have
+//! to reload blocks that were evicted.
 //!
 //! Invariants:
-//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`] times
-//!   the configured size, and within the budget.
+//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`]
+//!   times the configured size, and within the budget.
 //! * After [`BlockCache::shrink`], the loaded blocks are within the wanted size, or only the last
 //!   block and the block in use are loaded.
 //! * Unwritten bytes are never evicted, and an unsynced file is never closed.
@@ -27,7 +28,8 @@ use crate::memory_budget::{MemoryBudget, Purpose};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
 
-/// A stream may stay fully loaded if this many streams of its size fit into the budget.
+/// A stream may stay fully loaded if the stream is no larger than the memory budget divided by this
+/// number.
 pub(super) const WHOLE_STREAMS: u64 = 4;
 /// The size of the largest stream that stays fully loaded without proof that readers need it.
 pub(super) const MAX_WHOLE_BYTES: usize = 64 << 20;
@@ -84,7 +86,7 @@ struct Activity {
     /// When a round last found the store used.
     used_at: i64,
     is_idle: bool,
-    /// A round has ranked the store, and has yet to make the store release memory.
+    /// An eviction round has ranked the store, but has not yet asked the store to release memory.
     is_in_round: bool,
     /// The number of rounds that had begun when a reader last had to load a block.
     missed_in_round: u64,
@@ -323,8 +325,8 @@ impl BlockCache {
         self.budget.allowance(self.charges.total(), self.budget.goal_of_round())
     }
 
-    /// Frees memory until `allowance` bytes are left: spare buffers, closed blocks, the written part
-    /// of the last block, and then read windows. The block at position `keep` stays.
+    /// Frees memory until `allowance` bytes are left: spare buffers, closed blocks, the written
+    /// part of the last block, and then read windows. The block at position `keep` stays.
     fn release(
         &mut self,
         blocks: &mut VecDeque<Block>,
@@ -349,7 +351,8 @@ impl BlockCache {
             self.spare.clear();
         }
 
-        // The reader of the spared block does not need the windows of other readers.
+        // The block at `keep` stays loaded. Its size is not deducted from the read windows, which
+        // belong to other readers.
         let spared = keep.and_then(|keep| blocks.get(keep)).map_or(0, Block::loaded_bytes);
         let excess = excess.saturating_sub(spared);
         self.windows.shrink_to(self.windows.memory().saturating_sub(excess));
@@ -492,7 +495,8 @@ impl FileStore {
     pub(super) fn release_for_round(&mut self) {
         self.cold().release_directories();
         self.cache.count(&self.blocks);
-        // In a round, the reader that a block was loaded for may not have had its turn yet.
+        // An eviction round spares the block that was loaded last, because its reader may not have
+        // read the block yet.
         let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
         let missed = self.cache.activity.missed_block.take();
         // A RAFT log is read only when a member catches up.

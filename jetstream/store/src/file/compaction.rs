@@ -1,4 +1,5 @@
-//! Rewriting blocks without their dead records, as the `reclaimer` decides.
+//! Rewriting blocks without the records of removed messages. The `reclaimer` module decides which
+//! blocks are rewritten.
 //!
 //! A rewrite discards the evidence of why messages were removed. Two things must therefore be
 //! durable first: the messages that displaced the block's dead records, and the removal of the
@@ -18,7 +19,7 @@ const BYTES_PER_TICK: u64 = 32 << 20;
 const MIN_BYTES_PER_BLOCK: u64 = 1 << 20;
 
 impl FileStore {
-    /// Continues the requested pass, if that is due.
+    /// Continues the requested compaction pass, if the pass is due.
     pub(super) fn reclaim(&mut self, now: i64) -> StoreResult<()> {
         let Some((_, scope)) = self.reclaimer.next_pass(now).filter(|(due, _)| *due <= now) else {
             return Ok(());
@@ -146,7 +147,7 @@ impl FileStore {
         Ok(kept)
     }
 
-    /// Replaces a block's file with what [`FileStore::read_kept`] has just returned.
+    /// Replaces a block's file with the records that [`FileStore::read_kept`] has just returned.
     fn write_kept(&mut self, position: usize, kept: KeptRecords) -> StoreResult<()> {
         // The index file may list messages that the new file lacks, which would look like a loss.
         self.drop_index_file()?;

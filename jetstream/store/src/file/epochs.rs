@@ -68,7 +68,8 @@ impl EpochFile {
         self.is_changed
     }
 
-    /// Records that a Go server has used the store, so that [`EpochFile::recover`] does not trust the file.
+    /// Records that a Go server has used the store, so that [`EpochFile::recover`] does not trust
+    /// the file.
     pub(super) fn mark_outdated(&mut self) {
         self.is_outdated = true;
     }

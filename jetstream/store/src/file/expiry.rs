@@ -35,8 +35,8 @@ const PROPOSAL_INTERVAL: i64 = 2_000_000_000;
 /// follows immediately and handles the rest.
 const MAX_PER_PASS: usize = 10_000;
 
-/// A longer `sched.db` is written only with the index file, because writing it would cost more than the
-/// block that is removed.
+/// A longer `sched.db` is written only with the index file, because writing it would cost more than
+/// the block that is removed.
 const MAX_SAVED_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy)]
@@ -361,8 +361,8 @@ impl FileStore {
     }
 
     /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the
-    /// next one expires, and whether any proposal is outstanding. `left` is the remaining budget of
-    /// messages, and is decremented.
+    /// next message expires, and whether any proposal is outstanding. `left` is the remaining
+    /// budget of messages, and is decremented.
     fn expire_by_age(
         &mut self,
         now: Timestamp,
@@ -399,8 +399,9 @@ impl FileStore {
                 return Ok((Some(age_left), waiting));
             }
             if ttl == MessageTtl::Never {
-                // Only progress counts against the budget. Otherwise every pass could end at the
-                // same place.
+                // A message that never expires counts against the budget only if the cursor moves
+                // past the message. Otherwise every pass could use up its budget on the same
+                // messages.
                 if is_at_cursor {
                     self.expiry.age_cursor = start;
                     *left -= 1;
@@ -492,7 +493,7 @@ impl FileStore {
     /// Removes the messages up to `last` whose time to live ends by `until`.
     pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) -> StoreResult<()> {
         self.removable()?;
-        // This server may not know yet that the stream allows TTLs.
+        // This replica may not have applied the configuration that allows TTLs yet.
         self.track_ttls()?;
         let mut due: Vec<(u64, Timestamp)> =
             self.expiry.ttls.iter().flat_map(|wheel| wheel.expired(until)).collect();
@@ -525,7 +526,7 @@ impl FileStore {
         self.expire_by_age(now, &mut { usize::MAX }).map(drop)
     }
 
-    /// The age and time-to-live pass.
+    /// Runs one expiry pass, for `max_age` and for per-message TTLs.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
         self.expiry.forget_proposals_of_absent(&self.blocks);
@@ -615,7 +616,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Reads the times to live of all messages from `from` on.
+    /// Adds the TTLs of all messages from the sequence `from` on to the timer wheel.
     pub(super) fn rescan_ttls(&mut self, from: u64) -> StoreResult<()> {
         let mut found = Vec::new();
         self.scan_headers(

@@ -26,8 +26,8 @@ use crate::error::{StoreError, StoreResult};
 use jetstream_api::config::StoreCompression;
 use jetstream_disk::{Disk, OpenMode};
 
-/// With ample free space, the number of bytes that may be stored, and of nanoseconds that may pass,
-/// before the free space is checked again.
+/// While the disk has ample free space, the store checks the free space again after this many bytes
+/// or nanoseconds.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
 /// With less free space than this, the first record of a new block may not fit on the disk.
@@ -94,7 +94,7 @@ impl FileStore {
     }
 
     /// Returns whether finding space for a message may need to unlink blocks, or to flush before
-    /// starting a new block. After a sync, neither is needed.
+    /// starting a new block. Neither step is needed directly after a sync.
     #[inline]
     pub(super) fn finds_room_slowly(&self, len: u64) -> bool {
         let flushes =
@@ -291,8 +291,8 @@ impl FileStore {
         self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
     }
 
-    /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for
-    /// `to_preserve`.
+    /// Implements [`FileStore::erase_records`] for one block. If `to_preserve` is set, the first
+    /// erased record is overwritten with a tombstone for that sequence.
     fn erase_in_block(
         &mut self,
         position: usize,

@@ -380,7 +380,8 @@ impl IndexFile {
             index.last_checksum = last.last_checksum;
         }
 
-        // The last block records the stream's last sequence, whatever its own records say.
+        // The index must list the stream's last sequence for an empty last block, even if the block
+        // has no record of that sequence.
         if let Some(last) = index.blocks.last_mut()
             && last.last_seq < totals.last.seq
             && last.messages() == 0

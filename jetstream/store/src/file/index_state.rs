@@ -67,8 +67,8 @@ impl IndexState {
         self.tails.drain(..replaced.min(self.tails.len()));
     }
 
-    /// Whether a record is identical to the one that marks the end of the last block in an index
-    /// file. Only tombstones can be written twice.
+    /// Whether `record` is identical to the record that an index file names as the end of the last
+    /// block. Only tombstones can be written twice.
     pub(super) fn repeats_tail(&self, blocks: &BlockList, record: &NewRecord<'_>) -> bool {
         if self.tails.is_empty() {
             return false;

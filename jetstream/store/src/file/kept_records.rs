@@ -18,8 +18,8 @@ pub(super) struct KeptRecords {
 }
 
 impl KeptRecords {
-    /// Selects the records to keep from `content`, the records of the block at `position`. `last` is
-    /// the stream's last sequence with its timestamp.
+    /// Selects the records to keep from `content`, the records of the block at `position`. `last`
+    /// is the stream's last sequence with its timestamp.
     pub(super) fn select(
         blocks: &BlockList,
         reclaimer: &Reclaimer,

@@ -97,7 +97,7 @@ impl FileStore {
 
             for (subject, seq) in self.lasts_in_block(position, max, &mut unresolved)? {
                 sequences.push(seq);
-                // Otherwise the subject may have a later message.
+                // Cache the sequence only if the subject cannot have a later message above `max`.
                 if let Some(info) = self.subjects.find_mut(&subject)
                     && (max == self.totals.last.seq || (is_whole && info.last_block == index))
                 {
@@ -225,8 +225,8 @@ impl UnresolvedSubjects {
         Some(subject)
     }
 
-    /// Resolves subjects with the index of a block that is not loaded. Returns `None` if the block has
-    /// no usable index, or if another way is cheaper.
+    /// Resolves subjects with the index of a block that is not loaded. Returns `None` if the block
+    /// has no usable index, or if another way is cheaper.
     fn look_up_in_index(
         &mut self,
         cold: &mut ColdReader<'_>,

@@ -23,17 +23,20 @@ use jetstream_api::config::DiscardPolicy;
 /// scan.
 const MAX_REMOVED_SINGLY: u64 = 1_000;
 
-/// Whether displaced messages get their tombstones at once.
+/// Decides whether the messages that a limit displaces get their tombstones immediately.
 ///
-/// They do until `max_spare` have been written without a requested removal. A stream that only
-/// stores therefore soon writes none, and a removal syncs only after that many displacements.
+/// Displaced messages get their tombstones immediately until `max_spare` such tombstones have been
+/// written since the last requested removal. A stream without requested removals therefore soon
+/// stops writing tombstones, and a requested removal needs a sync only after that many
+/// displacements.
 #[derive(Debug)]
 pub(super) struct Displacements {
     /// See [`FileStoreOptions::max_spare_tombstones`](super::FileStoreOptions).
     pub max_spare: u64,
     /// How many more displaced messages get their tombstones at once.
     spare_left: u64,
-    /// After a crash, only the limits would remove some displaced message again.
+    /// A displaced message has no tombstone. After a crash, recovery removes that message only by
+    /// enforcing the limits again.
     pub has_unrecorded: bool,
 }
 
@@ -93,9 +96,9 @@ impl FileStore {
         (messages > 0 || bytes > 0) && per_subject > 0
     }
 
-    /// Writes tombstones for the messages that the last message has displaced, if they are required
-    /// or spare a later removal its syncs. `had_unrecorded` is [`Displacements::has_unrecorded`]
-    /// before that message.
+    /// Writes tombstones for the messages that the last message has displaced, if the tombstones
+    /// are required or let a later removal avoid its syncs. `had_unrecorded` is
+    /// [`Displacements::has_unrecorded`] before that message.
     pub(super) fn record_displacements(&mut self, had_unrecorded: bool) -> StoreResult<()> {
         if self.records_displacements() || (!had_unrecorded && self.takes_spare_tombstones()) {
             let time = self.syncs.depend_on_last_message(&self.lost, &self.totals);

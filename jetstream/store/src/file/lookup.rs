@@ -342,7 +342,8 @@ impl FileStore {
         Ok(Stop::End)
     }
 
-    /// Whether a search would read a whole block that a walk of the subject tree may rule out.
+    /// Whether searching a block requires reading the whole block. In that case the search first
+    /// checks whether the subject tree rules the block out.
     #[inline]
     fn is_costly_to_search(&self, block: &Block) -> bool {
         !block.is_loaded()
@@ -713,8 +714,9 @@ pub(super) fn visit_matches(
     });
 }
 
-/// Returns the first match in a loaded block at or after `start`. Scans the records in order. If the
-/// block has few subjects, the index takes over once the scan has cost as much as the index would.
+/// Returns the first match in a loaded block at or after `start`. Scans the records in order. If
+/// the block has few subjects, the index takes over once the scan has cost as much as the index
+/// would.
 fn next_in_block(
     block: &mut Block,
     filter: &SubjectFilter,

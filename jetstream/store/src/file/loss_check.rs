@@ -32,9 +32,9 @@ impl FileStore {
 }
 
 impl LossCheck<'_> {
-    /// Adds to `findings` the messages that the `prior` index file lists but the blocks lack. `numbers`
-    /// are the numbers of the block files. Messages after the last recovered sequence count as lost
-    /// only if `includes_end` is set.
+    /// Adds to `findings` the messages that the `prior` index file lists but the blocks lack.
+    /// `numbers` are the numbers of the block files. Messages after the last recovered sequence
+    /// count as lost only if `includes_end` is set.
     pub(super) fn compare_with_index(
         &self,
         prior: &IndexFile,
@@ -106,7 +106,9 @@ impl LossCheck<'_> {
             .min(average(prior.bytes, prior.messages));
         let is_nearly_full = deleted == 0
             && reaches(self.totals.bytes + usual_len.saturating_sub(1), config.max_bytes);
-        // These removals leave no evidence. A replica need not guess, because it asks its peers.
+        // These kinds of removal leave no evidence in the files, so an unreplicated store assumes
+        // that they explain a missing block. A replica reports the block as lost, and asks its
+        // peers.
         let may_be_consumed = config.num_replicas <= 1
             && (is_nearly_full
                 || config.max_msgs_per_subject > 0
@@ -122,7 +124,7 @@ impl LossCheck<'_> {
     }
 
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
-    /// index proves nothing, because the Go server compacts blocks without removing the index.
+    /// index is ignored, because the Go server compacts blocks without removing the index.
     fn find_shortened(&self, prior: &IndexFile, findings: &mut Findings) {
         let end = self.blocks.back().map(|block| (block.index, block.last_checksum));
         if end != Some((prior.last_block, prior.last_checksum)) {

@@ -1,5 +1,5 @@
-//! The record of the messages that a store has lost to corruption, and `lost.db`, in which a replica
-//! saves their sequences. The `repair` module writes the messages back.
+//! The record of the messages that a store has lost to corruption, and `lost.db`, in which a
+//! replica saves their sequences. The `repair` module writes the messages back.
 
 use std::collections::BTreeSet;
 
@@ -151,8 +151,8 @@ impl LostMessages {
         Ok(())
     }
 
-    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes
-    /// them from deleted ones.
+    /// Writes the lost sequences of a replica to `lost.db`. Once the index file lists these
+    /// sequences as absent, only `lost.db` distinguishes lost messages from deleted messages.
     pub(super) fn save(&self, files: &StoreFiles, effects: &mut Effects) {
         if !self.expects_repair {
             return;

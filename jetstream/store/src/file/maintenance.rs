@@ -155,8 +155,9 @@ impl Maintenance {
         }
     }
 
-    /// Removes any copy of a message from the journal. All messages must be durable. This takes a
-    /// checkpoint of the whole server, which then also serves the other messages stored so far.
+    /// Removes any copy of a message from the journal. All messages must be durable. This requires
+    /// a checkpoint of the server's whole journal, which also removes the copies of all other
+    /// messages stored so far.
     pub(super) fn scrub_journal(
         &mut self,
         files: &StoreFiles,
@@ -320,7 +321,8 @@ impl FileStore {
             || deletes > MAX_OPTIONAL_ENTRIES
             || displaced > MAX_BURIED
         {
-            // Opening after a crash reads the blocks instead, which costs time, not data.
+            // Without an index file, recovery after a crash reads the blocks. Recovery is then
+            // slower, but loses no data.
             return if self.syncs.has_dropped() { self.sync_now().map(drop) } else { Ok(()) };
         }
         self.write_index()

@@ -168,7 +168,7 @@ pub use self::raft_log::SuspendedLog;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
-/// How long a loaded block stays without being read.
+/// How long a loaded block stays in memory after its last use.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// The default for `summaries_from`. A stream with fewer blocks is quick to read, and its blocks
 /// are usually removed soon.
@@ -192,7 +192,7 @@ pub struct FileStoreOptions {
     /// The budget for loaded blocks, buffers, read windows and indexes. By default the store has a
     /// budget of its own.
     pub memory: MemoryBudget,
-    /// How long a loaded block stays without being read.
+    /// How long a loaded block stays in memory after its last use.
     pub cache_expire: Duration,
     /// The settings for encryption at rest, or `None` for unencrypted files.
     pub encryption: Option<EncryptionConfig>,
@@ -205,8 +205,9 @@ pub struct FileStoreOptions {
     /// Closed blocks get summaries while the store has at least this many blocks. Recovery need not
     /// scan a block that has a summary.
     pub summaries_from: usize,
-    /// How many tombstones the store writes only to spare a removal its syncs: for displaced
-    /// messages after each requested removal, or for the messages of a purge.
+    /// The maximum number of optional tombstones, which the store writes so that a removal needs no
+    /// sync. The limit applies to the messages that limits displace after each requested removal,
+    /// and to the messages of one purge.
     pub max_spare_tombstones: u64,
     /// How many directories above `dir` may exist without being durable. The first sync makes these
     /// directories durable.
@@ -267,7 +268,7 @@ impl FileStoreOptions {
     }
 }
 
-/// What the stream-wide index knows of a subject.
+/// The entry of a subject in the stream-wide subject tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SubjectInfo {
     total: u64,
@@ -279,7 +280,7 @@ struct SubjectInfo {
     last: u64,
 }
 
-/// The file store of one stream. The module doc gives its durability rules.
+/// The file store of one stream. The module documentation gives its durability rules.
 pub struct FileStore {
     files: StoreFiles,
     config: StreamConfig,
@@ -580,7 +581,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Time of a block's first message, looked up when it is not known.
+    /// Looks up the timestamp of a block's first message, if the timestamp is not known.
     fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
         let Some(block) = self.blocks.get(position) else { return Ok(()) };
         if block.is_empty() || block.first.timestamp != 0 {

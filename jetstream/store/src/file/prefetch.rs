@@ -105,8 +105,9 @@ impl FileStore {
     }
 
     /// Prepares the removal of a message from a compressed block, which cannot be read in pieces.
-    /// The block's table serves all its removals. Without a table, a window serves the next ones,
-    /// even if the block is evicted.
+    /// If the block has a message table, the table is loaded and serves all removals from the
+    /// block. Otherwise a read window is kept, which serves the next removals even if the block is
+    /// evicted.
     pub(super) fn unpack_for_removal(&mut self, position: usize, seq: u64) -> StoreResult<()> {
         let block = &mut self.blocks[position];
         if !block.packed {

@@ -305,11 +305,12 @@ impl FileStore {
         Ok(messages)
     }
 
-    /// Chooses how a purge removes up to `count` messages. A purge that keeps the newest messages,
-    /// as a rollup does, must not outlast them in a power loss.
+    /// Chooses how a purge removes up to `count` messages. If a purge keeps the newest messages, as
+    /// a rollup does, a power loss that loses those messages must also undo the purge.
     fn removal_for(&mut self, request: &PurgeRequest, count: u64) -> Removal {
         let keeps_newest = request.keep > 0 || request.below.get() == self.totals.last.seq;
-        // On a full disk, only a tombstone that depends on nothing can be replaced by an erasure.
+        // On a full disk, the store erases records in place instead of writing their tombstones.
+        // That is not possible for dependent tombstones.
         if !keeps_newest || !self.room.is_ample() || self.failed.is_some() {
             return Removal::Request;
         }
@@ -320,17 +321,19 @@ impl FileStore {
         Removal::Request
     }
 
-    /// Syncs the newest messages of a stream at its limits, before a purge that keeps them and has
-    /// too many tombstones for the last block, where they could depend on those messages.
+    /// Syncs the newest messages of a stream at its limits, before a large purge that keeps those
+    /// messages. A dependent tombstone must be in the same block as its message, and a large purge
+    /// has too many tombstones for one block.
     fn sync_displacing(&mut self) {
         if self.syncs.has_unsynced_displacement() {
-            // The store remembers any error. Continue, because the purge may free the missing space.
+            // The store remembers any error. Continue, because the purge may free the missing
+            // space.
             let _ = self.sync_now();
         }
     }
 
-    /// Does the searches of a purge of few messages of one subject, and makes a quick read give up
-    /// for any other purge.
+    /// Runs the searches of a purge in advance, if the purge removes only a few messages of one
+    /// subject. For any other purge, a quick read gives up.
     pub(super) fn search_for_purge(&mut self, request: &PurgeRequest) -> StoreResult<()> {
         let filter = &request.filter;
         if !matches!(filter, SubjectFilter::Literal(_)) {
@@ -628,7 +631,8 @@ impl FileStore {
         let absent = self.blocks.position_of(seq).is_none();
 
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
-        // Tombstones below the cut are kept; those above it only until their records are gone.
+        // Tombstones for sequences below the cut are kept permanently. Tombstones for sequences
+        // above the cut are kept only until their messages are removed from the files.
         let (mut kept, above) =
             self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
         if absent {
@@ -661,7 +665,8 @@ impl FileStore {
         }
         synced?;
 
-        // Other messages may get these sequences, and must not inherit a time to live or a schedule.
+        // Other messages may get these sequences, and must not inherit a time to live or a
+        // schedule.
         if let Some(wheel) = &mut self.expiry.ttls {
             wheel.truncate(seq);
         }
@@ -826,8 +831,8 @@ impl FileStore {
         Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
     }
 
-    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those
-    /// for `seq`, the sequence of the cut.
+    /// Returns the tombstones of the blocks from `position` on that earlier blocks may still need.
+    /// Omits the tombstones for `seq`, the sequence at which the store is truncated.
     fn tombstones_behind(&mut self, position: usize, seq: u64) -> StoreResult<Vec<(u64, i64)>> {
         let mut kept = Vec::new();
         for at in position..self.blocks.len() {

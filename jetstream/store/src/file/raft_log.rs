@@ -69,13 +69,14 @@ impl FileStore {
         store.blocks.push_back(block);
         store.index.mark_stale();
 
-        // With nothing to write, this only records how far the store is durable.
+        // Nothing needs to be written, so this call only sets the last durable sequence.
         store.sync_now()?;
         Ok(store)
     }
 
-    /// Returns how far towards `sequence` [`compact`](crate::Store::compact) can advance by
-    /// removing only whole files, without writing tombstones or rewriting a block.
+    /// Returns the highest sequence, at most `sequence`, to which
+    /// [`compact`](crate::Store::compact) can compact the log by removing only whole files, without
+    /// writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
         let block = self.blocks.get(self.blocks.position_at_or_after(seq));

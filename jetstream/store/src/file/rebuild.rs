@@ -30,8 +30,9 @@ const MAX_TRAILING_GAP: u64 = 64 << 10;
 const AHEAD: usize = 4;
 
 impl FileStore {
-    /// Reads every block or its summary, on the threads of `parallel_for`. Returns the blocks
-    /// for [`FileStore::discard_unused_summaries`]. `entries` lists the message directory.
+    /// Reads every block or its summary, on the threads of `parallel_for`. Returns the numbers of
+    /// the blocks whose summaries were not used, for [`FileStore::discard_unused_summaries`].
+    /// `entries` lists the message directory.
     pub(super) fn recover_from_blocks(
         &mut self,
         entries: &[DirEntry],
@@ -225,9 +226,9 @@ impl FileStore {
             }
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
             self.lost.remove(tombstone.seq);
-            // A tombstone's block is kept only for the sake of earlier blocks. If the message is in
-            // a later block, which no store writes, the message would reappear once the tombstone's
-            // block is removed.
+            // A tombstone is kept only while an earlier block holds its message. If the message is
+            // in a later block instead, the message would reappear once the tombstone's block is
+            // removed, so the tombstone is written again. No store writes such files.
             if precedes && removed.is_some() {
                 self.append_tombstone(tombstone.seq, tombstone.timestamp)?;
             }

@@ -53,13 +53,13 @@ struct Ledger {
     held_bytes: u64,
     /// The bytes of the tombstones that this file pins in later files.
     pinned_bytes: u64,
-    /// The file's [`overhead`] when it last had no dead record.
+    /// The [`overhead`] that the file had when it was last known to contain no dead record.
     clean_overhead: u64,
     /// The part of `clean_overhead` that marks the end of the block or of the stream.
     marker_bytes: u64,
 }
 
-/// Decides when block files are rewritten or unlinked. The module doc gives its rules.
+/// Decides when block files are rewritten or unlinked. The module documentation gives its rules.
 #[derive(Debug, Default)]
 pub(super) struct Reclaimer {
     /// The ledgers by block number. A block without an entry has the default ledger.
@@ -122,7 +122,8 @@ impl Reclaimer {
         assert!(block.is_empty() && held_bytes == 0, "block {} is still needed", block.index);
         self.forget(block.index);
 
-        // The driver of a replica may not sync for minutes.
+        // Dropped blocks are unlinked only by a sync, and a replica may not sync for minutes. A
+        // pass includes a sync.
         self.dropped_bytes += block.raw_len;
         if self.dropped_bytes >= URGENT_BYTES {
             self.request(Scope::Urgent);
@@ -167,8 +168,8 @@ impl Reclaimer {
         let unlisted = Ledger::default();
         let ledger = self.ledgers.get(&block.index).unwrap_or(&unlisted);
         let garbage = overhead(block).saturating_sub(ledger.held_bytes + ledger.marker_bytes);
-        // If tombstones counted in full, a chain of blocks could keep each other forever, with each
-        // block holding as many tombstones as it pins.
+        // The tombstones that the block must keep count only by half. Otherwise a chain of blocks,
+        // each of which holds as many tombstones as it pins, would never be rewritten.
         garbage + ledger.pinned_bytes > block.bytes + ledger.held_bytes / 2
     }
 
@@ -267,7 +268,7 @@ impl Reclaimer {
         }
     }
 
-    /// Requests a pass if any block is worth a rewrite.
+    /// Requests a compaction pass if any block is worth a rewrite.
     pub(super) fn look_for_garbage(
         &mut self,
         blocks: &BlockList,

@@ -154,8 +154,8 @@ impl FileStore {
         })
     }
 
-    /// Recovers a directory that existed before. `has_lost_all` says that its message directory was
-    /// gone. See [`FileStoreOptions`] for the other arguments.
+    /// Recovers a directory that existed before. `has_lost_all` is `true` if the message directory
+    /// was missing. See [`FileStoreOptions`] for the other arguments.
     fn recover(
         &mut self,
         has_lost_all: bool,
@@ -274,8 +274,8 @@ impl FileStore {
         }
     }
 
-    /// Takes the blocks, totals and subjects from `index`. Changes nothing if the index does not match
-    /// the block files, and returns the warning to log.
+    /// Takes the blocks, totals and subjects from `index`. Changes nothing if the index does not
+    /// match the block files, and returns the warning to log.
     fn adopt_index(&mut self, index: &IndexFile, numbers: &[u32]) -> Result<(), String> {
         self.blocks = IndexCheck::blocks_of(self.source(), index, numbers)?;
         for block in self.blocks.iter() {
@@ -307,8 +307,8 @@ impl FileStore {
     }
 
     /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
-    /// blocks before it writes an index, so such files come from elsewhere. The same holds for
-    /// summaries that do not belong to a closed block of the store; these summaries are removed.
+    /// blocks before it writes an index, so such files come from elsewhere. Also removes the
+    /// summaries that do not belong to a closed block of the store.
     fn set_aside_unlisted(&mut self, numbers: &[u32]) -> StoreResult<()> {
         let is_stray = |it: &u32| {
             self.blocks.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len())
@@ -431,8 +431,8 @@ impl FileStore {
             let path = self.files.paths().schedules_db();
             let (schedules, high) =
                 self.read_timers(&path, "message scheduling", Schedules::decode)?;
-            // If the index is current, the file was written and then lost. So the records of past
-            // firings may be gone.
+            // If there is an index file but no usable schedule file, the schedule file was lost.
+            // The records of past firings may be gone too, so firings before now are skipped.
             let since = (high == 0 && self.index.is_on_disk()).then_some(now);
             return self.replay_schedules(schedules, high, since, now);
         }

@@ -18,7 +18,7 @@ use jetstream_api::config::StoreCompression;
 use jetstream_api::types::MessageTtl;
 use jetstream_util::work_counter;
 
-/// The value of [`SubjectInfo::last`] when even the subject's last block is only an upper bound.
+/// The value of `SubjectInfo::last` when even the subject's last block is only an upper bound.
 pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 
 /// The reason why a message is removed.
@@ -26,8 +26,9 @@ pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 pub(super) enum Removal {
     /// An explicit request. A tombstone records the removal.
     Request,
-    /// A request that is void without the last message, such as a rollup. While that message is not
-    /// durable, the tombstone depends on it.
+    /// A removal that the stream's last message has caused, such as a rollup. If a crash loses that
+    /// message, the removal must be undone too. Until the message is durable, the removal therefore
+    /// writes a dependent tombstone.
     Replacement,
     /// A limit displaced the message. Recovery derives the removal from the newer messages, so a
     /// tombstone is needed only before one of the newer messages is removed too.
@@ -454,8 +455,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Must precede any requested removal: once the newer messages are gone, recovery could not
-    /// derive what they have displaced. Syncs only if [`Store::removal_waits`](crate::Store).
+    /// Writes the missing tombstones of displaced messages. Call this before any requested removal:
+    /// once the newer messages are gone, recovery cannot derive which messages they have displaced.
+    /// Syncs only if [`Store::removal_waits`](crate::Store::removal_waits) returns `true`.
     pub(super) fn prepare_request(&mut self) -> StoreResult<()> {
         if self.displacements.has_unrecorded {
             return self.bury_displaced();
@@ -475,15 +477,15 @@ impl FileStore {
             || is_unlink_unsynced
         {
             // A crash must not keep the tombstones but lose the messages that caused the
-            // displacement. Nor may it bring back the files of dropped blocks, whose displaced
-            // messages get no tombstones.
+            // displacement. A crash must not bring back the files of dropped blocks either, whose
+            // displaced messages get no tombstones.
             self.sync_now()?;
         }
         let has_appended = self.append_tombstones_of_displaced(None)?;
         self.displacements.renew();
         if has_appended {
-            // Nor may a crash lose these tombstones but keep later writes, which may remove the
-            // displacing messages: disks do not guarantee write order.
+            // Later writes may remove the displacing messages. A crash must not keep those writes
+            // and lose these tombstones, and disks do not guarantee the order of writes.
             self.sync_now()?;
         }
         Ok(())

@@ -88,7 +88,8 @@ impl FileStore {
         self.sync_names()?;
         self.lost.save(&self.files, &mut self.effects);
 
-        // Limits may have kept older messages in the place of the lost ones.
+        // While the messages were missing, the limits may have kept older messages that must now be
+        // removed.
         let mut restored = by_block.values().flat_map(BTreeMap::values);
         let enforced = restored.try_for_each(|it| self.enforce_per_subject(it.message.subject));
         let enforced = enforced.and_then(|()| self.enforce_stream_limits());
@@ -246,7 +247,7 @@ impl FileStore {
         let next = StreamSequence::new(block.last.seq).next();
         let bytes = block.raw_len;
 
-        // Drop the cached copy: it says nothing about the bytes on disk.
+        // Drop the cached copy, so that the bytes on the disk are read and verified.
         let was_loaded = block.is_loaded();
         block.unload();
         let index = block.index;

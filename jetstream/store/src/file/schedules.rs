@@ -85,7 +85,8 @@ impl FileStore {
         }
     }
 
-    /// Visits each message in a block's file from `from` on, with its sequence and whether it is live.
+    /// Visits each message in a block's file from `from` on, with its sequence and whether it is
+    /// live.
     fn visit_outlines(
         &mut self,
         position: usize,

@@ -63,7 +63,7 @@ impl SourceFile {
         self.is_unsaved = !self.positions.is_empty() || self.positions.has_former();
     }
 
-    /// The file's content; `None` if the file should not exist.
+    /// Returns the content of `sources.db`, or `None` if the file should not exist.
     pub(super) fn content(&self, totals: &Totals) -> Option<Vec<u8>> {
         self.positions.encode(totals.last.seq + 1)
     }
@@ -86,8 +86,8 @@ impl SourceFile {
 
     /// Saves the positions for a store that is about to be truncated after `last`. The positions
     /// stay ahead of the store's messages: replay restores those messages, but the log need not
-    /// reach back to the last message of each source. With its old stamp, the file would look as if
-    /// the stream had lost its newest messages.
+    /// reach back to the last message of each source. With its old stamp (the first sequence that
+    /// the file does not cover), the file would look as if the stream had lost its newest messages.
     pub(super) fn save_for_truncation(&self, files: &StoreFiles, last: u64) -> StoreResult<()> {
         let Some(content) = self.positions.encode(last.saturating_add(1)) else { return Ok(()) };
         let path = files.paths().sources_db();
@@ -97,8 +97,8 @@ impl SourceFile {
         }
     }
 
-    /// Reads the file. If messages were stored after the file was written, returns the sequence from
-    /// which the caller must rescan the messages.
+    /// Reads the file. If messages were stored after the file was written, returns the sequence
+    /// from which the caller must rescan the messages.
     pub(super) fn recover(
         &mut self,
         files: &StoreFiles,

@@ -1,5 +1,5 @@
-//! The changes of source positions that need a store's blocks or a sync. The `source_file` module has
-//! the rules.
+//! The changes of source positions that need a store's blocks or a sync. The `source_file` module
+//! has the rules.
 
 use super::FileStore;
 use super::purge::each_record;

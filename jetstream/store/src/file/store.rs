@@ -81,8 +81,8 @@ impl Store for FileStore {
     }
 
     fn try_again(&mut self) -> StoreResult<()> {
-        // This comes first, because overdue limits block the removals that free space on a full
-        // disk.
+        // Enforce the limits first, because overdue limits block the removals that free space on a
+        // full disk.
         let enforced = self.enforce_overdue_limits();
         match self.write_again() {
             Ok(()) => enforced,

@@ -92,7 +92,8 @@ impl StoreFiles {
         self.has_free_bytes(AMPLE_ROOM)
     }
 
-    /// Fails if a rewrite would only take the last free bytes from other writers.
+    /// Fails if the disk has less than `bytes` of free space. A rewrite would then fail anyway,
+    /// after taking the last free space from other writers.
     pub(super) fn check_room_for(&self, bytes: u64) -> StoreResult<()> {
         match self.disk.free_bytes(&self.paths.dir) {
             Some(free) if free < bytes => Err(StoreError::NoSpace("no room to compact".into())),
@@ -212,7 +213,8 @@ impl StoreFiles {
         }
     }
 
-    /// Whether the message directory is missing, and no interrupted creation or purge explains that.
+    /// Whether the message directory is missing, and no interrupted creation or purge explains
+    /// that.
     pub(super) fn has_lost_message_dir(&self) -> StoreResult<bool> {
         let is_explained = self.has_file(&self.paths.msgs)?
             || self.has_file(&self.paths.new_msgs())?

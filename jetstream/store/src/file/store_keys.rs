@@ -1,4 +1,5 @@
-//! The encryption keys of one store: creating, opening and converting them, and writing their files.
+//! The encryption keys of one store: creating, opening and converting them, and writing their
+//! files.
 
 use std::path::Path;
 
@@ -52,7 +53,8 @@ impl StoreKeys {
         self.random.as_mut()
     }
 
-    /// Encrypts `content` with the stream's key. Returns `content` unchanged if the stream has no key.
+    /// Encrypts `content` with the stream's key. Returns `content` unchanged if the stream has no
+    /// key.
     pub(super) fn seal(&mut self, content: Vec<u8>) -> Vec<u8> {
         match &self.key {
             None => content,
@@ -61,7 +63,8 @@ impl StoreKeys {
     }
 
     /// Returns a key under the current encryption settings and the content of its key file, or
-    /// `None` if the store is not encrypted. The key keeps the seed of `old`, if there is an old key.
+    /// `None` if the store is not encrypted. The key keeps the seed of `old`, if there is an old
+    /// key.
     pub(super) fn renew_key(
         &mut self,
         context: &str,
@@ -84,7 +87,8 @@ impl StoreKeys {
         Some(file)
     }
 
-    /// Opens the stream's key file. `false` when a key is configured but the stream has none yet.
+    /// Reads and decrypts the stream's key file. Returns `false` if the stream has no usable key
+    /// file, or if the key must be converted to the current encryption settings.
     pub(super) fn open_key(
         &mut self,
         files: &StoreFiles,

@@ -74,9 +74,10 @@ impl Subjects {
         Ok((found.len() <= MAX_REQUESTED).then_some(found))
     }
 
-    /// Returns the candidates with which a search continues after finding no match in a block or in
-    /// the rest of a block. A consumer has such a miss in most blocks, so the subjects of a wide
-    /// filter must not be listed each time.
+    /// Returns the matching subjects after a search has found no match in a block, so that the
+    /// search can skip later blocks. If only the rest of a block was searched, returns `None` for a
+    /// wide filter. A consumer reaches the end of almost every block in this way, and listing all
+    /// subjects each time would be too slow.
     pub(super) fn candidates_after_miss(
         &self,
         meter: &ReadMeter,
@@ -215,8 +216,8 @@ impl Subjects {
         }
     }
 
-    /// Panics unless the invariant in the module documentation holds. Returns the number of messages
-    /// of all subjects.
+    /// Panics unless the invariant in the module documentation holds. Returns the number of
+    /// messages of all subjects.
     pub(super) fn check_invariants(&self) -> u64 {
         let mut indexed = 0;
         self.iter_unordered(|_, info| {

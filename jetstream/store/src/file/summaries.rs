@@ -39,9 +39,9 @@ use jetstream_util::clock::ClockStep;
 /// store.
 const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
 
-/// The pause between blocks of the backlog. A store has no clock, so only the next tick tells the
-/// store when the work on a block has ended. If the pause started together with the work, a slow
-/// disk would leave no time for clients.
+/// The pause between blocks of the backlog. The pause starts at the next tick, because a store has
+/// no clock and cannot tell when its work on a block has ended. If the pause started together with
+/// the work, a slow disk would leave no time for clients.
 #[derive(Debug, Default, Clone, Copy)]
 enum BacklogPause {
     #[default]
@@ -50,15 +50,16 @@ enum BacklogPause {
     Until(i64),
 }
 
-/// Tracks which blocks have a summary file and which blocks still need one. The module doc gives
-/// the rules.
+/// Tracks which blocks have a summary file and which blocks still need one. The module
+/// documentation gives the rules.
 #[derive(Debug, Default)]
 pub(super) struct Summaries {
     /// See [`FileStoreOptions::summaries_from`](super::FileStoreOptions::summaries_from).
     min_blocks: usize,
     /// The blocks that may have a summary file, complete or not.
     on_disk: BTreeSet<u32>,
-    /// Blocks that have just been filled or compacted. Their summaries must keep up with the writer.
+    /// Blocks that have just been filled or compacted. Their summaries must keep up with the
+    /// writer.
     closed: BTreeSet<u32>,
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
@@ -239,7 +240,8 @@ impl Summaries {
         }
     }
 
-    /// Records that the summary files of these blocks were removed, and adds the blocks to the backlog.
+    /// Records that the summary files of these blocks were removed, and adds the blocks to the
+    /// backlog.
     pub(super) fn record_removed(&mut self, blocks: &[u32]) {
         for index in blocks {
             self.on_disk.remove(index);
@@ -247,8 +249,8 @@ impl Summaries {
         }
     }
 
-    /// Removes a block from all queues, because its summary is about to be written. Returns `false` if
-    /// the block was just closed, and `true` if the block belongs to the backlog.
+    /// Removes a block from all queues, because its summary is about to be written. Returns `false`
+    /// if the block was just closed, and `true` if the block belongs to the backlog.
     pub(super) fn dequeue(&mut self, index: u32) -> bool {
         self.postponed.remove(&index);
         self.backlog.remove(&index);
@@ -272,7 +274,8 @@ impl Summaries {
         }
     }
 
-    /// Records which summary files the message directory contains, and returns the numbers of its blocks.
+    /// Records which summary files the message directory contains, and returns the numbers of its
+    /// blocks.
     pub(super) fn list_blocks(&mut self, files: &StoreFiles) -> StoreResult<Vec<u32>> {
         let entries = files.list_files(&files.paths().msgs)?;
         Ok(self.record_listing(&entries))

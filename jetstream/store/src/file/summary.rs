@@ -13,7 +13,7 @@
 //! follow the head.
 //!
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
-//! `summaries` has the rules for when one exists.
+//! The `summaries` module defines when a block has a summary.
 
 use std::collections::HashMap;
 use std::io;
@@ -85,8 +85,8 @@ impl Summary {
         Summary::with_groups(scan, &groups, findings, file_len)
     }
 
-    /// The content of the summary file for a finished scan, with the directory of its index. Returns
-    /// `None` if the summary is too long to be worth writing.
+    /// The content of the summary file for a finished scan, with the directory of its index.
+    /// Returns `None` if the summary is too long to be worth writing.
     pub(super) fn file_of(
         scan: BlockScan<'_>,
         findings: Findings,

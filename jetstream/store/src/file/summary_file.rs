@@ -23,11 +23,12 @@ use jetstream_disk::{Disk, DiskFile, OpenMode, read_full_at};
 use jetstream_util::s2;
 
 const PREFIX_LEN: usize = 8;
-/// A part may be as long as its block's records, clamped to these bounds. Even a long summary is
-/// worth keeping, because searches read the whole block if the block has no index.
+/// The maximum length of a part is the length of its block's records, clamped to these bounds. Even
+/// a long summary is worth keeping, because searches read the whole block if the block has no
+/// index.
 const MIN_ALLOWED_BYTES: u64 = 4 << 10;
 const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE;
-/// Bounds what a forged part can make us allocate.
+/// Limits the memory that a forged part can make the store allocate.
 const MAX_CONTENT_BYTES: usize = MAX_BLOCK_SIZE as usize;
 
 /// A part of a summary file.
@@ -56,7 +57,8 @@ pub(super) fn build(
     Some(file)
 }
 
-/// Appends an index to a summary file. Returns the offset of its pages, or `None` if it is too long.
+/// Appends an index to a summary file. Returns the offset of its pages, or `None` if it is too
+/// long.
 pub(super) fn append_index(
     file: &mut Vec<u8>,
     index: &EncodedIndex,

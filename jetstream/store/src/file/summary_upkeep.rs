@@ -1,5 +1,5 @@
-//! When a store loads, writes and removes the summaries of its blocks. The `summaries` module has the
-//! rules and the state.
+//! When a store loads, writes and removes the summaries of its blocks. The `summaries` module has
+//! the rules and the state.
 
 use super::FileStore;
 use super::block_scan::Tombstone;
@@ -13,7 +13,8 @@ use jetstream_disk::remove_file_if_exists;
 /// The maximum number of blocks that one tick summarises before the store is returned to the
 /// stream.
 const BLOCKS_PER_TICK: usize = 4;
-/// With less free disk space, summaries are removed. A clustered server needs 96 MiB for its reserve.
+/// With less free disk space, summaries are removed. A clustered server needs 96 MiB for its
+/// reserve.
 const ROOM_TO_KEEP: u64 = 128 << 20;
 /// With less free disk space, no summary is written. The margin prevents a removed summary from
 /// being written again immediately.
@@ -28,7 +29,7 @@ const REMOVALS_PER_SYNC: usize = 8;
 const REMOVALS_PER_TICK: usize = 256;
 
 impl FileStore {
-    /// Ensures that [`Block::outline`] works for all live messages of a block. Loads the block
+    /// Ensures that `Block::outline` works for all live messages of a block. Loads the block
     /// itself only if the block has no valid table.
     pub(super) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
         let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
@@ -54,8 +55,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the summaries that recovery has not used. They may be the only evidence of a loss or a
-    /// removal, so this comes after `lost.db` is written, and syncs the new tombstones first.
+    /// Removes the summaries that recovery has not used. These summaries may be the only evidence
+    /// of a loss or a removal. The caller must therefore write `lost.db` first, and this method
+    /// first syncs the new tombstones.
     pub(super) fn discard_unused_summaries(&mut self, unused: &[u32]) -> StoreResult<()> {
         if unused.is_empty() {
             return Ok(());
@@ -211,8 +213,8 @@ impl FileStore {
         }
     }
 
-    /// Writes the summary of one block, and keeps the block's new index in memory if the stream exceeds
-    /// its cache. After an error, logs a warning and postpones the summary.
+    /// Writes the summary of one block, and keeps the block's new index in memory if the stream
+    /// exceeds its cache. After an error, logs a warning and postpones the summary.
     fn write_summary(&mut self, position: usize, buffer: &mut Vec<u8>) {
         let block = &self.blocks[position];
         let number = block.index;

@@ -1,13 +1,15 @@
 //! The order in which a store's files are synced and unlinked.
 //!
 //! [`SyncOrder`] tracks the data that is not durable yet and the files that are no longer needed.
-//! Only this type turns them into a [`DiskJob`]. The `sync` module drives it.
+//! Only `SyncOrder` builds the [`DiskJob`] that syncs this data and unlinks these files. The `sync`
+//! module decides when a sync starts.
 //!
 //! Invariants:
 //! * At most one sync is in progress. Blocks that are dropped meanwhile wait for the next sync.
-//! * A sync unlinks files only after it has synced the blocks that remain. It unlinks the index file
-//!   first, then the blocks in the order in which they were dropped.
-//! * A block with displaced messages is never unlinked before its sync to free disk space.
+//! * A sync unlinks files only after it has synced the blocks that remain. It unlinks the index
+//!   file first, then the blocks in the order in which they were dropped.
+//! * To free disk space, a dropped block may be unlinked before the next sync, but never if the
+//!   block holds displaced messages.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -44,7 +46,8 @@ enum SyncKind {
         /// A purge has emptied blocks without writing tombstones before this sync started.
         follows_purge: bool,
     },
-    /// A purge replaces the message directory. The directory is not in place until the sync is done.
+    /// A purge replaces the message directory. The directory is not in place until the sync is
+    /// done.
     DirectorySwap,
 }
 
@@ -56,10 +59,10 @@ struct DroppedFiles {
     paths: Vec<PathBuf>,
     /// A file in `paths` has unsynced bytes, so the directory must be synced after the unlink.
     has_unsynced: bool,
-    /// A dropped block holds displaced messages without tombstones. The flag stays set while the sync
-    /// that unlinks the block is in progress.
+    /// A dropped block holds displaced messages without tombstones. The flag stays set while the
+    /// sync that unlinks the block is in progress.
     has_displaced: bool,
-    /// A purge has emptied a block without writing tombstones since the last sync started.
+    /// A purge has emptied a block without writing tombstones since the last ordinary sync started.
     has_purged: bool,
 }
 
@@ -103,8 +106,8 @@ impl Syncs {
 
 /// The work of the next sync, and the sync in progress. The module documentation gives the rules.
 ///
-/// The work of the next sync accumulates in every phase. The phase is the [`SyncKind`] of the sync in
-/// progress, if there is such a sync:
+/// The work of the next sync accumulates in every phase. The phase is the [`SyncKind`] of the sync
+/// in progress, if there is such a sync:
 ///
 /// ```text
 ///              start                start_purge
@@ -372,7 +375,8 @@ impl SyncOrder {
             job.remove_file(disk.clone(), path);
         }
         if had_unsynced {
-            // Such a file was never synced. If a crash brought it back, it would look damaged.
+            // An unlinked file had unsynced bytes. If a crash brought the file back, the file would
+            // look corrupt, so the unlink must be durable.
             job.sync_dir(disk.clone(), paths.msgs.clone());
         }
 
@@ -443,10 +447,10 @@ impl SyncOrder {
         self.under_way.take().is_some_and(|sync| sync.changes_meta)
     }
 
-    /// Prepares for tombstones of messages that the last message replaces, without syncing that
-    /// message first. A power loss may lose the message, and must then invalidate the tombstones.
-    /// Returns the timestamp that has this effect, or `None` on a replica, whose log has the
-    /// message.
+    /// Prepares for tombstones of the messages that the stream's last message replaces, without
+    /// syncing the last message first. If a power loss loses the last message, the tombstones must
+    /// be ignored. Returns [`DEPENDENT_TIME`], the timestamp that marks such tombstones. Returns
+    /// `None` on a replica, whose RAFT log restores the last message.
     pub(super) fn depend_on_last_message(
         &mut self,
         lost: &LostMessages,

@@ -23,12 +23,13 @@ impl FileStore {
     /// the blocks that are longer than their live messages.
     pub(super) fn complete_tombstones(&mut self) -> StoreResult<()> {
         let mut buried = SequenceSet::new();
-        // Backwards, because a tombstone follows its message.
+        // Visit the blocks in reverse order, so that each tombstone is seen before its message.
         for position in (0..self.blocks.len()).rev() {
             if self.blocks[position].raw_len == self.blocks[position].bytes {
                 continue;
             }
-            // Writing our own index saves the next startup this search.
+            // Marking the index as stale makes the store write its own index file, so the next
+            // startup need not repeat this search.
             self.index.mark_stale();
 
             let mut stored = Vec::new();

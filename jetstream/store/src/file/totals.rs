@@ -1,4 +1,4 @@
-//! The message count, the size and the two ends of a stream.
+//! The totals of a stream: its message count, its size, and its first and last sequence.
 
 use super::block::Mark;
 use super::block_list::BlockList;

@@ -82,8 +82,9 @@ impl MemoryStore {
         }
     }
 
-    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left`
-    /// is the time until the oldest message expires, if known.
+    /// Sets the deadline of the next expiry pass. An existing deadline is never postponed, and a
+    /// new deadline is at least [`MIN_INTERVAL`] away. `oldest_left` is the time until the oldest
+    /// message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
         // A sealed store tracks TTLs only to apply the expiries that are already in its log.
         let next_ttl = if self.config.sealed {
@@ -180,8 +181,9 @@ impl MemoryStore {
             from = sequence.saturating_add(1);
             if ttl_of(record.header()) == MessageTtl::Never {
                 jetstream_util::work_counter::count(1);
-                // Only progress counts against the budget. Otherwise every pass could end at the
-                // same place.
+                // A message that never expires counts against the budget only if the cursor moves
+                // past the message. Otherwise every pass could use up its budget on the same
+                // messages.
                 if is_at_cursor {
                     self.age_cursor = from;
                     *budget -= 1;
@@ -223,7 +225,7 @@ impl MemoryStore {
 
     /// Removes the messages up to `last` whose time to live ends by `until`.
     pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) {
-        // This server may not know yet that the stream allows TTLs.
+        // This replica may not have applied the configuration that allows TTLs yet.
         self.track_ttls();
         let mut due: Vec<(u64, Timestamp)> =
             self.wheel.iter().flat_map(|wheel| wheel.expired(until)).collect();

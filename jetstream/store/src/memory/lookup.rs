@@ -57,7 +57,8 @@ impl MemoryStore {
         {
             return Some(slot.next).filter(|next| *next != 0);
         }
-        // Neighbours are scanned before links are followed across the whole subject.
+        // Scan the nearby messages first, because following the links may traverse all messages of
+        // the subject.
         if start <= state.last
             && let Some((sequence, _)) =
                 self.slots.from(start).take(SCAN_FIRST).find(|(_, slot)| subject(slot) == literal)

@@ -714,7 +714,8 @@ impl Store for MemoryStore {
         if !set.is_empty() {
             deleted.push(DeleteBlock::Set(set));
         }
-        // Readers stop at the first block past their last sequence.
+        // Sort the blocks, because a replica stops at the first block that lies beyond its last
+        // sequence.
         deleted.sort_by_key(|block| block.state().0);
 
         let state = ReplicatedState {

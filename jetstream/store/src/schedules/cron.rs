@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn pattern_with_an_impossible_date_has_no_next_time() {
         assert_eq!(next("0 0 0 30 feb *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
-        // A field of nothing but commas allows nothing.
+        // A field that consists only of commas matches no value.
         assert_eq!(next(", 0 0 * * *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
     }
 

@@ -110,14 +110,16 @@ impl ScheduledMessage {
 /// the stored messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScheduleEvent {
-    /// The firing of the schedule at this sequence got no sequence, and must be tried again.
+    /// The stream has refused the message that the schedule at this sequence has published. The
+    /// schedule must fire again.
     Refused(StreamSequence),
     /// A firing with this header has only used up a sequence, because no consumer has interest in
     /// the message.
     Skipped(Bytes),
-    /// The schedule that was just stored comes from the log, in which all its firings follow. The
-    /// schedule therefore counts from its own timestamp, however late it is applied. A backup or a
-    /// catch-up, in contrast, may lack the firings.
+    /// The schedule that was just stored comes from the RAFT log, which also contains all later
+    /// firings of the schedule. The next firing is therefore computed from the schedule's own
+    /// timestamp, however late the entry is applied. A backup or a catch-up, in contrast, may lack
+    /// the firings.
     Committed {
         /// The sequence of the schedule.
         sequence: StreamSequence,

@@ -5,7 +5,8 @@
 //! block's *tail*: the records that follow the index, which are loaded without the rest.
 //!
 //! The last block is indexed again when the store is opened and when the block becomes idle, if its
-//! tail is longer than an eighth of a block. A search that finds such a tail evicted loads the block.
+//! tail is longer than an eighth of a block. A search that finds such a tail evicted loads the
+//! block.
 
 use std::sync::Arc;
 

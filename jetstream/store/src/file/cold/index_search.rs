@@ -33,8 +33,8 @@ use jetstream_util::meter::Charge;
 
 /// The number of filters whose matches a block keeps.
 const MAX_RECENT: usize = 8;
-/// The cost of decoding about two pages. A search up to this cost never counts towards loading its
-/// block.
+/// The cost of decoding about two pages. A search that costs no more than this is not added to
+/// [`BlockSearch::spent`], and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
 /// A window is read in place of single records if it holds this many further matches.
 const MATCHES_PER_WINDOW: usize = 8;
@@ -77,7 +77,8 @@ pub(in crate::file) struct BlockSearch {
     is_rejected: bool,
     /// The matches of the latest filters, most recent first, so that a consumer reads them once.
     recent: Vec<Matches>,
-    /// The cost of broad searches and dense reads since the block was unloaded.
+    /// The accumulated cost of expensive searches and of read windows since the block was unloaded.
+    /// The block is loaded once this cost exceeds the cost of loading the block.
     pub spent: u64,
 }
 
@@ -140,7 +141,8 @@ impl Block {
         Some(seq)
     }
 
-    /// Whether searches have cost more than loading the block, which all its readers then share.
+    /// Whether searches have already cost more than loading the block would. All readers share a
+    /// loaded block.
     pub(in crate::file) fn is_better_loaded(&self) -> bool {
         self.search.spent > self.raw_len
     }
@@ -188,8 +190,8 @@ impl Block {
 }
 
 impl ColdReader<'_> {
-    /// Makes the block's cached matches of `filter` current. Returns `false` if the block has no such
-    /// matches, or should be loaded instead.
+    /// Makes the block's cached matches of `filter` current. Returns `false` if the block has no
+    /// such matches, or should be loaded instead.
     pub(in crate::file) fn recall_matches(
         &mut self,
         position: usize,
@@ -204,8 +206,8 @@ impl ColdReader<'_> {
         Ok(false)
     }
 
-    /// Reads the matches of `filter` from a block's index, and caches them in the block. Returns `None`
-    /// if the index is unusable.
+    /// Reads the matches of `filter` from a block's index, and caches them in the block. Returns
+    /// `None` if the index is unusable.
     pub(in crate::file) fn list_matches(
         &mut self,
         position: usize,
@@ -326,8 +328,8 @@ impl ColdReader<'_> {
         Ok(parts.into_iter().filter_map(pages_of).collect())
     }
 
-    /// Runs `read` on the index of a block. If `read` returns `None`, rejects the index and returns
-    /// `None`.
+    /// Runs `read` on the index of a block. If `read` returns `None`, the index is considered
+    /// invalid and is scheduled to be rebuilt.
     pub(in crate::file) fn read_index<T>(
         &mut self,
         position: usize,
@@ -440,7 +442,8 @@ impl ColdReader<'_> {
         for position in 0..self.blocks.len() {
             self.blocks[position].search.reset();
             if is_large && self.has_room_for_index() {
-                // Only a quick read fails here. A block without a valid index gets a new summary.
+                // This call can fail only during a quick read. A block without a valid index gets a
+                // new summary.
                 let _ = self.index_of(position);
             }
         }

@@ -3,8 +3,9 @@
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
 //! some records ([`Marks`]), and any other block takes the offsets from its index. So only the span
-//! between two marks is read, or a larger window for sequential readers ([`crate::file::readahead`]). A
-//! read that finds anything unexpected falls back to loading the block, which handles corruption.
+//! between two marks is read, or a larger window for sequential readers
+//! ([`crate::file::readahead`]). A read that finds anything unexpected falls back to loading the
+//! block, which handles corruption.
 
 use bytes::Bytes;
 
@@ -30,7 +31,8 @@ const MAX_UNMARKED: u64 = 2 << 20;
 /// The minimum cost that a quick read is charged for a disk access.
 pub(in crate::file) const COST_OF_SEEK: u64 = 128 << 10;
 
-/// Where some records of a block begin: offset and sequence, both ascending.
+/// A sparse index of a block's file: the offsets and sequences of some of its records, in ascending
+/// order.
 #[derive(Debug, Default)]
 pub(in crate::file) struct Marks {
     places: Vec<(u32, u64)>,
@@ -44,7 +46,8 @@ pub(in crate::file) struct Marks {
 }
 
 impl Marks {
-    /// Records a message record. Records must be noted in offset order.
+    /// Adds a mark for a message, unless the last mark is close. Messages must be passed in the
+    /// order of their offsets.
     #[inline]
     pub(in crate::file) fn record(&mut self, offset: u32, seq: u64) {
         match self.places.last() {
@@ -53,7 +56,8 @@ impl Marks {
         }
     }
 
-    /// Records a message record that was read, if it lies after the last mark.
+    /// Like [`Marks::record`], for a message that was read. Ignores a message that is not after the
+    /// last mark.
     fn record_read(&mut self, offset: u32, seq: u64) {
         if self.places.last().is_none_or(|(last, marked)| *last < offset && *marked < seq) {
             self.record(offset, seq);
@@ -185,7 +189,8 @@ impl ColdReader<'_> {
         }
     }
 
-    /// Whether [`ColdReader::read_cold`] knows where to find the record. It reads only the index.
+    /// Whether [`ColdReader::read_cold`] can locate the record. This check may read the block's
+    /// index, but reads no record.
     pub(in crate::file) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
         if !self.blocks.get(position).is_some_and(|block| block.is_cold(seq)) {
             return false;
@@ -250,8 +255,8 @@ impl ColdReader<'_> {
         self.cache.find(index, seq, self.now)
     }
 
-    /// Copies the window that begins with `seq` from a compressed block that was just loaded, if the
-    /// next round of the budget may evict the block. The file cannot be read in pieces.
+    /// Copies the window that begins with `seq` from a compressed block that was just loaded, if
+    /// the next round of the budget may evict the block. The file cannot be read in pieces.
     pub(in crate::file) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
         if self.cache.is_under_pressure()
             && let Some(block) = self.blocks.get_mut(position).filter(|block| block.packed)
@@ -264,8 +269,8 @@ impl ColdReader<'_> {
         }
     }
 
-    /// Returns whether [`FileStore::take_out`] needs to read only the one record. To remove a
-    /// block's first message, it also needs the timestamp of the next message.
+    /// Returns whether removing the message `seq` requires reading only its own record. The removal
+    /// of a block's first message also needs the timestamp of the next message.
     pub(in crate::file) fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
         let block = &self.blocks[position];
         block.has_tail_from(seq)

@@ -300,7 +300,8 @@ fn a_purge_of_the_first_message_of_the_last_block_does_not_load_the_block() {
     assert_eq!(rig.state().first_time, second);
 }
 
-/// Ten blocks of 64 KiB, each with a page in its file. Every 700th message has the subject `wanted`.
+/// Ten blocks of 64 KiB, each with a page in its file. Every 700th message has the subject
+/// `wanted`.
 fn spread() -> Rig {
     let mut rig = Rig::small(64 << 10, |_| {});
     rig.cache_bytes = 64 << 10;

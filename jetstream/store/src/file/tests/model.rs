@@ -35,7 +35,8 @@ const FOUND: [u64; 4] = [1974, 60138, 82011, 107083];
 /// * 5068461: a skip with the sequence of an earlier message was lost, which is allowed.
 const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 
-/// Seeds that once failed with a journal: replay undid a truncation of the first block after a purge.
+/// Seeds that once failed with a journal: replay undid a truncation of the first block after a
+/// purge.
 const FOUND_WITH_JOURNAL: [u64; 3] = [1129, 2234, 910008];
 
 fn seeds(count: u64, found: &[u64]) -> Vec<u64> {
