@@ -317,6 +317,23 @@ impl BlockCache {
         self.charges.total() > 0
     }
 
+    /// Whether the cache charges the budget for more than `bytes`.
+    fn holds_more_than(&self, bytes: u64) -> bool {
+        self.charges.total() > bytes
+    }
+
+    /// Ends the store's part in an eviction round. Returns the bytes that the store may keep, and
+    /// the index of a block that must stay loaded.
+    fn plan_release(&mut self, is_log: bool) -> (u64, Option<u32>) {
+        // An eviction round spares the block that was loaded last, because its reader may not have
+        // read the block yet.
+        let is_in_round = std::mem::take(&mut self.activity.is_in_round);
+        let missed = self.activity.missed_block.take();
+        // A RAFT log is read only when a member catches up.
+        let allowance = if is_log { 0 } else { self.allowance() };
+        (allowance, if is_in_round && allowance > 0 { missed } else { None })
+    }
+
     /// The bytes that the store may keep in the current round.
     fn allowance(&self) -> u64 {
         if self.activity.is_idle && !self.activity.is_used {
@@ -495,17 +512,8 @@ impl FileStore {
     pub(super) fn release_for_round(&mut self) {
         self.cold().release_directories();
         self.cache.count(&self.blocks);
-        // An eviction round spares the block that was loaded last, because its reader may not have
-        // read the block yet.
-        let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
-        let missed = self.cache.activity.missed_block.take();
-        // A RAFT log is read only when a member catches up.
-        let allowance = if self.is_log { 0 } else { self.cache.allowance() };
-        let keep = if is_in_round && allowance > 0 {
-            missed.and_then(|index| self.blocks.position_of_block(index))
-        } else {
-            None
-        };
+        let (allowance, spared) = self.cache.plan_release(self.is_log);
+        let keep = spared.and_then(|index| self.blocks.position_of_block(index));
         self.release_to(allowance, keep);
     }
 
@@ -513,7 +521,7 @@ impl FileStore {
     pub(super) fn release_to(&mut self, allowance: u64, keep: Option<usize>) {
         // Until a purge is durable, reading its block again would have to wait for the sync.
         let is_settled = !self.closed && self.failed.is_none() && !self.syncs.is_purging();
-        if !is_settled || self.cache.charges.total() <= allowance {
+        if !is_settled || !self.cache.holds_more_than(allowance) {
             return;
         }
 

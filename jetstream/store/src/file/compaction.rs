@@ -125,7 +125,7 @@ impl FileStore {
     /// Reads the records that a block must keep, and reports the block's tombstones to the
     /// reclaimer.
     fn read_kept(&mut self, position: usize) -> StoreResult<KeptRecords> {
-        self.expiry.saves_schedules = true;
+        self.expiry.save_schedules_with_next_sync();
         // A sync may append to the last block, so sync before reading.
         self.sync_now()?;
         self.load_block(position)?;

@@ -544,10 +544,10 @@ impl FileStore {
 
         let mut files = vec![(self.files.paths().index_db(), file)];
         let high = self.totals.last.seq + 1;
-        if let Some(wheel) = &self.expiry.ttls {
+        if let Some(wheel) = self.expiry.ttls() {
             files.push((self.files.paths().ttl_db(), wheel.encode(high)));
         }
-        if let Some(schedules) = &self.expiry.schedules {
+        if let Some(schedules) = self.expiry.schedules() {
             files.push((self.files.paths().schedules_db(), schedules.encode(high)));
         }
         Ok(files)

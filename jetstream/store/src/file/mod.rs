@@ -40,7 +40,7 @@
 //!   memory.
 //! * Writing: `append`, `sync`, and `sync_order` (which data is synced before which file is
 //!   unlinked).
-//! * Removal: `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`.
+//! * Removal: `remove`, `purge`, `limits`, `expiry`, `timers`, `maintenance`, `full_disk`.
 //! * Freeing disk space: `reclaimer`, `compaction`, `kept_records`.
 //! * Queries: `lookup`, `counts`, `search`, `prefetch`, `last_sequences` (one search for many
 //!   subjects).
@@ -87,6 +87,7 @@ mod store_files;
 mod store_keys;
 mod subjects;
 mod summary_upkeep;
+mod timers;
 mod totals;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]
@@ -325,7 +326,7 @@ pub struct FileStore {
     now: i64,
     maintenance: maintenance::Maintenance,
     reclaimer: reclaimer::Reclaimer,
-    expiry: expiry::Expiry,
+    expiry: timers::Expiry,
     snapshots: snapshot::SnapshotFlag,
 }
 
@@ -646,6 +647,7 @@ impl FileStore {
         }
         self.block_size.check_invariants();
         self.erasures.check_invariants();
+        self.expiry.check_invariants();
         if !self.closed {
             self.cache.check_invariants(&self.blocks);
         }

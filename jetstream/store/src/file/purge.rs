@@ -665,15 +665,7 @@ impl FileStore {
         }
         synced?;
 
-        // Other messages may get these sequences, and must not inherit a time to live or a
-        // schedule.
-        if let Some(wheel) = &mut self.expiry.ttls {
-            wheel.truncate(seq);
-        }
-        if let Some(schedules) = &mut self.expiry.schedules {
-            schedules.retain(|it| it <= seq);
-        }
-        self.expiry.forget_proposals();
+        self.expiry.truncate(seq);
         self.maintenance.emptied = true;
         self.tidy()?;
         self.sync_now()?;

@@ -149,7 +149,7 @@ impl FileStore {
             now: now.nanos(),
             maintenance: Maintenance::new(1, Summaries::new(options.summaries_from)),
             reclaimer: Default::default(),
-            expiry: super::expiry::Expiry::new(options.age_rule),
+            expiry: super::timers::Expiry::new(options.age_rule),
             snapshots: Default::default(),
         })
     }
@@ -420,7 +420,7 @@ impl FileStore {
         if self.config.allow_msg_ttl {
             let (wheel, high) =
                 self.read_timers(&self.files.paths().ttl_db(), "TTL", TimeWheel::decode)?;
-            self.expiry.ttls = Some(wheel);
+            self.expiry.set_ttls(Some(wheel));
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
                 self.rescan_ttls(from)?;

@@ -120,7 +120,7 @@ impl FileStore {
         }
 
         self.tidy()?;
-        self.expiry.saves_schedules = true;
+        self.expiry.save_schedules_with_next_sync();
         self.sync_now()?;
         self.maintenance.scrub_journal(&self.files, &self.totals, seq)?;
         Ok(true)

@@ -207,7 +207,7 @@ impl FileStore {
 
             let now = Timestamp::from_nanos(self.now);
             self.expiry.track(seq, *timestamp, message, &self.config, now);
-            if let Some(schedules) = &mut self.expiry.schedules {
+            if let Some(schedules) = self.expiry.schedules_mut() {
                 schedules.on_restored(seq, subject, header, *timestamp, now);
             }
             self.lost.remove(seq);

@@ -20,9 +20,9 @@ use jetstream_util::time::Timestamp;
 impl FileStore {
     /// Asks the stream to publish the scheduled messages that are due.
     pub(super) fn fire_schedules(&mut self, now: Timestamp) {
-        let Some(mut schedules) = self.expiry.schedules.take() else { return };
+        let Some(mut schedules) = self.expiry.replace_schedules(None) else { return };
         let messages = schedules.fire(now, &mut StoreSource(self));
-        self.expiry.schedules = Some(schedules);
+        self.expiry.replace_schedules(Some(schedules));
         for message in messages {
             self.effects.push_back(message.into_effect(self.totals.last.seq.into()));
         }
@@ -43,7 +43,7 @@ impl FileStore {
         let from = from.max(self.totals.first.seq);
         let replayed = self.replay_into(&mut schedules, from, since);
         schedules.arm(now);
-        self.expiry.schedules = Some(schedules);
+        self.expiry.replace_schedules(Some(schedules));
         replayed
     }
 

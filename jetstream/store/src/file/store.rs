@@ -485,7 +485,7 @@ impl Store for FileStore {
     }
 
     fn set_proposes_expiry(&mut self, proposes: bool) {
-        self.expiry.proposes = proposes;
+        self.expiry.set_proposes(proposes);
     }
 
     fn set_age_rule(&mut self, rule: AgeRule) {
@@ -502,7 +502,7 @@ impl Store for FileStore {
     }
 
     fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
-        if let Some(schedules) = &mut self.expiry.schedules {
+        if let Some(schedules) = self.expiry.schedules_mut() {
             schedules.on_event(event, now);
         }
     }

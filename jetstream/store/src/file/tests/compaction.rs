@@ -511,7 +511,7 @@ fn removing_a_block_removes_its_schedules() {
         );
         rig.put_with(&format!("foo.sched.{number}"), &header, "x");
     }
-    let schedules = |rig: &mut Rig| rig.store().expiry.schedules.as_ref().unwrap().len();
+    let schedules = |rig: &mut Rig| rig.store().expiry.schedules().unwrap().len();
     assert_eq!(schedules(&mut rig), 10);
     let (_, end) = rig.spans()[0];
     assert!(end < 10);

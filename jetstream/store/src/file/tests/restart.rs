@@ -495,11 +495,11 @@ fn message_with_ttl_expires_without_the_index_and_the_ttl_file() {
 fn ttl_file_that_covers_all_messages_avoids_a_rescan() {
     let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
     rig.put_with("test", "NATS/1.0\r\nNats-TTL: 120\r\n\r\n", "");
-    let wheel = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().unwrap().len();
+    let wheel = |rig: &mut Rig| rig.store().expiry.ttls().unwrap().len();
     assert_eq!(wheel(&mut rig), 1);
     // The TTL is cleared without the store's knowledge, so it returns only if the messages are
     // rescanned.
-    rig.store().expiry.ttls.as_mut().unwrap().clear();
+    rig.store().expiry.ttls_mut().unwrap().clear();
     rig.reopen();
     assert_eq!((rig.shape(), wheel(&mut rig)), ((1, 1, 1), 0));
 }

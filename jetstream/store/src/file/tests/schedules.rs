@@ -15,7 +15,7 @@ fn scheduling() -> Rig {
 }
 
 fn schedules(rig: &mut Rig) -> &mut Schedules {
-    rig.store().expiry.schedules.as_mut().unwrap()
+    rig.store().expiry.schedules_mut().unwrap()
 }
 
 /// Kills the store, keeps it down for longer than the interval of its schedules, and checks that

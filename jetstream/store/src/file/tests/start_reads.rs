@@ -95,7 +95,7 @@ fn startup_of_a_stream_with_schedules_reads_summaries_instead_of_blocks() {
         _ => "Nats-Schedule: @every 1h".to_owned(),
     });
     restart(&mut rig);
-    assert_eq!(rig.store().expiry.schedules.as_ref().unwrap().len() as u64, MESSAGES);
+    assert_eq!(rig.store().expiry.schedules().unwrap().len() as u64, MESSAGES);
 }
 
 /// A stream in which message 100 is the only one from source B.

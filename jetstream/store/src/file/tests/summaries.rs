@@ -53,8 +53,8 @@ impl Rig {
     pub(super) fn timers_and_sources(&mut self) -> [Option<Vec<u8>>; 3] {
         let store = self.store();
         [
-            store.expiry.ttls.as_ref().map(|it| it.encode(0)),
-            store.expiry.schedules.as_ref().map(|it| it.encode(0)),
+            store.expiry.ttls().map(|it| it.encode(0)),
+            store.expiry.schedules().map(|it| it.encode(0)),
             store.sources.content(&store.totals),
         ]
     }

@@ -274,7 +274,7 @@ fn index_is_written_in_time_and_trusted_after_a_kill() {
 #[test]
 fn dropping_a_block_removes_its_ttl_timers() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
-    let entries = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().map_or(0, |wheel| wheel.len());
+    let entries = |rig: &mut Rig| rig.store().expiry.ttls().map_or(0, |wheel| wheel.len());
     for _ in 0..40 {
         rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1h\r\n\r\n", "x");
     }
