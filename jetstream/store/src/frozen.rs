@@ -16,13 +16,14 @@ pub trait FrozenMessages: Send {
     /// A message cannot be read; the caller should stop.
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>>;
 
-    /// Reports the sequences of the messages that [`Store::freeze_after`](crate::Store::freeze_after)
-    /// has left out, in ascending ranges. Reads no file. Call it before the first message is read.
+    /// Reports the sequences of the messages that
+    /// [`Store::freeze_after`](crate::Store::freeze_after) has left out, in ascending ranges. Reads
+    /// no file. Call it before the first message is read.
     fn list_omitted(&self, _each: &mut dyn FnMut(RangeInclusive<u64>)) {}
 }
 
 /// What a store held at one moment.
-pub struct Frozen {
+pub struct FrozenStore {
     /// The stream's state, without lists.
     pub state: StreamState,
     /// The stream's positions in its sources.

@@ -20,15 +20,15 @@ use jetstream_util::time::Timestamp;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::Arc;
 
-/// A lent store; empty once the store has been taken back.
+/// A store that is lent to a job. The lease is empty once the store has been taken back.
 #[derive(Default)]
 pub struct StoreLease {
     store: Mutex<Option<Box<dyn Store>>>,
     /// Calls without a result, which are made before the store is next used.
-    postponed: Mutex<Vec<Postponed>>,
+    postponed: Mutex<Vec<PostponedCall>>,
 }
 
-type Postponed = Box<dyn FnOnce(&mut dyn Store) + Send>;
+type PostponedCall = Box<dyn FnOnce(&mut dyn Store) + Send>;
 
 impl StoreLease {
     fn lock(&self) -> MutexGuard<'_, Option<Box<dyn Store>>> {
@@ -47,7 +47,7 @@ impl StoreLease {
 }
 
 /// What a stream knows of its store while a job has the store.
-pub struct Lent {
+pub struct LeasedStore {
     config: StreamConfig,
     state: StreamState,
     durable: StreamSequence,
@@ -56,7 +56,7 @@ pub struct Lent {
     lease: Arc<StoreLease>,
 }
 
-impl Lent {
+impl LeasedStore {
     #[cold]
     fn wait(&self) -> MappedMutexGuard<'_, Box<dyn Store>> {
         MutexGuard::map(self.lease.lock(), |store| store.as_mut().expect("a lease has its store"))
@@ -68,14 +68,14 @@ pub enum StoreSlot {
     /// No job uses the store.
     Free(Box<dyn Store>),
     /// A job uses the store.
-    Leased(Box<Lent>),
+    Leased(Box<LeasedStore>),
 }
 
 impl StoreSlot {
     /// Lends the store, which must not be leased already.
     pub fn lend(&mut self) -> Arc<StoreLease> {
         let lease = Arc::new(StoreLease::default());
-        let lent = Lent {
+        let lent = LeasedStore {
             config: self.config().clone(),
             state: self.fast_state(),
             durable: self.durable_sequence(),
@@ -190,12 +190,12 @@ impl StoreSlot {
     }
 }
 
-/// A stream's store during one call; see the module.
+/// A reference to a stream's store, which may be leased. See the module documentation.
 pub enum StoreRef<'a> {
     /// No job has the store, or the caller is that job.
     Free(&'a mut dyn Store),
     /// A job has the store.
-    Leased(&'a Lent),
+    Leased(&'a LeasedStore),
 }
 
 impl<'a> StoreRef<'a> {

@@ -58,12 +58,12 @@ pub mod seqset;
 pub mod source_positions;
 pub mod timewheel;
 
-use crate::age::{AgeRule, Expired};
+use crate::age::{AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
-use crate::frozen::Frozen;
+use crate::frozen::FrozenStore;
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::ReadMeter;
 use crate::schedules::ScheduleEvent;
@@ -94,7 +94,7 @@ pub struct NewMessage<'a> {
 
 /// Where a message was stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stored {
+pub struct StoreReceipt {
     /// The stream sequence of the message.
     pub sequence: StreamSequence,
     /// The timestamp of the message.
@@ -105,7 +105,7 @@ pub struct Stored {
 
 /// Another replica's copy of a lost message.
 #[derive(Clone, Copy, Debug)]
-pub struct Restored<'a> {
+pub struct RestoredMessage<'a> {
     /// The stream sequence of the message.
     pub sequence: StreamSequence,
     /// When the message was first stored.
@@ -116,7 +116,7 @@ pub struct Restored<'a> {
 
 /// A part of a store that was read and checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Scrubbed {
+pub struct ScrubProgress {
     /// Where the next part begins.
     pub next: StreamSequence,
     /// Bytes that were read.
@@ -156,7 +156,8 @@ pub enum Access<'a> {
     Remove(StreamSequence),
     /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
     Expire(StreamSequence),
-    /// This purge. It is never cached unless it removes only a few messages of one subject.
+    /// Running this purge. A purge counts as cached only if it removes a few messages of one
+    /// subject.
     Purge(PurgeRequest),
     /// Skipping this many sequences.
     Skip(u64),
@@ -221,7 +222,7 @@ impl Lookup {
 
 /// A count of messages to be delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Pending {
+pub struct PendingCount {
     /// The number of matching messages.
     pub total: u64,
     /// The last sequence that was counted; later messages are not included.
@@ -240,8 +241,9 @@ pub struct PurgeRequest {
 }
 
 impl PurgeRequest {
-    /// Whether a purge of at most `wanted` of a store's `held` messages reports a
-    /// [`StoreEffect::Listed`]. A smaller store is quick to count.
+    /// Whether a purge reports a [`StoreEffect::Listed`]. The purge removes at most `wanted`
+    /// messages from a store that has `held` messages. A small store needs no list, because
+    /// consumers can recount its messages quickly.
     fn is_listed(&self, wanted: u64, held: u64) -> bool {
         !self.filter.is_all() && wanted <= limits::LARGE && held > limits::LARGE
     }
@@ -279,8 +281,9 @@ pub enum StoreEffect {
         /// The accounted size of the removed messages, in bytes.
         bytes: u64,
     },
-    /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
-    /// no such effect. A large store lists a small purge, so that consumers need not recount.
+    /// The messages that the [`StoreEffect::RemovedMany`] of a purge stands for. The list is empty
+    /// if the purge has no such effect. A store reports this list for a small purge of a large
+    /// stream, so that consumers need not recount their pending messages.
     Listed(ListedMessages),
     /// The accounted bytes changed although no message was added or removed. The change is negative
     /// when the store stops, and positive when a recovered store is added to the account's usage.
@@ -296,7 +299,7 @@ pub enum StoreEffect {
     },
     /// Messages have passed `max_age` or their TTL. The leader proposes that all replicas call
     /// [`Store::expire_through`].
-    ProposeExpiry(Expired),
+    ProposeExpiry(ExpiredRange),
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
     /// a scheduled message.
     Publish {
@@ -332,9 +335,9 @@ pub enum StoreEffect {
     },
 }
 
-/// The expired message or the schedule for which a timer publishes a message. The publish removes
-/// the subject's messages, so the publish is valid only while the cause is stored and has no
-/// successor.
+/// The expired message or the schedule for which a timer publishes a message. The published message
+/// removes the subject's earlier messages. It is therefore valid only if the cause is still stored
+/// and no newer message has the same subject.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cause {
     /// The sequence of the expired message or the schedule.
@@ -365,11 +368,11 @@ pub struct ConsumerSnapshot {
     pub name: String,
     /// The contents of `meta.inf`.
     pub meta: Bytes,
-    /// The encoded state, or the text of the encoding error.
-    pub state: Result<Bytes, String>,
+    /// The encoded state, or the error that prevented reading the state.
+    pub state: StoreResult<Bytes>,
 }
 
-/// A snapshot being read out.
+/// A snapshot whose archive is being read.
 pub struct Snapshot {
     /// The state of the stream when the snapshot was taken.
     pub state: StreamState,
@@ -389,14 +392,18 @@ pub const MAX_DELETED_LISTED: usize = 1 << 20;
 
 /// A store of the messages of one stream.
 ///
-/// No operation has a default that does nothing, so that no store can omit an operation unnoticed.
+/// No method has an empty default implementation, so a store cannot omit an operation by accident.
 pub trait Store: Send {
     /// The configuration in force.
     fn config(&self) -> &StreamConfig;
 
     /// Appends a message with the next sequence and the time `now`, enforcing the limits of a
     /// stream that discards new messages.
-    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
+    fn store_message(
+        &mut self,
+        message: NewMessage<'_>,
+        now: Timestamp,
+    ) -> StoreResult<StoreReceipt>;
 
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
     /// next sequence, or 0 to let the store choose. Otherwise the call fails with
@@ -410,7 +417,7 @@ pub trait Store: Send {
         timestamp: Timestamp,
         check: DiscardNewCheck,
         now: Timestamp,
-    ) -> StoreResult<Stored>;
+    ) -> StoreResult<StoreReceipt>;
 
     /// Uses up the next sequence without a message; `sequence` as in
     /// [`Store::store_raw_message`].
@@ -451,8 +458,9 @@ pub trait Store: Send {
     /// Whether the disk has space for a message of `bytes` bytes.
     fn has_room(&mut self, bytes: u64) -> bool;
 
-    /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a sync
-    /// will block, for example to free space on a full disk. Those calls also report any error.
+    /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a
+    /// sync will block, for example to free space on a full disk. Those calls also report any
+    /// error.
     fn try_flush(&mut self) -> bool;
 
     /// Writes all appended data to the operating system, so that the data survives a process crash.
@@ -569,8 +577,8 @@ pub trait Store: Send {
     ) -> StoreResult<SimpleState>;
 
     /// The number of messages of every matching subject, in byte order of the subjects. The filter
-    /// is a text because an empty filter matches everything in a file store and nothing in a memory
-    /// store.
+    /// is passed as bytes, not as a [`SubjectFilter`], because an empty filter matches everything
+    /// in a file store and nothing in a memory store.
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
 
     /// Returns the last sequence, at or below `max_sequence` (0 for no limit), of each subject that
@@ -590,7 +598,7 @@ pub trait Store: Send {
         start: StreamSequence,
         filter: &SubjectFilter,
         last_per_subject: bool,
-    ) -> StoreResult<Pending>;
+    ) -> StoreResult<PendingCount>;
 
     /// Returns the state, including the lost data and the first [`MAX_DELETED_LISTED`] deleted
     /// sequences.
@@ -613,8 +621,9 @@ pub trait Store: Send {
     /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
     fn removal_waits(&self) -> bool;
 
-    /// Does the disk work that must precede a removal, so that another thread can wait for the
-    /// disk. The preparation is valid at least until a limit displaces the next message.
+    /// Performs the disk work that must precede a removal. The caller can run this on another
+    /// thread, so that the removal itself does not block. The preparation is valid at least until a
+    /// limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()>;
 
     /// Like [`Store::remove`], and overwrites the message's bytes.
@@ -654,7 +663,7 @@ pub trait Store: Send {
     fn mark_missing(&mut self, state: &ReplicatedState);
 
     /// Durably restores each of `messages` that is lost. Returns the number of restored messages.
-    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
+    fn restore(&mut self, messages: &[RestoredMessage<'_>]) -> StoreResult<u64>;
 
     /// The sequences from `first` to `last` whose messages are lost, lowest first.
     fn lost_between(&mut self, first: u64, last: u64) -> StoreResult<Vec<u64>>;
@@ -664,10 +673,10 @@ pub trait Store: Send {
 
     /// Reads and verifies a part of the store on the disk, at or after `from`. Corrupt messages are
     /// marked as lost. Returns `None` at the end of the store.
-    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>>;
 
     /// Like [`Store::scrub`], but bypasses the page cache, which may hide corruption on the disk.
-    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
+    fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>>;
 
     /// Removes the sequences that another replica has deleted.
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
@@ -718,7 +727,7 @@ pub trait Store: Send {
     ///
     /// # Errors
     /// A block cannot be read, or the store has failed.
-    fn expire_through(&mut self, expired: Expired) -> StoreResult<()>;
+    fn expire_through(&mut self, expired: ExpiredRange) -> StoreResult<()>;
 
     /// Returns when [`Store::tick`] next has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;
@@ -735,12 +744,12 @@ pub trait Store: Send {
     /// The messages as they are now, readable while the store keeps changing. A file store
     /// preserves the data that the view needs in the directory `place`, which the caller must
     /// remove.
-    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
+    fn freeze(&mut self, place: &Path) -> StoreResult<FrozenStore> {
         self.freeze_after(place, 0)
     }
 
     /// Like [`Store::freeze`], but the view has only the sequences of the messages up to `after`.
-    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen>;
+    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<FrozenStore>;
 
     /// An archive of the stream in the form of servers before 2.15.
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;

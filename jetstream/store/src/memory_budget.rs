@@ -5,8 +5,8 @@
 //! nearly used up, an eviction *round* begins. In a round, every shard makes its stores release
 //! memory, because only a store's own shard may access the store.
 //!
-//! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working memory
-//! has no copy on the disk, so a full meter must refuse work instead of evicting.
+//! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working
+//! memory has no copy on the disk, so a full meter must refuse work instead of evicting.
 
 use jetstream_util::meter::{Charge, Meter};
 use jetstream_util::time::Timestamp;
@@ -71,10 +71,10 @@ impl Purpose {
 
 /// The budget that all shards of a server share. A clone is the same budget.
 #[derive(Clone, Debug)]
-pub struct MemoryBudget(Arc<Shared>);
+pub struct MemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct Shared {
+struct BudgetState {
     limit: u64,
     by_purpose: [Meter; Purpose::ALL.len()],
     /// The number of stores that hold any memory.
@@ -129,7 +129,7 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// An unused budget of `limit` bytes.
     pub fn new(limit: u64) -> MemoryBudget {
-        MemoryBudget(Arc::new(Shared {
+        MemoryBudget(Arc::new(BudgetState {
             limit,
             by_purpose: Default::default(),
             holders: Meter::default(),
@@ -181,7 +181,8 @@ impl MemoryBudget {
         held.saturating_sub(excess).max(shared / self.0.holders.total().max(1))
     }
 
-    /// The bytes of directories that a round leaves to all stores together: half of the limit.
+    /// Returns how many bytes of index directories all stores together may keep in an eviction
+    /// round, which is half of the limit.
     pub(crate) fn directory_limit(&self) -> u64 {
         (self.0.limit / 2).max(MIN_DIRECTORY_BYTES)
     }

@@ -28,7 +28,7 @@ use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
-use jetstream_store::limits::{Admission, Held};
+use jetstream_store::limits::{Admission, StreamUsage};
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
 use parser::line::has_no_separator;
@@ -393,7 +393,7 @@ impl Checker<'_> {
             0
         };
         let state = self.store.fast_state();
-        let held = Held { messages: state.messages, bytes: state.bytes, of_subject };
+        let held = StreamUsage { messages: state.messages, bytes: state.bytes, of_subject };
 
         let size = stored_size(header, &proposal.payload);
         Admission::check(self.config, held, header, size)?.confirm(|| {

@@ -16,7 +16,7 @@ use crate::{
 
 /// The result of a replay.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayReport {
     /// The number of files and directories that lacked data from the journal.
     pub restored: usize,
     /// Records were unreadable or did not fit their files, so confirmed changes may be lost.
@@ -28,7 +28,7 @@ pub struct Replayed {
     pub unrestored: Vec<(PathBuf, String)>,
 }
 
-/// A record, with the appends that continue it.
+/// A record, merged with the appends that directly follow its data.
 pub(super) struct Change {
     kind: Kind,
     offset: u64,
@@ -36,7 +36,11 @@ pub(super) struct Change {
 }
 
 /// Replays the records, and syncs the affected file systems other than the file system of `root`.
-pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::Result<Replayed> {
+pub(super) fn replay(
+    disk: &dyn Disk,
+    root: &Path,
+    contents: &Contents,
+) -> io::Result<ReplayReport> {
     let mut replay = Replay { disk, is_intact: contents.is_intact, has_mismatch: false };
     let mut restored = 0;
     let mut done = Vec::new();
@@ -56,8 +60,8 @@ pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::R
         }
     }
 
-    // A resource shortage is not specific to one path, and a corrupt journal cannot be kept
-    // partially.
+    // A shortage of resources affects all paths, so it fails the whole replay. So does any error if
+    // the journal is corrupt, because a corrupt journal cannot be kept for only some paths.
     let is_damaged = !contents.is_intact || replay.has_mismatch;
     let fatal = errors.iter().find(|(_, it)| is_damaged || is_full(it) || is_exhausted(it));
     if let Some((path, error)) = fatal {
@@ -66,7 +70,7 @@ pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::R
 
     sync_mounts(disk, root, done.iter().filter_map(|path| path.parent()))?;
     let unrestored = errors.into_iter().map(|(path, error)| (path, error.to_string())).collect();
-    Ok(Replayed { restored, is_damaged, was_stale: false, unrestored })
+    Ok(ReplayReport { restored, is_damaged, was_stale: false, unrestored })
 }
 
 /// Rewrites the recorded bytes of a file, while the file's owner may be appending to it. Returns
@@ -85,7 +89,7 @@ pub(super) fn rewrite(disk: &dyn Disk, path: &Path, changes: &[Change]) -> io::R
     Ok(end)
 }
 
-/// Removes the records that are void, and those that void them.
+/// Removes the invalidated records, and the `Forget` and `ForgetOne` records that invalidate them.
 pub(super) fn retain_in_force(records: &mut Vec<Record>) {
     let voids = |it: &mut Record| matches!(it.kind, Kind::Forget | Kind::ForgetOne);
     let voiding: Vec<Record> = records.extract_if(.., voids).collect();

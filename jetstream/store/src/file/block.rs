@@ -1,9 +1,10 @@
 //! A message block in memory: its accounting, and its bytes while they are loaded.
 //!
-//! The accounting ([`Block`]) is always in memory. The bytes ([`Loaded`]) are in memory for the
-//! block being written and for recently read blocks; readers get slices of these bytes. The bytes
-//! are held as segments, and no record spans two segments. The newest records of the block being
-//! written are in a tail buffer, which is not shared yet and becomes a segment when it is flushed.
+//! The accounting ([`Block`]) is always in memory. The bytes ([`LoadedRecords`]) are in memory for
+//! the block being written and for recently read blocks; readers get slices of these bytes. The
+//! bytes are held as segments, and no record spans two segments. The newest records of the block
+//! being written are in a tail buffer, which is not shared yet and becomes a segment when it is
+//! flushed.
 //!
 //! Invariants: a sequence is live in a block when it lies in `first..=last` and is not in
 //! `deleted`; `messages` counts them. An empty block has `first = last + 1`. Live sequences of
@@ -14,19 +15,22 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::cache::BlockUse;
+use super::cold::index_search::BlockSearch;
+use super::cold::point_read::Marks;
 use super::encryption::AssetKey;
-use super::index_search::BlockSearch;
 use super::message_table::{MessageTable, Outline};
-use super::point_read::Marks;
 use super::record::{
     Checksum, NamedHash, NewRecord, RawRecord, RecordError, RecordKind, RecordRun,
     trailing_checksum,
 };
 use super::scan::{ScanItem, scan_verified};
-use super::sketch::{self, Sketch, Wanted};
+use super::sketch;
+use super::sketch::{Sketch, SketchPatterns};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
 use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
+use jetstream_api::headers;
+use jetstream_api::types::MessageTtl;
 use jetstream_disk::DiskFile;
 use jetstream_util::work_counter;
 
@@ -42,7 +46,7 @@ const NO_RECORD: u32 = u32::MAX;
 /// The maximum number of sequences that a block may span. The value is far beyond what writers
 /// produce, and bounds the memory that a corrupt or malicious file can make the store allocate.
 pub(super) const MAX_SPAN: u64 = 1 << 24;
-/// Scanning this many sketches costs as much as checking one record.
+/// Scanning this many sketches takes as long as checking the subject of one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
 /// The capacity of a tail buffer. A larger record gets its own buffer. The capacity exceeds the
 /// flush threshold by one ordinary record, so that a flush needs only one write.
@@ -163,7 +167,7 @@ pub(super) struct Block {
     /// the file.
     pub packed: bool,
     pub marks: Marks,
-    pub loaded: Option<Loaded>,
+    pub loaded: Option<LoadedRecords>,
     /// The message table from the block's summary. It is cached instead of `loaded` for work that
     /// needs no payloads.
     pub table: Option<Box<MessageTable>>,
@@ -349,7 +353,8 @@ impl Block {
     pub(super) fn append(&mut self, record: &NewRecord<'_>, spare: &mut SpareTails) -> Option<u64> {
         let len = record.encoded_len();
         let start = self.raw_len as usize;
-        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(start, self.last.seq + 1));
+        let loaded =
+            self.loaded.get_or_insert_with(|| LoadedRecords::partial(start, self.last.seq + 1));
         let (offset, checksum) = loaded.append(record, len, &self.hash, spare)?;
 
         self.last_checksum = checksum;
@@ -369,6 +374,44 @@ impl Block {
             }
         }
         Some(len)
+    }
+
+    /// Adds a message of `len` bytes, which was just appended, to the block's accounting.
+    #[inline]
+    pub(super) fn count_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) {
+        let mark = Mark { seq: record.seq, timestamp: record.timestamp };
+        if self.raw_len == len {
+            self.file_first = record.seq;
+        }
+        self.file_first = self.file_first.min(record.seq);
+        if self.is_empty() {
+            self.first = mark;
+        } else if record.seq > self.last.seq + 1 {
+            self.deleted.insert_range(self.last.seq + 1..=record.seq - 1);
+        }
+        self.last = mark;
+        self.messages += 1;
+        self.bytes += len;
+
+        if matches!(ttl, MessageTtl::Seconds(_)) {
+            self.ttls += 1;
+        }
+        if !record.header.is_empty() && headers::has_value(record.header, headers::SCHEDULE) {
+            self.schedules += 1;
+        }
+    }
+
+    /// Adds a skip of all sequences up to `last`, which was just appended, to the block's
+    /// accounting.
+    pub(super) fn count_skip(&mut self, last: Mark) {
+        self.file_first = self.file_first.min(last.seq);
+        if self.is_empty() {
+            self.last = last;
+            self.set_empty();
+        } else {
+            self.deleted.insert_range(self.last.seq + 1..=last.seq);
+            self.last = last;
+        }
     }
 
     /// Prepends `content`, the records from file offset `start` on, to the loaded records.
@@ -396,7 +439,7 @@ impl Block {
             *slots.get_mut(usize::try_from(seq.checked_sub(base)?).ok()?)? = offset;
         }
 
-        let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(end, held_seq));
+        let loaded = self.loaded.get_or_insert_with(|| LoadedRecords::partial(end, held_seq));
         slots.append(&mut loaded.offsets);
         loaded.content.segments.insert(0, (start, content));
         (loaded.start, loaded.base, loaded.offsets) = (start, base, slots);
@@ -443,7 +486,7 @@ impl Block {
         self.search.forget_matches();
         if self.pending() > 0 {
             self.unload();
-        } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
+        } else if let Some(LoadedRecords { content: Content { segments, tail, .. }, .. }) =
             self.loaded.take()
         {
             drop(tail);
@@ -459,7 +502,7 @@ impl Block {
 
     /// Returns the memory used by the loaded bytes, the message table and the search matches.
     pub(super) fn loaded_bytes(&self) -> usize {
-        self.loaded.as_ref().map_or(0, Loaded::memory)
+        self.loaded.as_ref().map_or(0, LoadedRecords::memory)
             + self.table.as_deref().map_or(0, MessageTable::memory)
             + self.search.match_bytes()
     }
@@ -510,7 +553,7 @@ fn subject_of_record(bytes: &[u8]) -> Option<&[u8]> {
 
 /// The loaded bytes of a block, with the offsets of its live records.
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct LoadedRecords {
     /// The file offset of the first loaded byte, which is 0 if the whole block is loaded.
     pub start: usize,
     content: Content,
@@ -526,16 +569,16 @@ pub(super) struct Loaded {
 }
 
 /// Reads the subjects of live slots in order. Neighbouring records are usually in the same segment.
-struct Subjects<'a> {
+struct SlotSubjects<'a> {
     content: &'a Content,
     offsets: &'a [u32],
     piece: &'a [u8],
     piece_start: usize,
 }
 
-impl<'a> Subjects<'a> {
-    fn of(content: &'a Content, offsets: &'a [u32]) -> Subjects<'a> {
-        Subjects { content, offsets, piece: &[], piece_start: 0 }
+impl<'a> SlotSubjects<'a> {
+    fn of(content: &'a Content, offsets: &'a [u32]) -> SlotSubjects<'a> {
+        SlotSubjects { content, offsets, piece: &[], piece_start: 0 }
     }
 
     fn at(&mut self, slot: usize) -> Option<&'a [u8]> {
@@ -565,10 +608,10 @@ impl Slots for BlockSlots<'_> {
     }
 }
 
-impl Loaded {
+impl LoadedRecords {
     /// Creates an empty value that will hold only the records appended from file offset `start` on.
-    fn partial(start: usize, base: u64) -> Loaded {
-        Loaded {
+    fn partial(start: usize, base: u64) -> LoadedRecords {
+        LoadedRecords {
             start,
             content: Content { segments: Vec::new(), tail: BytesMut::new(), tail_start: start },
             base,
@@ -580,9 +623,9 @@ impl Loaded {
     }
 
     /// Creates a value that holds a block's content from its first byte on, and has no slots yet.
-    pub(super) fn whole(content: Bytes) -> Loaded {
+    pub(super) fn whole(content: Bytes) -> LoadedRecords {
         let len = content.len();
-        let mut loaded = Loaded::partial(0, 0);
+        let mut loaded = LoadedRecords::partial(0, 0);
         if len > 0 {
             loaded.content.segments.push((0, content));
         }
@@ -876,7 +919,7 @@ impl Loaded {
     /// Calls `visit` with each live sequence from `from` on and its subject, in ascending order,
     /// until `visit` returns `false`.
     pub(super) fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
-        let mut subjects = Subjects::of(&self.content, &self.offsets);
+        let mut subjects = SlotSubjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
             let Some(subject) = subjects.at(slot) else { continue };
             self.looked_at += 1;
@@ -892,10 +935,10 @@ impl Loaded {
     pub(super) fn next_by_sketch(
         &mut self,
         from: u64,
-        wanted: &Wanted,
+        wanted: &SketchPatterns,
         matches: impl Fn(&[u8]) -> bool,
     ) -> Option<u64> {
-        let mut subjects = Subjects::of(&self.content, &self.offsets);
+        let mut subjects = SlotSubjects::of(&self.content, &self.offsets);
         let unknown = || vec![sketch::UNKNOWN; self.offsets.len()];
         let sketches = self.sketches.get_or_insert_with(unknown);
         let start = usize::try_from(from.saturating_sub(self.base)).ok()?;
@@ -983,7 +1026,7 @@ impl Block {
         Some(missing).filter(|missing| !missing.sequences.is_empty())
     }
 
-    fn reset_slots(&self, loaded: &mut Loaded) {
+    fn reset_slots(&self, loaded: &mut LoadedRecords) {
         loaded.base = self.first.seq;
         loaded.offsets.clear();
         if !self.is_empty() {
@@ -992,7 +1035,7 @@ impl Block {
         }
     }
 
-    fn index_sound(&mut self, loaded: &mut Loaded) -> bool {
+    fn index_sound(&mut self, loaded: &mut LoadedRecords) -> bool {
         self.reset_slots(loaded);
         work_counter::count(loaded.offsets.len());
         self.marks.clear();
@@ -1046,7 +1089,7 @@ impl Block {
         sound
     }
 
-    fn index_damaged(&mut self, loaded: &mut Loaded) -> MissingRecords {
+    fn index_damaged(&mut self, loaded: &mut LoadedRecords) -> MissingRecords {
         let content = loaded.contiguous();
         self.marks.clear();
         self.reset_slots(loaded);

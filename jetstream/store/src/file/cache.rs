@@ -5,11 +5,12 @@
 //! charges them to the server's [`MemoryBudget`].
 //!
 //! The operating system's page cache has every written byte, so a store keeps few blocks even if
-//! the budget has room. A store keeps more blocks only while readers reload evicted blocks.
+//! the budget has room. A store raises its target size, the *wanted size*, only while readers have
+//! to reload blocks that were evicted.
 //!
 //! Invariants:
-//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`] times
-//!   the configured size, and within the budget.
+//! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`]
+//!   times the configured size, and within the budget.
 //! * After [`BlockCache::shrink`], the loaded blocks are within the wanted size, or only the last
 //!   block and the block in use are loaded.
 //! * Unwritten bytes are never evicted, and an unsynced file is never closed.
@@ -21,13 +22,14 @@ use std::time::Duration;
 
 use super::FileStore;
 use super::block::{Block, SpareTails};
-use super::point_read::{ColdRecord, Marks};
+use super::cold::point_read::{ColdRecord, Marks};
 use super::readahead::{Window, Windows};
 use crate::memory_budget::{MemoryBudget, Purpose};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
 
-/// A stream may stay fully loaded if this many streams of its size fit into the budget.
+/// A stream may stay fully loaded if the stream is no larger than the memory budget divided by this
+/// number.
 pub(super) const WHOLE_STREAMS: u64 = 4;
 /// The size of the largest stream that stays fully loaded without proof that readers need it.
 pub(super) const MAX_WHOLE_BYTES: usize = 64 << 20;
@@ -84,7 +86,7 @@ struct Activity {
     /// When a round last found the store used.
     used_at: i64,
     is_idle: bool,
-    /// A round has ranked the store, and has yet to make the store release memory.
+    /// An eviction round has ranked the store, but has not yet asked the store to release memory.
     is_in_round: bool,
     /// The number of rounds that had begun when a reader last had to load a block.
     missed_in_round: u64,
@@ -315,6 +317,23 @@ impl BlockCache {
         self.charges.total() > 0
     }
 
+    /// Whether the cache charges the budget for more than `bytes`.
+    fn holds_more_than(&self, bytes: u64) -> bool {
+        self.charges.total() > bytes
+    }
+
+    /// Ends the store's part in an eviction round. Returns the bytes that the store may keep, and
+    /// the index of a block that must stay loaded.
+    fn plan_release(&mut self, is_log: bool) -> (u64, Option<u32>) {
+        // An eviction round spares the block that was loaded last, because its reader may not have
+        // read the block yet.
+        let is_in_round = std::mem::take(&mut self.activity.is_in_round);
+        let missed = self.activity.missed_block.take();
+        // A RAFT log is read only when a member catches up.
+        let allowance = if is_log { 0 } else { self.allowance() };
+        (allowance, if is_in_round && allowance > 0 { missed } else { None })
+    }
+
     /// The bytes that the store may keep in the current round.
     fn allowance(&self) -> u64 {
         if self.activity.is_idle && !self.activity.is_used {
@@ -323,8 +342,8 @@ impl BlockCache {
         self.budget.allowance(self.charges.total(), self.budget.goal_of_round())
     }
 
-    /// Frees memory until `allowance` bytes are left: spare buffers, closed blocks, the written part
-    /// of the last block, and then read windows. The block at position `keep` stays.
+    /// Frees memory until `allowance` bytes are left: spare buffers, closed blocks, the written
+    /// part of the last block, and then read windows. The block at position `keep` stays.
     fn release(
         &mut self,
         blocks: &mut VecDeque<Block>,
@@ -349,7 +368,8 @@ impl BlockCache {
             self.spare.clear();
         }
 
-        // The reader of the spared block does not need the windows of other readers.
+        // The block at `keep` stays loaded. Its size is not deducted from the read windows, which
+        // belong to other readers.
         let spared = keep.and_then(|keep| blocks.get(keep)).map_or(0, Block::loaded_bytes);
         let excess = excess.saturating_sub(spared);
         self.windows.shrink_to(self.windows.memory().saturating_sub(excess));
@@ -490,14 +510,10 @@ impl BlockCache {
 impl FileStore {
     /// Implements [`crate::Store::release_memory`].
     pub(super) fn release_for_round(&mut self) {
-        self.release_directories();
+        self.cold().release_directories();
         self.cache.count(&self.blocks);
-        // In a round, the reader that a block was loaded for may not have had its turn yet.
-        let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
-        let missed = self.cache.activity.missed_block.take().filter(|_| is_in_round);
-        // A RAFT log is read only when a member catches up.
-        let allowance = if self.is_log { 0 } else { self.cache.allowance() };
-        let keep = missed.filter(|_| allowance > 0).and_then(|it| self.position_of_block(it));
+        let (allowance, spared) = self.cache.plan_release(self.is_log);
+        let keep = spared.and_then(|index| self.blocks.position_of_block(index));
         self.release_to(allowance, keep);
     }
 
@@ -505,7 +521,7 @@ impl FileStore {
     pub(super) fn release_to(&mut self, allowance: u64, keep: Option<usize>) {
         // Until a purge is durable, reading its block again would have to wait for the sync.
         let is_settled = !self.closed && self.failed.is_none() && !self.syncs.is_purging();
-        if !is_settled || self.cache.charges.total() <= allowance {
+        if !is_settled || !self.cache.holds_more_than(allowance) {
             return;
         }
 

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::block::Block;
+use super::cold::ColdReader;
 use super::lookup::{MAX_REQUESTED, last_in_block};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
@@ -23,7 +24,7 @@ use jetstream_util::work_counter;
 pub(super) type SubjectEntry = (Box<[u8]>, SubjectInfo);
 
 /// A subject with the sequence that was found for it.
-type Resolved = (Box<[u8]>, u64);
+type SubjectSequence = (Box<[u8]>, u64);
 
 impl FileStore {
     /// The last sequence of every subject that matches, at or below `max`.
@@ -84,8 +85,8 @@ impl FileStore {
             return Ok(sequences);
         }
 
-        let mut unresolved = Unresolved::new(subjects);
-        let end = (self.position_at_or_after(max) + 1).min(self.blocks.len());
+        let mut unresolved = UnresolvedSubjects::new(subjects);
+        let end = (self.blocks.position_at_or_after(max) + 1).min(self.blocks.len());
         for position in (0..end).rev() {
             let block = &self.blocks[position];
             let (index, is_whole) = (block.index, block.last.seq <= max);
@@ -96,7 +97,7 @@ impl FileStore {
 
             for (subject, seq) in self.lasts_in_block(position, max, &mut unresolved)? {
                 sequences.push(seq);
-                // Otherwise the subject may have a later message.
+                // Cache the sequence only if the subject cannot have a later message above `max`.
                 if let Some(info) = self.subjects.find_mut(&subject)
                     && (max == self.totals.last.seq || (is_whole && info.last_block == index))
                 {
@@ -118,12 +119,12 @@ impl FileStore {
         &mut self,
         position: usize,
         max: u64,
-        unresolved: &mut Unresolved,
-    ) -> StoreResult<Vec<Resolved>> {
+        unresolved: &mut UnresolvedSubjects,
+    ) -> StoreResult<Vec<SubjectSequence>> {
         // A stream that can stay loaded serves the next request faster from its blocks.
         if self.cache.fits(&self.blocks) {
             self.load_block(position)?;
-        } else if let Some(found) = self.lasts_in_index(position, max, unresolved)? {
+        } else if let Some(found) = unresolved.look_up_in_index(&mut self.cold(), position, max)? {
             return Ok(found);
         } else {
             self.load_outlines(position)?;
@@ -145,62 +146,10 @@ impl FileStore {
         }
         Ok(unresolved.scan(block, max))
     }
-
-    /// Implements [`FileStore::lasts_in_block`] with the block's index, if that is the cheapest
-    /// way.
-    fn lasts_in_index(
-        &mut self,
-        position: usize,
-        max: u64,
-        unresolved: &mut Unresolved,
-    ) -> StoreResult<Option<Vec<Resolved>>> {
-        if self.blocks[position].is_loaded() || unresolved.reached.len() > MAX_REQUESTED {
-            return Ok(None);
-        }
-        let Some(index) = self.current_index(position)? else { return Ok(None) };
-        let has_newer = self.blocks[position].first_newer_than(&index).is_some();
-        if has_newer {
-            self.pay_for_index(position)?;
-        }
-
-        // Iterating takes time in proportion to the capacity.
-        unresolved.reached.shrink_to_fit();
-        let subjects = &unresolved.reached;
-        self.meter.spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
-        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
-        let found = self.read_index(position, &index, |reader| {
-            let mut found: Vec<Resolved> = Vec::new();
-            reader.visit(pages, |entry| {
-                let mut last = None;
-                if subjects.contains_key(entry.subject) {
-                    reader.visit_live(entry, |seq| {
-                        last = if seq <= max { Some(seq) } else { last }
-                    })?;
-                }
-                found.extend(last.map(|seq| (entry.subject.into(), seq)));
-                Some(())
-            })?;
-            Some(found)
-        })?;
-
-        let Some(mut found) = found else { return Ok(None) };
-        if has_newer {
-            let block = &mut self.blocks[position];
-            let mut lasts = BTreeMap::from_iter(found);
-            for subject in unresolved.reached.keys() {
-                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
-            }
-            found = Vec::from_iter(lasts);
-        }
-        for (subject, _) in &found {
-            unresolved.remove(subject);
-        }
-        Ok(Some(found))
-    }
 }
 
 /// The subjects for which a backward pass has found no message yet.
-struct Unresolved {
+struct UnresolvedSubjects {
     /// The subjects whose last block the pass has not reached yet, sorted by last block.
     waiting: Vec<SubjectEntry>,
     /// The subjects whose last block the pass has reached, each with its first block.
@@ -209,11 +158,11 @@ struct Unresolved {
     first_blocks: BTreeMap<u32, usize>,
 }
 
-impl Unresolved {
-    fn new(mut waiting: Vec<SubjectEntry>) -> Unresolved {
+impl UnresolvedSubjects {
+    fn new(mut waiting: Vec<SubjectEntry>) -> UnresolvedSubjects {
         waiting.sort_unstable_by_key(|(_, info)| info.last_block);
         let reached = HashMap::with_hasher(ahash::RandomState::new());
-        Unresolved { waiting, reached, first_blocks: BTreeMap::new() }
+        UnresolvedSubjects { waiting, reached, first_blocks: BTreeMap::new() }
     }
 
     /// Moves the pass back to the block with this index.
@@ -233,11 +182,11 @@ impl Unresolved {
     }
 
     /// Resolves subjects by the index of a loaded block.
-    fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<Resolved> {
+    fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<SubjectSequence> {
         // Iterating takes time in proportion to the capacity.
         self.reached.shrink_to_fit();
         work_counter::count(self.reached.len());
-        let mut found: Vec<Resolved> = Vec::new();
+        let mut found: Vec<SubjectSequence> = Vec::new();
         for subject in self.reached.keys() {
             if let Some(seq) = last_in_block(block, subject, max) {
                 found.push((subject.clone(), seq));
@@ -250,7 +199,7 @@ impl Unresolved {
     }
 
     /// Resolves subjects by the outlines of a block's messages.
-    fn scan(&mut self, block: &Block, max: u64) -> Vec<Resolved> {
+    fn scan(&mut self, block: &Block, max: u64) -> Vec<SubjectSequence> {
         let mut found = Vec::new();
         let mut next = block.previous_live(max);
         while let Some(seq) = next
@@ -274,5 +223,57 @@ impl Unresolved {
             }
         }
         Some(subject)
+    }
+
+    /// Resolves subjects with the index of a block that is not loaded. Returns `None` if the block
+    /// has no usable index, or if another way is cheaper.
+    fn look_up_in_index(
+        &mut self,
+        cold: &mut ColdReader<'_>,
+        position: usize,
+        max: u64,
+    ) -> StoreResult<Option<Vec<SubjectSequence>>> {
+        if cold.block(position).is_loaded() || self.reached.len() > MAX_REQUESTED {
+            return Ok(None);
+        }
+        let Some(index) = cold.current_index(position)? else { return Ok(None) };
+        let has_newer = cold.block(position).first_newer_than(&index).is_some();
+        if has_newer {
+            cold.pay_for_index(position)?;
+        }
+
+        // Iterating takes time in proportion to the capacity.
+        self.reached.shrink_to_fit();
+        let subjects = &self.reached;
+        cold.meter().spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
+        let found = cold.read_index(position, &index, |reader| {
+            let mut found: Vec<SubjectSequence> = Vec::new();
+            reader.visit(pages, |entry| {
+                let mut last = None;
+                if subjects.contains_key(entry.subject) {
+                    reader.visit_live(entry, |seq| {
+                        last = if seq <= max { Some(seq) } else { last }
+                    })?;
+                }
+                found.extend(last.map(|seq| (entry.subject.into(), seq)));
+                Some(())
+            })?;
+            Some(found)
+        })?;
+
+        let Some(mut found) = found else { return Ok(None) };
+        if has_newer {
+            let block = cold.block_mut(position);
+            let mut lasts = BTreeMap::from_iter(found);
+            for subject in self.reached.keys() {
+                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
+            }
+            found = Vec::from_iter(lasts);
+        }
+        for (subject, _) in &found {
+            self.remove(subject);
+        }
+        Ok(Some(found))
     }
 }

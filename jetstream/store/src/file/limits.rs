@@ -11,12 +11,11 @@
 //! whose read succeeded.
 
 use super::FileStore;
-use super::append::HeldBefore;
-use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
-use crate::error::{StoreError, StoreResult};
+use super::subjects::PriorSubjectState;
+use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
-use crate::limits::{Admission, Held, Limits, limit};
+use crate::limits::{Admission, Limits, StreamUsage, limit};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect};
 use jetstream_api::config::DiscardPolicy;
 
@@ -24,17 +23,20 @@ use jetstream_api::config::DiscardPolicy;
 /// scan.
 const MAX_REMOVED_SINGLY: u64 = 1_000;
 
-/// Whether displaced messages get their tombstones at once.
+/// Decides whether the messages that a limit displaces get their tombstones immediately.
 ///
-/// They do until `max_spare` have been written without a requested removal. A stream that only
-/// stores therefore soon writes none, and a removal syncs only after that many displacements.
+/// Displaced messages get their tombstones immediately until `max_spare` such tombstones have been
+/// written since the last requested removal. A stream without requested removals therefore soon
+/// stops writing tombstones, and a requested removal needs a sync only after that many
+/// displacements.
 #[derive(Debug)]
 pub(super) struct Displacements {
     /// See [`FileStoreOptions::max_spare_tombstones`](super::FileStoreOptions).
     pub max_spare: u64,
     /// How many more displaced messages get their tombstones at once.
     spare_left: u64,
-    /// After a crash, only the limits would remove some displaced message again.
+    /// A displaced message has no tombstone. After a crash, recovery removes that message only by
+    /// enforcing the limits again.
     pub has_unrecorded: bool,
 }
 
@@ -74,18 +76,13 @@ impl FileStore {
         } else {
             0
         };
-        let held = Held { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
+        let held =
+            StreamUsage { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
         let admission = Admission::check(&self.config, held, message.header, len)?;
         admission.confirm(|| match self.first_of_subject(message.subject)? {
             Some(seq) => self.record_len(seq),
             None => Ok(0),
         })
-    }
-
-    /// Whether the stream has more messages or bytes than `limits` allow.
-    pub(super) fn exceeds(&self, limits: Limits) -> bool {
-        let is_over = |held, limit| limit > 0 && held > limit;
-        is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
     }
 
     /// Returns whether displaced messages must get their tombstones immediately.
@@ -99,12 +96,12 @@ impl FileStore {
         (messages > 0 || bytes > 0) && per_subject > 0
     }
 
-    /// Writes tombstones for the messages that the last message has displaced, if they are required
-    /// or spare a later removal its syncs. `had_unrecorded` is [`Displacements::has_unrecorded`]
-    /// before that message.
+    /// Writes tombstones for the messages that the last message has displaced, if the tombstones
+    /// are required or let a later removal avoid its syncs. `had_unrecorded` is
+    /// [`Displacements::has_unrecorded`] before that message.
     pub(super) fn record_displacements(&mut self, had_unrecorded: bool) -> StoreResult<()> {
         if self.records_displacements() || (!had_unrecorded && self.takes_spare_tombstones()) {
-            let time = self.depend_on_last_message();
+            let time = self.syncs.depend_on_last_message(&self.lost, &self.totals);
             self.append_tombstones_of_displaced(time)?;
             self.displacements.has_unrecorded = had_unrecorded;
         }
@@ -113,52 +110,21 @@ impl FileStore {
 
     /// Takes a spare tombstone for each displaced message, unless the disk is nearly full.
     fn takes_spare_tombstones(&mut self) -> bool {
-        let blocks = self.maintenance.displaced.iter().filter_map(|it| self.position_of_block(*it));
+        let blocks =
+            self.maintenance.displaced.iter().filter_map(|it| self.blocks.position_of_block(*it));
         let count = blocks.map(|position| self.blocks[position].displaced.len()).sum();
         self.room.is_ample() && self.displacements.take_spare(count)
     }
 
-    /// Prepares for tombstones of messages that the last message replaces, without syncing that
-    /// message first. A power loss may lose the message, and must then invalidate the tombstones.
-    /// Returns the timestamp that has this effect, or `None` on a replica, whose log has the
-    /// message.
-    pub(super) fn depend_on_last_message(&mut self) -> Option<i64> {
-        if self.lost.expects_repair {
-            return None;
-        }
-        self.syncs.record_displacement(self.totals.last.seq);
-        Some(DEPENDENT_TIME)
-    }
-
-    /// Handles the result of enforcing the limits after a change. A failed read does not undo the
-    /// change, so the failure only marks the limits as overdue.
-    #[inline]
-    pub(super) fn defer_if_unreadable(&mut self, enforced: StoreResult<()>) -> StoreResult<()> {
-        match enforced {
-            Err(error @ StoreError::ReadFailed(_)) => {
-                self.overdue_limits = Some(error.clone());
-                self.effects.push_back(StoreEffect::LimitsOverdue(error));
-                Ok(())
-            }
-            other => other,
-        }
-    }
-
-    /// Fails while limits are overdue.
-    #[inline]
-    pub(super) fn check_limits_enforced(&self) -> StoreResult<()> {
-        self.overdue_limits.as_ref().map_or(Ok(()), |error| Err(error.clone()))
-    }
-
     /// Performs the removals that a failed read has postponed, in the same order as recovery would.
     pub(super) fn enforce_overdue_limits(&mut self) -> StoreResult<()> {
-        if self.overdue_limits.take().is_none() {
+        if !self.overdue_limits.clear() {
             return Ok(());
         }
         self.removable()?;
         self.enforce_per_subject_everywhere()
             .and_then(|()| self.enforce_stream_limits())
-            .inspect_err(|error| self.overdue_limits = Some(error.clone()))?;
+            .inspect_err(|error| self.overdue_limits.set(error.clone()))?;
 
         self.tidy()?;
         // Otherwise the next message would write these tombstones before the change that caused
@@ -170,7 +136,7 @@ impl FileStore {
     pub(super) fn enforce_per_subject_on(
         &mut self,
         subject: &[u8],
-        before: HeldBefore,
+        before: PriorSubjectState,
     ) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         if before.messages < max {
@@ -315,7 +281,8 @@ impl FileStore {
             }
 
             next = seq + 1;
-            self.load_outlines(position).inspect_err(|_| self.report_many(messages, bytes))?;
+            self.load_outlines(position)
+                .inspect_err(|_| self.effects.report_many(messages, bytes))?;
             let Some(outline) = self.blocks[position].outline(seq) else { continue };
             if self.subjects.find(outline.subject).is_some_and(|info| info.total > max)
                 && let Some(removed) = self.take_out(seq, Removal::Limit)?
@@ -324,7 +291,7 @@ impl FileStore {
                 bytes += removed.bytes;
             }
         }
-        self.report_many(messages, bytes);
+        self.effects.report_many(messages, bytes);
         self.tidy()
     }
 }

@@ -2,7 +2,8 @@
 
 use super::block::Block;
 use super::encryption::AssetKey;
-use super::{FileStore, FileStoreOptions, Totals};
+use super::totals::Totals;
+use super::{FileStore, FileStoreOptions};
 use crate::error::StoreResult;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
@@ -40,7 +41,11 @@ impl FileStore {
         self.rest_until_used();
         self.closed = true;
         let totals = std::mem::take(&mut self.totals);
-        Ok(self.blocks.pop_back().map(|block| SuspendedLog { block, totals, key: self.key.take() }))
+        Ok(self.blocks.pop_back().map(|block| SuspendedLog {
+            block,
+            totals,
+            key: self.keys.replace_stream_key(None),
+        }))
     }
 
     /// Opens a [suspended](FileStore::suspend) log without a call to the disk. The options and the
@@ -55,7 +60,7 @@ impl FileStore {
         now: Timestamp,
     ) -> StoreResult<FileStore> {
         let mut store = FileStore::unopened(options, config, now)?;
-        store.key = key;
+        store.keys.replace_stream_key(key);
         store.totals = totals;
         store.maintenance.next_block_index = block.index.saturating_add(1);
         store.reclaimer.mark_unread(&block);
@@ -64,16 +69,17 @@ impl FileStore {
         store.blocks.push_back(block);
         store.index.mark_stale();
 
-        // With nothing to write, this only records how far the store is durable.
+        // Nothing needs to be written, so this call only sets the last durable sequence.
         store.sync_now()?;
         Ok(store)
     }
 
-    /// Returns how far towards `sequence` [`compact`](crate::Store::compact) can advance by
-    /// removing only whole files, without writing tombstones or rewriting a block.
+    /// Returns the highest sequence, at most `sequence`, to which
+    /// [`compact`](crate::Store::compact) can compact the log by removing only whole files, without
+    /// writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
-        let block = self.blocks.get(self.position_at_or_after(seq));
+        let block = self.blocks.get(self.blocks.position_at_or_after(seq));
         match block {
             Some(block) if !block.is_empty() => StreamSequence::new(block.first.seq.min(seq)),
             _ => sequence,
@@ -87,7 +93,7 @@ impl FileStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn unlink_compacted(&mut self) -> StoreResult<()> {
-        if self.syncs.job().is_some() || !self.last_is_recorded() {
+        if self.syncs.job().is_some() || !self.blocks.last_is_recorded(&self.totals) {
             return Ok(());
         }
         let dropped = self.syncs.take_compacted();
@@ -98,7 +104,7 @@ impl FileStore {
     /// but a log has no timers.
     pub fn unlink_purged(&mut self) {
         while self.maintenance.trash {
-            self.empty_trash();
+            self.maintenance.empty_trash(&self.files);
         }
     }
 

@@ -17,7 +17,8 @@ use super::archive::{ArchiveWriter, Entry};
 use super::compression::StreamEncoder;
 use super::encryption::AssetKey;
 use super::files::read_block;
-use super::meta::sum_text;
+use super::index_db::IndexFile;
+use super::meta::{meta_json, sum_text};
 use super::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
 use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
@@ -29,10 +30,10 @@ use jetstream_util::time::Timestamp;
 
 /// Whether a snapshot is in progress; shared with its archive.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Running(Arc<AtomicBool>);
+pub(super) struct SnapshotFlag(Arc<AtomicBool>);
 
 /// Marks the snapshot as running until it is dropped.
-struct RunningGuard(Running);
+struct RunningGuard(SnapshotFlag);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
@@ -42,20 +43,32 @@ impl Drop for RunningGuard {
 
 /// An item still to be added to the archive.
 enum Part {
-    Bytes { name: String, content: Bytes },
-    Block { index: u32, path: PathBuf, key: Option<AssetKey>, hash: NamedHash, removed: Removed },
-    Index { content: Vec<u8>, last_checksum: [u8; 8] },
+    Bytes {
+        name: String,
+        content: Bytes,
+    },
+    Block {
+        index: u32,
+        path: PathBuf,
+        key: Option<AssetKey>,
+        hash: NamedHash,
+        removed: RemovedSequences,
+    },
+    Index {
+        content: Vec<u8>,
+        last_checksum: [u8; 8],
+    },
     Error(String),
 }
 
 /// The messages of a block that were removed before the snapshot began.
 #[derive(Default)]
-struct Removed {
+struct RemovedSequences {
     below: u64,
     deleted: SequenceSet,
 }
 
-impl Removed {
+impl RemovedSequences {
     /// Returns a block's content with the removed messages erased, and whether the content is
     /// corrupt. Erasing is necessary because compaction may drop the messages' tombstones before
     /// the archive reaches the blocks that hold them.
@@ -190,20 +203,20 @@ impl FileStore {
         for (position, block) in self.blocks.iter().enumerate() {
             // The last block has its own tombstones, and the index names its last record.
             let removed = if position + 1 == self.blocks.len() {
-                Removed::default()
+                RemovedSequences::default()
             } else {
-                Removed { below: block.first.seq, deleted: block.deleted.clone() }
+                RemovedSequences { below: block.first.seq, deleted: block.deleted.clone() }
             };
             parts.push_back(Part::Block {
                 index: block.index,
-                path: self.paths.block(block.index),
+                path: self.files.paths().block(block.index),
                 key: block.key.clone(),
                 hash: block.hash.clone(),
                 removed,
             });
         }
 
-        let index = self.index_content();
+        let index = IndexFile::of(&self.totals, &self.blocks, &self.subjects);
         parts
             .push_back(Part::Index { content: index.encode(), last_checksum: index.last_checksum });
         for consumer in &request.consumers {
@@ -211,7 +224,7 @@ impl FileStore {
         }
 
         let archive = Archive {
-            disk: self.disk.clone(),
+            disk: self.files.disk().clone(),
             name_hash: self.name_hash.clone(),
             parts,
             writer: ArchiveWriter::new(time_or_now(request.now, self.now)),
@@ -228,7 +241,7 @@ impl FileStore {
     }
 
     fn add_meta(&self, parts: &mut VecDeque<Part>) {
-        match self.meta_json() {
+        match meta_json(self.created, &self.config) {
             Ok(json) => parts.extend(meta_files("", json.into(), &self.name_hash)),
             Err(error) => {
                 parts.push_back(Part::Error(format!("Could not gather stream meta file: {error}")))
@@ -238,7 +251,7 @@ impl FileStore {
 
     /// Checks every record of every block.
     fn check_all(&mut self) -> StoreResult<()> {
-        let before = self.lost.sequences.len();
+        let before = self.lost.count();
         for position in 0..self.blocks.len() {
             if self.blocks[position].is_empty() {
                 continue;
@@ -250,7 +263,7 @@ impl FileStore {
                 self.blocks[position].unload();
             }
         }
-        match self.lost.sequences.len().saturating_sub(before) {
+        match self.lost.count().saturating_sub(before) {
             0 => Ok(()),
             bad => Err(StoreError::Other(format!("snapshot check detected {bad} bad messages"))),
         }

@@ -13,7 +13,7 @@
 //! follow the head.
 //!
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
-//! `summaries` has the rules for when one exists.
+//! The `summaries` module defines when a block has a summary.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,11 +22,11 @@ use std::path::Path;
 use super::block::{Block, Mark};
 use super::block_index::{BlockIndex, EncodedIndex, Pages};
 use super::block_scan::{BlockScan, Findings, Tombstone};
+use super::cold::point_read::Marks;
 use super::encryption::AssetKey;
 use super::files::MAX_BLOCK_CONTENT;
 use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
 use super::message_table::MessageTable;
-use super::point_read::Marks;
 use super::record::{CHECKSUM_LEN, Checksum};
 use super::summary_cache::SummaryCache;
 use super::summary_file::{self, Part};
@@ -85,8 +85,8 @@ impl Summary {
         Summary::with_groups(scan, &groups, findings, file_len)
     }
 
-    /// The content of the summary file for a finished scan, with the directory of its index. Returns
-    /// `None` if the summary is too long to be worth writing.
+    /// The content of the summary file for a finished scan, with the directory of its index.
+    /// Returns `None` if the summary is too long to be worth writing.
     pub(super) fn file_of(
         scan: BlockScan<'_>,
         findings: Findings,

@@ -23,12 +23,13 @@ impl FileStore {
     /// the blocks that are longer than their live messages.
     pub(super) fn complete_tombstones(&mut self) -> StoreResult<()> {
         let mut buried = SequenceSet::new();
-        // Backwards, because a tombstone follows its message.
+        // Visit the blocks in reverse order, so that each tombstone is seen before its message.
         for position in (0..self.blocks.len()).rev() {
             if self.blocks[position].raw_len == self.blocks[position].bytes {
                 continue;
             }
-            // Writing our own index saves the next startup this search.
+            // Marking the index as stale makes the store write its own index file, so the next
+            // startup need not repeat this search.
             self.index.mark_stale();
 
             let mut stored = Vec::new();
@@ -38,7 +39,7 @@ impl FileStore {
                 RecordKind::Erased => {}
             })?;
             for seq in stored {
-                let is_dead = seq <= self.totals.last.seq && self.position_of(seq).is_none();
+                let is_dead = seq <= self.totals.last.seq && self.blocks.position_of(seq).is_none();
                 if is_dead && !buried.remove(seq) {
                     let block = &mut self.blocks[position];
                     block.displaced.insert(seq);
@@ -48,7 +49,7 @@ impl FileStore {
 
             // Startup must not fill the disk. If space is low, the tombstones are written before
             // the next removal or index file instead.
-            if self.has_ample_room() {
+            if self.files.has_ample_room() {
                 self.append_tombstones_of_displaced(None)?;
             }
         }
@@ -62,7 +63,7 @@ impl FileStore {
         }
 
         for listed in &prior.blocks {
-            let Some(position) = self.position_of_block(listed.index) else { continue };
+            let Some(position) = self.blocks.position_of_block(listed.index) else { continue };
             let mut next = 0;
             while let Some(seq) = self.blocks[position].next_live(next)
                 && seq <= listed.last_seq
@@ -74,7 +75,7 @@ impl FileStore {
                 }
             }
         }
-        if self.has_ample_room() {
+        if self.files.has_ample_room() {
             self.append_tombstones_of_displaced(None)?;
         }
         Ok(())
@@ -83,7 +84,9 @@ impl FileStore {
     /// Returns whether the blocks continue the state that an index describes. If not, the messages
     /// that caused the index's removals may be lost, and its sequences may have been reused.
     fn has_last_record_of(&mut self, index: &IndexFile) -> StoreResult<bool> {
-        let Some(position) = self.position_of_block(index.last_block) else { return Ok(false) };
+        let Some(position) = self.blocks.position_of_block(index.last_block) else {
+            return Ok(false);
+        };
         let mut is_found = self.blocks[position].last_checksum == index.last_checksum;
         if !is_found {
             self.visit_records(position, |_, bytes| {

@@ -3,7 +3,7 @@
 use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::StoreEffect;
-use crate::age::{Aged, rule_cutoff};
+use crate::age::{AgeDecision, rule_cutoff};
 use crate::error::StoreResult;
 use crate::limits::limit;
 use crate::markers::marker_for;
@@ -82,12 +82,16 @@ impl MemoryStore {
         }
     }
 
-    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left`
-    /// is the time until the oldest message expires, if known.
+    /// Sets the deadline of the next expiry pass. An existing deadline is never postponed, and a
+    /// new deadline is at least [`MIN_INTERVAL`] away. `oldest_left` is the time until the oldest
+    /// message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
         // A sealed store tracks TTLs only to apply the expiries that are already in its log.
-        let next_ttl =
-            self.wheel.as_ref().filter(|_| !self.config.sealed).and_then(TimeWheel::next_expiry);
+        let next_ttl = if self.config.sealed {
+            None
+        } else {
+            self.wheel.as_ref().and_then(TimeWheel::next_expiry)
+        };
         let max_age = self.max_age();
         if max_age.is_none() && next_ttl.is_none() {
             self.age_deadline = None;
@@ -177,8 +181,9 @@ impl MemoryStore {
             from = sequence.saturating_add(1);
             if ttl_of(record.header()) == MessageTtl::Never {
                 jetstream_util::work_counter::count(1);
-                // Only progress counts against the budget. Otherwise every pass could end at the
-                // same place.
+                // A message that never expires counts against the budget only if the cursor moves
+                // past the message. Otherwise every pass could use up its budget on the same
+                // messages.
                 if is_at_cursor {
                     self.age_cursor = from;
                     *budget -= 1;
@@ -193,12 +198,12 @@ impl MemoryStore {
                 continue;
             }
             match self.age.decide(sequence) {
-                Aged::Remove => _ = self.remove_one(sequence),
-                Aged::SkipThrough(last) => {
+                AgeDecision::Remove => _ = self.remove_one(sequence),
+                AgeDecision::SkipThrough(last) => {
                     is_at_cursor = false;
                     from = last.saturating_add(1);
                 }
-                Aged::Stop => break,
+                AgeDecision::Stop => break,
             }
             *budget -= 1;
         }
@@ -220,7 +225,7 @@ impl MemoryStore {
 
     /// Removes the messages up to `last` whose time to live ends by `until`.
     pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) {
-        // This server may not know yet that the stream allows TTLs.
+        // This replica may not have applied the configuration that allows TTLs yet.
         self.track_ttls();
         let mut due: Vec<(u64, Timestamp)> =
             self.wheel.iter().flat_map(|wheel| wheel.expired(until)).collect();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jetstream_api::stream::publish_headers::{PublishHeaders, expected_sequence};
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::{Use, WorkingMemory};
-use jetstream_store::age::Expired;
+use jetstream_store::age::ExpiredRange;
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::limits::Limits;
 use jetstream_util::meter::Charge;
@@ -172,7 +172,7 @@ impl Leader {
     }
 
     /// Proposes to remove expired messages.
-    pub(crate) fn propose_expiry(&mut self, expired: Expired) {
+    pub(crate) fn propose_expiry(&mut self, expired: ExpiredRange) {
         self.proposals.push(Change::Expiry(expired));
     }
 

@@ -1,7 +1,7 @@
 //! Age, time to live, delete markers and schedules.
 
 use super::*;
-use crate::age::{AgeRule, Expired};
+use crate::age::{AgeRule, ExpiredRange};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -274,7 +274,7 @@ fn index_is_written_in_time_and_trusted_after_a_kill() {
 #[test]
 fn dropping_a_block_removes_its_ttl_timers() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
-    let entries = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().map_or(0, |wheel| wheel.len());
+    let entries = |rig: &mut Rig| rig.store().expiry.ttls().map_or(0, |wheel| wheel.len());
     for _ in 0..40 {
         rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1h\r\n\r\n", "x");
     }
@@ -330,7 +330,7 @@ fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() 
     rig.effects();
     rig.store().set_age_rule(AgeRule::Propose);
     rig.tick_after(1.0);
-    let expired = Expired::by_ttl(1, rig.time());
+    let expired = ExpiredRange::by_ttl(1, rig.time());
     assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
 
