@@ -6,8 +6,8 @@
 //! [owner](jetstream_api::consumer::pull_owner::PullOwner) for it. A request with an owner and
 //! heartbeats is therefore set aside, and resumes when its subscription returns.
 
-use super::wait_queue::WaitingRequest;
-use super::{Consumer, Mode, OpenPull, Pull, Turn};
+use super::wait_queue::{WaitingQueue, WaitingRequest};
+use super::{OpenPull, Turn};
 use jetstream_api::consumer::pull_tag::PullTag;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
@@ -29,42 +29,55 @@ struct Absent {
     is_back: bool,
 }
 
-/// The requests that one consumer has set aside; see the module.
-pub(super) struct AbsentPulls {
+/// The requests that one consumer has set aside. Empty unless there are such requests.
+#[derive(Default)]
+pub(super) struct AbsentPulls(Option<Box<AbsentList>>);
+
+struct AbsentList {
     requests: Vec<Absent>,
     /// When the requests are checked next.
-    pub(super) due: Timestamp,
-    /// The memory of the requests, as of the last check or addition.
-    pub(super) bytes: u64,
+    due: Timestamp,
+    /// The memory size of the requests, as of the last check or addition.
+    bytes: u64,
 }
 
 impl AbsentPulls {
+    /// Returns when [`AbsentPulls::check`] is due.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.0.as_ref().map(|all| all.due)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |all| all.bytes)
+    }
+
     pub(super) fn open_pulls(&self) -> impl Iterator<Item = OpenPull> {
-        self.requests.iter().map(|absent| absent.request.open_pull())
+        self.0.iter().flat_map(|all| &all.requests).map(|absent| absent.request.open_pull())
     }
 
     /// Drops the requests that a request with `tag` replaces.
     pub(super) fn remove_replaced(&mut self, tag: PullTag) {
-        self.requests.retain(|absent| !absent.request.is_replaced_by(tag));
+        if let Some(all) = &mut self.0 {
+            all.requests.retain(|absent| !absent.request.is_replaced_by(tag));
+        }
     }
 
     /// Shifts the deadlines after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.due]);
-        self.requests.iter_mut().for_each(|absent| step.shift(&mut absent.request.expires));
+        let Some(all) = &mut self.0 else { return };
+        step.shift([&mut all.due]);
+        all.requests.iter_mut().for_each(|absent| step.shift(&mut absent.request.expires));
     }
-}
 
-impl Pull {
     /// Keeps a request whose reply subject has lost interest, if its client may reconnect and rely
     /// on it.
     pub(super) fn set_aside(&mut self, request: WaitingRequest, now: Timestamp) {
         if !request.may_outlive_connection() {
             return;
         }
-        let all = self.absent.get_or_insert_with(|| {
+        let all = self.0.get_or_insert_with(|| {
             let due = now.saturating_add(INTERVAL);
-            Box::new(AbsentPulls { requests: Vec::new(), due, bytes: 0 })
+            Box::new(AbsentList { requests: Vec::new(), due, bytes: 0 })
         });
         if all.requests.len() < MAX_ABSENT {
             let absent = Absent { request, checks: 0, is_back: false };
@@ -72,14 +85,12 @@ impl Pull {
             all.requests.push(absent);
         }
     }
-}
 
-impl Consumer {
     /// Requeues the requests whose clients have returned, and drops the requests that have been
-    /// absent too long.
-    pub(super) fn check_absent(&mut self, turn: &Turn<'_>) {
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        let Some(mut all) = pull.absent.take() else { return };
+    /// absent too long. Returns whether any request was requeued.
+    pub(super) fn check(&mut self, waiting: &mut WaitingQueue, turn: &Turn<'_>) -> bool {
+        let Some(mut all) = self.0.take() else { return false };
+        let mut has_requeued = false;
         for mut absent in std::mem::take(&mut all.requests) {
             let was_back = absent.is_back;
             absent.is_back = absent.request.has_interest(turn.interest);
@@ -88,7 +99,7 @@ impl Consumer {
                 absent.request.next_heartbeat = Some(turn.now);
                 // If the queue is full, the request is dropped, and the client notices the missing
                 // heartbeats.
-                self.ready |= pull.waiting.add(absent.request).is_ok();
+                has_requeued |= waiting.add(absent.request).is_ok();
             } else if absent.checks < MAX_CHECKS {
                 all.requests.push(absent);
             }
@@ -96,6 +107,7 @@ impl Consumer {
 
         all.due = turn.now.saturating_add(INTERVAL);
         all.bytes = all.requests.iter().map(|absent| absent.request.bytes()).sum();
-        pull.absent = (!all.requests.is_empty()).then_some(all);
+        self.0 = (!all.requests.is_empty()).then_some(all);
+        has_requeued
     }
 }

@@ -3,10 +3,14 @@
 //! Invariant: acks in `writing` arrived before the current write started; those in `later` wait for
 //! the next write.
 
+use super::outbox::Outbox;
+use crate::store::ConsumerStore;
 use bytes::Bytes;
 
 /// The waiting reply subjects. Bounded by the acks that arrive during one write, which the driver
 /// limits.
+///
+/// Invariant: the box exists only while a confirmation waits.
 #[derive(Debug, Default)]
 pub(super) struct Confirmations(Option<Box<Held>>);
 
@@ -53,6 +57,56 @@ impl Confirmations {
     /// Whether confirmations wait for a write that has not begun.
     pub(super) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|held| !held.later.is_empty())
+    }
+
+    /// Confirms an acknowledgement if it has a reply subject. The confirmation waits for the state
+    /// to be written, also with a `sync_interval`: a killed process must lose nothing.
+    pub(super) fn confirm(&mut self, reply: &[u8], store: &mut ConsumerStore, outbox: &mut Outbox) {
+        if reply.is_empty() {
+            return;
+        }
+        let subject = Bytes::copy_from_slice(reply);
+        if store.is_in_files() && !store.is_written() {
+            self.hold(subject);
+            hurry_write(store);
+        } else {
+            outbox.send_confirmation(subject);
+        }
+    }
+
+    /// Handles the end of a write job. Sends the confirmations that the write covers, and requests
+    /// another write if confirmations still wait.
+    pub(super) fn write_ended(
+        &mut self,
+        is_ok: bool,
+        store: &mut ConsumerStore,
+        outbox: &mut Outbox,
+    ) {
+        if is_ok && store.is_written() {
+            // The acknowledgements that arrived during the write changed nothing, so no further
+            // write will follow. Confirm them now.
+            self.start_write();
+        }
+        for subject in self.end_write(is_ok) {
+            outbox.send_confirmation(subject);
+        }
+
+        // A failed write is retried at the usual time.
+        if self.is_waiting() && is_ok {
+            hurry_write(store);
+        }
+    }
+
+    /// Panics if an invariant is broken.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.0.as_ref().is_none_or(|held| held.later.len() + held.writing.len() > 0));
+    }
+}
+
+/// Makes a write job due at once, unless the changes can be appended to the log without a job.
+fn hurry_write(store: &mut ConsumerStore) {
+    if !store.can_write_without_sync() {
+        store.hurry();
     }
 }
 

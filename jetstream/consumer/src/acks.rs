@@ -7,9 +7,8 @@ use jetstream_api::consumer::subjects::ack_numbers;
 use jetstream_api::failure::Failure;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_util::time::Timestamp;
-use parser::compat::duration;
-use parser::compat::json_read;
 use parser::compat::json_read::{Kind, Value};
+use parser::compat::{duration, json_read};
 use std::time::Duration;
 
 const NAK: &[u8] = b"-NAK";
@@ -85,10 +84,10 @@ impl Consumer {
             }
             _ if payload.starts_with(TERM) => {
                 let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
-                if self.progress.pending.contains_key(&target.stream)
+                if self.progress.pending().contains_key(&target.stream)
                     && !self.is_parked(target.stream)
                 {
-                    self.count_failure(Failure::MessageGivenUp);
+                    self.failures.count(Failure::MessageGivenUp, self.recorder.config());
                 }
                 !self.dead_letter_terminated(target, &reason, reply, turn.now)
                     && self.terminate(turn, target, reason.into_owned())
@@ -100,7 +99,7 @@ impl Consumer {
             if is_ack || payload.starts_with(TERM) {
                 self.confirm_finished(target.stream, reply);
             } else {
-                self.confirm(reply);
+                self.confirmations.confirm(reply, self.recorder.store_mut(), &mut self.outbox);
             }
         }
         self.publish_dead_letters(turn);
@@ -110,13 +109,9 @@ impl Consumer {
     /// Handles a client's ACK, and counts each message that it covers as a success. Returns whether
     /// the ACK may be confirmed.
     fn acknowledge_processed(&mut self, turn: &mut Turn<'_>, target: AckTarget) -> bool {
-        let before = self.progress.pending.len();
+        let before = self.progress.pending().len();
         let is_confirmed = self.acknowledge(turn, target, true);
-        if let Some(failures) = &mut self.failures {
-            let processed = before.saturating_sub(self.progress.pending.len()) as u64;
-            failures.add_successes(Failure::Redelivery, processed);
-            failures.add_successes(Failure::MessageGivenUp, processed);
-        }
+        self.failures.count_successes(before.saturating_sub(self.progress.pending().len()) as u64);
         is_confirmed
     }
 
@@ -130,13 +125,13 @@ impl Consumer {
         let AckTarget { stream, consumer, .. } = target;
         // Flow control acknowledges the last delivery that the client has seen, which may arrive
         // late.
-        if stream >= self.progress.next_stream && !self.config().flow_control {
+        if stream >= self.progress.next_stream() && !self.config().flow_control {
             let last = turn.store.fast_state().last_seq;
             if stream > last {
-                self.warn(format!(
+                self.outbox.warn(format!(
                     "JetStream consumer '{}' ACK sequence {stream} past last stream \
                      sequence of {last}",
-                    self.label()
+                    self.outbox.label()
                 ));
             }
             return false;
@@ -148,8 +143,8 @@ impl Consumer {
             AckPolicy::None => return false,
             AckPolicy::Explicit => {
                 // A message that this consumer has never delivered may belong to another consumer.
-                was_delivered = self.progress.pending.contains_key(&stream)
-                    || self.progress.redelivered.contains_key(&stream);
+                was_delivered = self.progress.pending().contains_key(&stream)
+                    || self.progress.redelivered().contains_key(&stream);
                 self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
             }
             AckPolicy::All | AckPolicy::FlowControl => {
@@ -158,11 +153,11 @@ impl Consumer {
             }
         };
 
-        self.record_acked(consumer, stream, turn.now);
+        self.recorder.record_acked(consumer, stream, turn.now, &mut self.outbox);
         if was_delivered {
-            self.release(stream, stream);
+            self.outbox.release(self.retention, stream, stream);
         }
-        self.ready |= unblocks;
+        self.readiness.wake_if(unblocks);
         true
     }
 
@@ -178,12 +173,12 @@ impl Consumer {
             return;
         }
 
-        let current = self.progress.floor;
+        let current = self.progress.floor();
         let acknowledged = if floor.consumer > current.consumer && floor.stream > current.stream {
-            self.ready |= self.is_at_max_ack_pending();
+            self.readiness.wake_if(self.is_at_max_ack_pending());
             floor = self.progress.below_pending(floor);
             self.redelivery.keep_from(floor.stream.next());
-            self.record_acked(floor.consumer, floor.stream, now);
+            self.recorder.record_acked(floor.consumer, floor.stream, now, &mut self.outbox);
             self.progress.acknowledge_up_to(floor)
         } else {
             // The floor advances past messages that reach `max_deliver`, but they can still be
@@ -193,12 +188,12 @@ impl Consumer {
 
         // The store and the replicas raise their floor only for a message that is pending for them.
         if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream) {
-            self.record_acked(floor.consumer, last, now);
+            self.recorder.record_acked(floor.consumer, last, now, &mut self.outbox);
         }
         if let Some(last) = acknowledged.last_if_exhausted() {
-            self.record_acked(floor.consumer, last, now);
+            self.recorder.record_acked(floor.consumer, last, now, &mut self.outbox);
         }
-        self.release_all(acknowledged);
+        self.outbox.release_all(self.retention, acknowledged);
     }
 
     /// Removes one message from the pending messages. Returns the consumer sequence of its first
@@ -209,17 +204,17 @@ impl Consumer {
         sample: bool,
         now: Timestamp,
     ) -> Option<ConsumerSequence> {
-        let pending = self.progress.pending.remove(&target.stream);
+        let pending = self.progress.remove_pending(target.stream);
         if let Some(pending) = pending {
             if sample && self.is_sampled() {
                 // A stored state rounds the delivery's time up, and a delayed NAK can move it ahead.
                 let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos()).max(1);
-                self.advise(Event::Acked { delivery: target.info(), ack_time }, now);
+                self.outbox.advise(Event::Acked { delivery: target.info(), ack_time }, now);
             }
             self.progress.raise_floor(pending.sequence, target.stream);
             self.forget_pending(target.stream);
         }
-        self.progress.redelivered.remove(&target.stream);
+        self.progress.forget_redeliveries(target.stream);
         self.redelivery.remove(target.stream);
         pending.map(|pending| pending.sequence)
     }
@@ -236,23 +231,23 @@ impl Consumer {
     /// Handles `+WPI`: restarts the ack wait.
     fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
         if !self.is_parked(stream)
-            && let Some(pending) = self.progress.pending.set_time(stream, now)
+            && let Some(first) = self.progress.restart_ack_wait(stream, now)
         {
-            self.record_delivered(pending.sequence, stream, 1, now, now);
+            self.recorder.record_delivered(first, stream, 1, now, now, &mut self.outbox);
         }
     }
 
     /// Handles `-NAK`: redelivers the message, now or after a delay.
     fn nak(&mut self, target: AckTarget, argument: &[u8], now: Timestamp) {
         let AckTarget { stream, consumer, .. } = target;
-        let is_known = consumer > self.progress.floor.consumer
-            && consumer <= self.progress.next_consumer
-            && self.progress.pending.contains_key(&stream);
+        let is_known = consumer > self.progress.floor().consumer
+            && consumer <= self.progress.next_consumer()
+            && self.progress.pending().contains_key(&stream);
         if !is_known || self.is_parked(stream) {
             return;
         }
 
-        self.advise(Event::Nak(target.info()), now);
+        self.outbox.advise(Event::Nak(target.info()), now);
         if self.dead_letter_if_exhausted(stream, now) {
             return;
         }
@@ -263,48 +258,29 @@ impl Consumer {
                 // As on the Go server, the delay replaces only the first value of `backoff`, so the
                 // total wait grows with the later values. Applications rely on this to outlast an
                 // outage.
-                self.delay_redelivery(stream, delay, self.ack_wait(), now);
+                self.delay_redelivery(stream, delay, self.config().ack_timeout(), now);
                 return;
             }
             let shown = parser::compat::quote::quote_bytes(
                 argument.get(..MAX_SHOWN_BYTES).unwrap_or(argument),
             );
-            self.warn(format!(
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' bad NAK delay value: {shown}",
-                self.label()
+                self.outbox.label()
             ));
         }
 
-        if let Some(delay) = self.default_nak_delay(stream) {
-            return self.delay_redelivery(stream, delay, self.ack_wait_of(stream), now);
+        if let Some(delay) = self.progress.default_nak_delay(stream, self.config()) {
+            return self.delay_redelivery(
+                stream,
+                delay,
+                self.progress.ack_wait_of(stream, self.config()),
+                now,
+            );
         }
-        self.record_due(stream, now);
+        self.recorder.record_due(&self.progress, stream, now, &mut self.outbox);
         self.redelivery.push(stream);
-        self.ready = true;
-    }
-
-    /// Returns the delay in nanoseconds that `nak_backoff` applies to a NAK without its own delay.
-    /// The last allowed delivery has no delay, because no redelivery follows and the advisory is
-    /// due.
-    fn default_nak_delay(&self, stream: StreamSequence) -> Option<i64> {
-        let deliveries = self.progress.next_count(stream).saturating_sub(1);
-        if self.max_deliver().is_some_and(|max| deliveries >= max) {
-            return None;
-        }
-        self.config().nak_backoff(deliveries)
-    }
-
-    /// Persists and proposes that a message's ack wait is over. This is needed because the
-    /// redelivery queue is lost at a restart or a change of leader.
-    fn record_due(&mut self, stream: StreamSequence, now: Timestamp) {
-        let Some(wait) = self.ack_wait_of(stream) else { return };
-        let Some(first) = self.progress.pending.get(&stream).map(|it| it.sequence) else { return };
-        // A timestamp of 0 would mark the message as held, and a stored state rounds fractions of a
-        // second up.
-        let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
-        let last_delivery = self.last_delivery;
-        self.record_delivered(first, stream, 1, timestamp, now);
-        self.last_delivery = last_delivery;
+        self.readiness.wake();
     }
 
     /// Restarts the ack wait of a pending message, with `delay` nanoseconds in place of
@@ -323,15 +299,15 @@ impl Consumer {
         let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
         // A timestamp of 0 would mark the message as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
-        let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };
-        self.record_delivered(pending.sequence, stream, count, timestamp, now);
-        self.expect_ack(stream, timestamp);
+        let Some(first) = self.progress.restart_ack_wait(stream, timestamp) else { return };
+        self.recorder.record_delivered(first, stream, count, timestamp, now, &mut self.outbox);
+        self.ack_timer.expect_ack(stream, timestamp, &self.progress, self.recorder.config());
     }
 
     /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
     fn terminate(&mut self, turn: &mut Turn<'_>, target: AckTarget, reason: String) -> bool {
         let is_confirmed = self.acknowledge(turn, target, false);
-        self.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
+        self.outbox.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
         is_confirmed
     }
 
@@ -342,17 +318,18 @@ impl Consumer {
         stream: StreamSequence,
         reason: &str,
     ) {
-        let Some(pending) = self.progress.pending.get(&stream) else { return };
+        let Some(pending) = self.progress.pending().get(&stream) else { return };
         let deliveries = self.progress.redeliveries(stream).max(1);
         let target = AckTarget { stream, consumer: pending.sequence, deliveries };
-        if self.is_held(stream) {
+        if self.subjects.is_held(stream, &self.progress) {
             // No client has received the message, so there is no delivery to report as terminated.
             self.acknowledge(turn, target, false);
             return;
         }
 
-        let is_first = self.progress.pending.first_key_value().is_some_and(|(at, _)| *at == stream);
-        let is_alone = is_first && self.progress.redelivered.range(..stream).next().is_none();
+        let is_first =
+            self.progress.pending().first_key_value().is_some_and(|(at, _)| *at == stream);
+        let is_alone = is_first && self.progress.redelivered().range(..stream).next().is_none();
         if self.config().ack_policy == AckPolicy::Explicit || is_alone {
             self.terminate(turn, target, reason.to_owned());
             return;
@@ -360,20 +337,20 @@ impl Consumer {
 
         // Acknowledging this message would also acknowledge the earlier messages, which were not
         // deleted. The Go server does that, and so forgets messages that nobody has acknowledged.
-        self.ready |= self.is_at_max_ack_pending();
-        self.progress.pending.remove(&stream);
+        self.readiness.wake_if(self.is_at_max_ack_pending());
+        self.progress.remove_pending(stream);
         self.forget_pending(stream);
-        self.progress.redelivered.remove(&stream);
+        self.progress.forget_redeliveries(stream);
         self.redelivery.remove(stream);
-        self.record_dropped(&[stream]);
-        self.last_ack = Some(turn.now);
+        self.recorder.record_dropped(&[stream], &self.progress, &mut self.outbox);
+        self.recorder.set_last_ack(turn.now);
         if is_first {
             self.progress.raise_floor(pending.sequence, stream);
-            self.record_floor();
+            self.recorder.record_floor(&self.progress, &mut self.outbox);
         }
 
         let delivery = target.info();
-        self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
+        self.outbox.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
     }
 }
 

@@ -3,10 +3,14 @@
 //! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be
 //! rolled back.
 
-use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
+use super::mode::Mode;
+use super::passes::MAX_CHECKED_PER_TURN;
+use super::pull_state::Backlog;
+use super::push_state::PushState;
+use super::readiness::Readiness;
 use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
 use super::wait_queue::Served;
-use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
+use super::{Consumer, ConsumerEffect, Delivery, Turn};
 use crate::store::pending_map::NEVER_DELIVERED;
 use bytes::{Bytes, BytesMut};
 use jetstream_api::config::{AckPolicy, RetentionPolicy};
@@ -15,7 +19,6 @@ use jetstream_api::failure::Failure;
 use jetstream_api::headers;
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_store::error::{StoreError, StoreResult};
-use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreRef;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::ALLOWANCE;
@@ -125,11 +128,11 @@ impl Consumer {
     /// [`Consumer::is_ready`] stays true.
     pub fn deliver(&mut self, turn: &mut Turn<'_>, budget: Budget) -> Delivered {
         let mut delivered = Delivered::default();
-        self.awaits_commit = false;
+        self.readiness.begin_delivery();
         if !self.is_ready() {
             return delivered;
         }
-        if self.next_receiver().is_some_and(|subject| turn.interest.is_backed_up(subject)) {
+        if self.mode.next_receiver().is_some_and(|subject| turn.interest.is_backed_up(subject)) {
             self.wait_for_receiver(turn);
             return delivered;
         }
@@ -139,9 +142,12 @@ impl Consumer {
             search: MAX_SEARCHED_PER_TURN,
             quick: ALLOWANCE,
             passed: MAX_CHECKED_PER_TURN,
-            has_memory: self.has_memory_for_pending(),
+            has_memory: self.charges.admits_pending(self.working_memory()),
         };
-        self.insist_on_dead_letter();
+        if let Some(letters) = &mut self.dead_letters {
+            // If the driver has not taken over the slow load of a dead letter, the load runs inline.
+            letters.take_slow_read();
+        }
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
             match self.deliver_next(turn, &mut replies, &mut allowance) {
                 Ok(bytes) => {
@@ -160,40 +166,26 @@ impl Consumer {
         delivered
     }
 
-    /// The deliver subject, or the reply subject of the pull request that is served next.
-    fn next_receiver(&self) -> Option<&[u8]> {
-        match &self.mode {
-            Mode::Push(push) => Some(&push.subject),
-            Mode::Pull(pull) => pull.waiting.front().map(|request| &request.reply[..]),
-        }
-    }
-
     /// Pauses delivery briefly for backpressure. The messages stay in the stream, where they cost
     /// no memory.
     fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
-        self.ready = false;
+        self.readiness = Readiness::Idle;
         if self.reading.deadline().is_none() {
             self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
         }
         // Otherwise the deadline of a paced message would stay due.
-        if let Some(pacing) = &mut self.pacing {
-            pacing.clear_held();
-        }
+        self.pacer.clear_held();
         self.publish_dead_letters(turn);
     }
 
     /// Whether any client could receive a message now.
     pub(super) fn can_deliver(&self) -> bool {
-        if self.is_paused {
+        if self.pause.is_paused() {
             return false;
         }
         match &self.mode {
-            Mode::Push(push) => {
-                push.active
-                    && !push.flow.as_ref().is_some_and(|flow| flow.is_stalled())
-                    && !self.awaits_durable()
-            }
-            Mode::Pull(pull) => !pull.waiting.is_empty(),
+            Mode::Push(push) => push.can_deliver() && !self.awaits_durable(),
+            Mode::Pull(pull) => !pull.waiting().is_empty(),
         }
     }
 
@@ -218,7 +210,7 @@ impl Consumer {
 
         // A message whose subject is at `max_ack_pending_per_subject` is held instead.
         let is_first = candidate.origin != Origin::Redelivery;
-        let order = if is_first { self.subject_order.as_ref() } else { None };
+        let order = if is_first { self.subjects.order() } else { None };
         let key = order.map(|order| order.key(candidate.message.subject()));
         if let Some((order, key)) = order.zip(key)
             && candidate.origin != Origin::Held
@@ -237,12 +229,13 @@ impl Consumer {
         let info = jetstream_api::consumer::subjects::AckInfo {
             deliveries: candidate.count,
             stream: sequence.get(),
-            consumer: self.progress.next_consumer.get(),
+            consumer: self.progress.next_consumer().get(),
             timestamp: u64::try_from(candidate.message.timestamp().nanos()).unwrap_or(0),
             pending: left,
         };
-        let is_marked = candidate.count == 1 && self.has_new_epoch();
-        let reply = ack_reply(self.names.ack_prefix(), &info, is_marked, replies);
+        let is_marked =
+            candidate.count == 1 && self.mode.push().is_some_and(PushState::has_new_epoch);
+        let reply = ack_reply(self.outbox.names().ack_prefix(), &info, is_marked, replies);
 
         let headers_only = self.config().headers_only;
         let mut header = headers_only.then(|| {
@@ -256,18 +249,18 @@ impl Consumer {
         let content_len = reply.len() + header_len + payload_len;
         let size = candidate.message.subject().len() + content_len;
 
-        if let Some(pacing) = &mut self.pacing
-            && !pacing.admit(sequence, candidate.message.timestamp(), size as u64, turn.now)
-        {
+        if !self.pacer.admit(&candidate.message, size as u64, turn.now) {
             return Err(Stall::Paced);
         }
 
         let mut served = None;
         let to = match &self.mode {
-            Mode::Push(push) => push.subject.clone(),
+            Mode::Push(push) => push.subject().clone(),
             Mode::Pull(_) => {
                 let min_pending = left.saturating_add(1);
-                let selected = self.select_request(turn, size, min_pending)?;
+                let backlog = Backlog::new(min_pending, self.progress.pending().len());
+                let (pull, mut cx) = self.pull_with_context().ok_or(Stall::Idle)?;
+                let selected = pull.select_request(turn, size, backlog, &mut cx)?;
                 if let Some(id) = selected.pin_id {
                     let stored = header.as_deref().unwrap_or(candidate.message.header());
                     let mut pinned = stored.to_vec();
@@ -284,10 +277,10 @@ impl Consumer {
         let flow_len = to.len() + content_len;
         let delivery = Delivery { to, reply, header, headers_only, message: candidate.message };
         self.commit(sequence, candidate.count, candidate.origin, turn.now);
-        if let Some((order, key)) = self.subject_order.as_mut().zip(key) {
+        if let Some((order, key)) = self.subjects.order_mut().zip(key) {
             order.delivered(sequence, key);
         }
-        self.effect(ConsumerEffect::Deliver(delivery));
+        self.outbox.push(ConsumerEffect::Deliver(delivery));
         self.after_delivery(served, flow_len, turn.now);
         Ok(size)
     }
@@ -295,13 +288,10 @@ impl Consumer {
     /// Holds back a message whose subject is at its limit, and records it as pending.
     fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
         let sequence = candidate.message.sequence();
-        // Holding is not a delivery, so the time of the last delivery is restored below.
-        let last_delivery = self.last_delivery;
         let consumer = self.advance(sequence, candidate.origin);
-        self.record_delivered(consumer, sequence, 1, NEVER_DELIVERED, now);
-        self.last_delivery = last_delivery;
+        self.recorder.record_held(consumer, sequence, now, &mut self.outbox);
         self.progress.track(sequence, consumer, NEVER_DELIVERED);
-        if let Some(order) = &mut self.subject_order {
+        if let Some(order) = self.subjects.order_mut() {
             order.hold(sequence, key);
         }
     }
@@ -313,35 +303,39 @@ impl Consumer {
             Origin::Redelivery => {
                 self.redelivery.pop();
                 self.progress.record_redelivery(sequence);
-                self.count_failure(Failure::Redelivery);
+                self.failures.count(Failure::Redelivery, self.recorder.config());
             }
             Origin::SkipList => {
                 self.num_pending.decrement();
-                self.progress.next_stream = sequence.next();
-                self.skip(sequence);
+                self.progress.continue_after(sequence);
+                self.skip_list.remove(
+                    sequence,
+                    &mut self.progress,
+                    self.retention,
+                    &mut self.outbox,
+                );
             }
             Origin::Stream => {
-                self.include_in_run(sequence);
+                if self.retention == RetentionPolicy::WorkQueue {
+                    self.recorder.include_in_run(sequence, &mut self.outbox);
+                }
                 self.num_pending.decrement();
-                self.progress.next_stream = sequence.next();
+                self.progress.continue_after(sequence);
             }
         }
-        let consumer = self.progress.next_consumer;
-        self.progress.next_consumer = consumer.next();
-        consumer
+        self.progress.take_consumer_sequence()
     }
 
     /// Counts a delivery.
     fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Timestamp) {
         let consumer = self.advance(sequence, origin);
-        self.record_delivered(consumer, sequence, count, now, now);
+        self.recorder.record_delivered(consumer, sequence, count, now, now, &mut self.outbox);
         if self.config().ack_policy == AckPolicy::None {
-            self.progress.floor.consumer = consumer;
-            self.progress.floor.stream = self.progress.floor.stream.max(sequence);
-            self.release(sequence, sequence);
+            self.progress.acknowledge_on_delivery(consumer, sequence);
+            self.outbox.release(self.retention, sequence, sequence);
         } else {
             self.progress.track(sequence, consumer, now);
-            self.expect_ack(sequence, now);
+            self.ack_timer.expect_ack(sequence, now, &self.progress, self.recorder.config());
         }
     }
 
@@ -351,17 +345,15 @@ impl Consumer {
             self.config().ack_policy == AckPolicy::FlowControl && self.is_at_max_ack_pending();
         match &mut self.mode {
             Mode::Push(push) => {
-                let is_due =
-                    push.flow.as_mut().is_some_and(|flow| flow.sent(bytes as u64, wants_acks));
-                if is_due {
-                    self.send_flow_control();
+                if push.count_sent(bytes, wants_acks) {
+                    push.send_flow_control(&mut self.random, &mut self.outbox);
                 }
-                self.restart_heartbeat(now);
+                push.restart_heartbeat(self.recorder.config(), now);
             }
             Mode::Pull(pull) => {
-                pull.last_used = now;
+                pull.record_use(now);
                 if let Some(served) = served {
-                    self.finish_request(served);
+                    served.send_completion(&mut self.outbox);
                 }
             }
         }
@@ -384,8 +376,9 @@ impl Consumer {
             return Err(Stall::MaxAckPending);
         }
 
-        while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
-            match self.load(turn, sequence, allowance)? {
+        while let Some(sequence) = self.subjects.order().and_then(|o| o.next_released()) {
+            let loaded = self.reading.load(&mut turn.store, sequence, &mut allowance.quick);
+            match loaded.ok_or(Stall::Searching)? {
                 Ok(Some(message)) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::Held });
                 }
@@ -399,25 +392,33 @@ impl Consumer {
 
         // Released messages are pending already too. Their acknowledgements free memory.
         if !allowance.has_memory && !self.caught_up {
-            self.report_wait_for_memory();
+            if self.charges.begin_wait() {
+                self.mode.report_lack_of_memory(&mut self.outbox);
+            }
             return Err(Stall::BackedUp);
         }
 
-        while let Some(list) = &mut self.skip_list {
-            let Some(sequence) = list.sequences.keys().next().copied() else {
+        while let Some(list) = self.skip_list.get() {
+            let Some(sequence) = list.sequences().next() else {
                 // The list is not built yet. Messages that the stream still lacks may never arrive,
                 // and a shorter list only skips fewer messages.
-                list.resume = list.resume.min(turn.store.fast_state().last_seq);
+                self.skip_list.limit_to(turn.store.fast_state().last_seq);
                 self.recount(turn);
                 return Err(Stall::Searching);
             };
-            match self.load(turn, sequence, allowance)? {
+            let loaded = self.reading.load(&mut turn.store, sequence, &mut allowance.quick);
+            match loaded.ok_or(Stall::Searching)? {
                 Ok(Some(message)) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
                 Ok(None) => {
                     // This message has been removed since; the other listed messages remain.
-                    self.skip(sequence);
+                    self.skip_list.remove(
+                        sequence,
+                        &mut self.progress,
+                        self.retention,
+                        &mut self.outbox,
+                    );
                     allowance.pass()?;
                 }
                 Err(error) => return Err(self.lookup_failed(&error, &turn.store)),
@@ -425,7 +426,7 @@ impl Consumer {
         }
 
         let filter = &self.filter;
-        let start = self.progress.next_stream;
+        let start = self.progress.next_stream();
         let search =
             |store: &mut dyn Store| store.search_next(filter, start, &mut allowance.search);
         let found = turn.store.with(|store| {
@@ -436,51 +437,19 @@ impl Consumer {
                 Ok(Candidate { message, count: 1, origin: Origin::Stream })
             }
             Ok(Search::Paused(next)) => {
-                self.progress.next_stream = self.progress.next_stream.max(next);
+                self.progress.skip_to(next);
                 Err(Stall::Searching)
             }
             Ok(Search::Ended(Lookup::Exhausted(last))) => {
-                self.progress.next_stream = self.progress.next_stream.max(last.next());
+                self.progress.skip_to(last.next());
                 self.caught_up = true;
-                self.reached_end(turn);
+                let last = turn.store.fast_state().last_seq;
+                if self.progress.next_stream() > last {
+                    self.num_pending.reached_end(last);
+                }
                 Err(Stall::Idle)
             }
             Err(error) => Err(self.lookup_failed(&error, &turn.store)),
-        }
-    }
-
-    /// Loads a message whose sequence is known.
-    fn load(
-        &mut self,
-        turn: &mut Turn<'_>,
-        sequence: StreamSequence,
-        allowance: &mut Allowance,
-    ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
-        let wanted = (&SubjectFilter::All, sequence);
-        let left = &mut allowance.quick;
-        let load = |store: &mut dyn Store| load_known(store, sequence);
-        let found = turn.store.with(|store| self.reading.look_up(store, left, wanted, load));
-        found.ok_or(Stall::Searching)
-    }
-
-    /// Removes a message from the skip list. Returns whether it was listed.
-    pub(super) fn skip(&mut self, sequence: StreamSequence) -> bool {
-        let Some(list) = &mut self.skip_list else { return false };
-        let was_listed = list.sequences.remove(&sequence).is_some();
-        self.end_empty_skip_list();
-        was_listed
-    }
-
-    /// Resumes the stream once the skip list is used up.
-    pub(super) fn end_empty_skip_list(&mut self) {
-        if let Some(list) =
-            self.skip_list.take_if(|list| list.is_built && list.sequences.is_empty())
-        {
-            self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
-            // Replicas see the gaps when they apply the deliveries.
-            if self.retention == RetentionPolicy::Interest && !self.is_replica() {
-                self.effect(ConsumerEffect::Skipped { first: list.first, last: list.resume });
-            }
         }
     }
 
@@ -492,8 +461,7 @@ impl Consumer {
     ) -> Result<Option<Candidate>, Stall> {
         // Finish the pass first. It would queue a message again that was sent to a new deliver
         // subject before the pass reached it.
-        let is_queuing = self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }));
-        if is_queuing || self.redelivery.has_stale() {
+        if self.passes.is_redelivering() || self.redelivery.has_stale() {
             self.continue_passes(turn);
             return Err(Stall::Searching);
         }
@@ -512,7 +480,8 @@ impl Consumer {
                 continue;
             }
 
-            match self.load(turn, sequence, allowance)? {
+            let loaded = self.reading.load(&mut turn.store, sequence, &mut allowance.quick);
+            match loaded.ok_or(Stall::Searching)? {
                 Ok(Some(message)) => {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }
@@ -538,9 +507,9 @@ impl Consumer {
         }
         let text = format!(
             "Received an error looking up message for consumer '{}': {error}",
-            self.label()
+            self.outbox.label()
         );
-        self.effect(ConsumerEffect::Error(text));
+        self.outbox.push(ConsumerEffect::Error(text));
         self.reading = Reading::Failed;
         Stall::Unreadable
     }
@@ -554,23 +523,19 @@ impl Consumer {
             return self.wait_for_receiver(turn);
         }
         if stall == Stall::NotDurable {
-            self.awaits_commit = true;
+            self.readiness = Readiness::AwaitsCommit;
             return;
         }
 
-        self.ready = false;
+        self.readiness = Readiness::Idle;
         if matches!(stall, Stall::Paced | Stall::Unreadable) {
             return;
         }
-        if let Some(pacing) = &mut self.pacing {
-            pacing.clear_held();
-            pacing.caught_up(self.progress.next_stream);
-            self.drop_idle_pacing();
-        }
+        self.pacer.stalled_at(self.progress.next_stream());
 
         if let Mode::Pull(pull) = &self.mode {
             // `no_wait` requests end here, unless the consumer only waits for acknowledgements.
-            let ends = stall != Stall::MaxAckPending && pull.waiting.has_no_wait();
+            let ends = stall != Stall::MaxAckPending && pull.waiting().has_no_wait();
             let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now);
             if ends || is_due {
                 self.check_waiting(turn.interest, turn.now, stall != Stall::MaxAckPending);

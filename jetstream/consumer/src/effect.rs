@@ -2,7 +2,7 @@
 
 use super::ack_all::Acknowledged;
 use super::advisory::Advisory;
-use super::dead_letters::DeadLetter;
+use super::dead_letter_queue::DeadLetter;
 use super::replicated::ConsumerOp;
 use super::unserved::Unserved;
 use bytes::Bytes;

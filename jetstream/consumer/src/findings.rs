@@ -1,8 +1,6 @@
 //! Diagnoses why a consumer's messages are not being processed.
 
 use super::Consumer;
-use jetstream_api::config::AckPolicy;
-use jetstream_api::failure::Failure;
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -17,38 +15,15 @@ impl Consumer {
     /// follower, which does not know them, and for the hidden consumer of a mirror or source.
     pub fn backlog(&self) -> Option<[u64; 3]> {
         let is_shown = !self.is_silent() && !self.config().direct;
-        let redelivered = self.progress.redelivered.len() as u64;
+        let redelivered = self.progress.redelivered().len() as u64;
         is_shown.then(|| [self.num_pending(), self.num_ack_pending() as u64, redelivered])
     }
 
     /// Returns the consumer's problems. The findings do not include the names of the stream and the
     /// consumer.
     pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
-        let mut findings = self.check_failures(now);
+        let mut findings = self.failures.check(self.backlog(), now);
         findings.extend(self.obstacle(now));
-        findings
-    }
-
-    /// Counts a failed delivery or message. The consumer of a mirror or source has no workers that
-    /// could fail; the copy reports its own problems.
-    pub(super) fn count_failure(&mut self, failure: Failure) {
-        if !self.config().direct && self.config().ack_policy != AckPolicy::FlowControl {
-            self.failures.get_or_insert_default().add(failure, 1);
-        }
-    }
-
-    fn check_failures(&mut self, now: Timestamp) -> Vec<Finding> {
-        let Some(mut failures) = self.failures.take() else { return Vec::new() };
-        // A former leader drops its counts.
-        let Some([_, unacknowledged, redelivered]) = self.backlog() else { return Vec::new() };
-        if unacknowledged == 0 || redelivered == 0 {
-            failures.relieve(Failure::Redelivery);
-        }
-
-        let findings = failures.check(now);
-        if !failures.is_empty() {
-            self.failures = Some(failures);
-        }
         findings
     }
 
@@ -75,8 +50,9 @@ impl Consumer {
             // A busy consumer is always at its limit, and processing a job may take all of
             // `ack_wait`.
             let ack_wait = Duration::from_nanos(self.config().ack_wait.unsigned_abs());
-            let is_overdue = redelivered > 0 || none_within(self.last_delivery, ack_wait);
-            return (is_overdue && none_within(self.last_ack, ack_wait)).then(|| {
+            let is_overdue =
+                redelivered > 0 || none_within(self.recorder.last_delivery(), ack_wait);
+            return (is_overdue && none_within(self.recorder.last_ack(), ack_wait)).then(|| {
                 let cause = format!(
                     "It is at max_ack_pending with {unacknowledged} unacknowledged, and delivers \
                      nothing new. Pending: {pending}."
@@ -85,9 +61,11 @@ impl Consumer {
             });
         }
 
-        (pending >= LARGE_BACKLOG && none_within(self.last_delivery, MAX_IDLE)).then(|| {
-            let cause = format!("It has {pending} pending messages, and delivers none.");
-            Finding::new(Kind::ConsumerBacklog, cause)
-        })
+        (pending >= LARGE_BACKLOG && none_within(self.recorder.last_delivery(), MAX_IDLE)).then(
+            || {
+                let cause = format!("It has {pending} pending messages, and delivers none.");
+                Finding::new(Kind::ConsumerBacklog, cause)
+            },
+        )
     }
 }

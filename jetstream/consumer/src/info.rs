@@ -1,6 +1,9 @@
 //! Consumer info for the API.
 
-use super::{Consumer, Mode, Turn};
+use super::mode::Mode;
+use super::pinning::Pinning;
+use super::pull_state::PullState;
+use super::{Consumer, Turn};
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::error::ApiError;
 use jetstream_api::gojson::is_default;
@@ -116,7 +119,7 @@ impl Consumer {
     /// The consumer's current info. Also ends expired pull requests and corrects an impossible
     /// pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
-        self.limit_num_pending(turn);
+        self.num_pending.cap(self.progress.next_stream(), turn);
         let is_throttled = matches!(&self.mode, Mode::Pull(pull) if !pull.may_check(turn.now));
         if !is_throttled {
             self.check_waiting(turn.interest, turn.now, false);
@@ -124,22 +127,22 @@ impl Consumer {
 
         let config = self.config();
         let mut delivered = self.progress.delivered();
-        let mut ack_floor = self.progress.floor;
-        if let Ok(state) = self.store.state() {
+        let mut ack_floor = self.progress.floor();
+        if let Ok(state) = self.recorder.store().state() {
             // Use the recorded state: the next sequence may be far beyond the last delivery.
-            if self.store.has_state() {
+            if self.recorder.store().has_state() {
                 delivered = state.delivered;
             }
             ack_floor = state.ack_floor;
         }
         // A new leader's own store is empty until its first delivery.
         if let Some(state) = self.committed_state()
-            && !self.store.has_state()
+            && !self.recorder.store().has_state()
         {
             ack_floor.stream = ack_floor.stream.max(state.ack_floor.stream);
         }
         // A follower delivers nothing: it shows the state that its group has committed.
-        let committed = self.committed_state().filter(|_| self.is_asleep());
+        let committed = if self.is_asleep() { self.committed_state() } else { None };
         if let Some(state) = committed {
             delivered = state.delivered;
             ack_floor = state.ack_floor;
@@ -152,8 +155,13 @@ impl Consumer {
         } else if let Some(state) = committed {
             state.redelivered.len()
         } else {
-            self.progress.redelivered.len()
+            self.progress.redelivered().len()
         };
+
+        let no_pin = Pinning::default();
+        let pinning = self.mode.pull().map_or(&no_pin, PullState::pinning);
+        let priority_groups =
+            config.priority_groups.first().map(|group| pinning.info(group)).into_iter().collect();
 
         ConsumerInfo {
             cluster: None,
@@ -161,13 +169,16 @@ impl Consumer {
             name: self.name().to_owned(),
             created: self.created,
             config: Some(config.clone()),
-            delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
-            ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
+            delivered: SequenceInfo {
+                sequence: delivered,
+                last_active: self.recorder.last_delivery(),
+            },
+            ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.recorder.last_ack() },
             num_ack_pending: committed
                 .map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
             num_redelivered,
             num_waiting: match &self.mode {
-                Mode::Pull(pull) => pull.waiting.len(),
+                Mode::Pull(pull) => pull.waiting().len(),
                 Mode::Push(_) => 0,
             },
             num_pending: self.num_pending(),
@@ -176,34 +187,9 @@ impl Consumer {
             pause_remaining: remaining
                 .map(|remaining| u64::try_from(remaining.as_nanos()).unwrap_or(u64::MAX)),
             timestamp: turn.now,
-            priority_groups: self.priority_groups(),
-            num_held: self.subject_order.as_ref().map(|order| order.held()),
+            priority_groups,
+            num_held: self.subjects.order().map(|order| order.held()),
             dead_letters: self.dead_letters.as_ref().map(|letters| letters.info()),
-        }
-    }
-
-    fn priority_groups(&self) -> Vec<PriorityGroupInfo> {
-        let pin = match &self.mode {
-            Mode::Pull(pull) => pull.pin.as_ref(),
-            Mode::Push(_) => None,
-        };
-        let describe = |group: &String| PriorityGroupInfo {
-            group: group.clone(),
-            pinned_client_id: pin.map(|pin| pin.id.clone()).unwrap_or_default(),
-            pinned_ts: pin.map(|pin| pin.since).unwrap_or_default(),
-        };
-        self.config().priority_groups.first().map(describe).into_iter().collect()
-    }
-
-    /// Caps `num_pending` at the number of messages that the stream can still deliver.
-    fn limit_num_pending(&mut self, turn: &Turn<'_>) {
-        let state = turn.store.fast_state();
-        let next = self.progress.next_stream;
-        if next > state.last_seq {
-            self.num_pending.set(0);
-        } else if self.num_pending.get() > 0 {
-            let ahead = state.last_seq.get().saturating_sub(next.get()).saturating_add(1);
-            self.num_pending.set(self.num_pending.get().min(state.messages).min(ahead));
         }
     }
 }

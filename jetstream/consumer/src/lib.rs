@@ -21,8 +21,7 @@
 //! An idle consumer costs no time and little memory: optional state is allocated on demand, and
 //! empty queues free their buffers.
 //!
-//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`]
-//! and [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
+//! Every change that must be persisted or replicated goes through the `recorder` module.
 
 #![warn(unreachable_pub)]
 
@@ -37,27 +36,42 @@ mod unserved;
 mod absent_pulls;
 mod ack_all;
 mod ack_replies;
+mod ack_timer;
 mod acks;
 mod charges;
+mod dead_letter_queue;
 mod dead_letters;
 mod delivery;
+mod failure_counts;
 mod findings;
 mod flow_control;
 mod imported_inbox;
 mod inactivity;
+mod indexing;
 mod lifetime;
+mod mode;
 mod num_pending;
+mod outbox;
 mod pacing;
+mod passes;
+mod pause;
 mod pending;
+mod pending_count;
 mod pending_scan;
-mod priority;
+mod pinning;
 mod progress;
 mod pull;
+mod pull_state;
 mod push;
+mod push_state;
+mod readiness;
+mod recorder;
 mod redelivery;
 mod replicated;
+mod replication;
 pub mod reset;
 mod retention;
+mod skip_list;
 mod slow_read;
 mod sourcing;
 mod start;
@@ -66,54 +80,54 @@ mod subject_order;
 mod unacked;
 mod update;
 mod wait_queue;
+mod working_memory;
 
 #[cfg(test)]
 mod tests;
 
 use crate::store::ConsumerStore;
-use crate::store::run::filter_digest;
-use crate::store::state::ConsumerState;
 use ack_replies::Confirmations;
-use advisory::{Advisory, Event};
+use ack_timer::AckTimer;
+use advisory::Event;
 use bytes::Bytes;
-use dead_letters::DeadLetters;
-use flow_control::FlowControl;
-use jetstream_api::config::{
-    ConsumerConfig, PriorityPolicy, ReplayPolicy, RetentionPolicy, StreamConfig,
-};
-use jetstream_api::failure::Counters;
-use jetstream_api::types::{ConsumerSequence, StreamSequence};
+use charges::Charges;
+use dead_letter_queue::DeadLetters;
+use failure_counts::FailureCounts;
+use inactivity::InactivityTimer;
+use jetstream_api::config::{ConsumerConfig, ReplayPolicy, RetentionPolicy};
+use jetstream_api::consumer::subjects::ConsumerContext;
+use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreRef;
-use jetstream_store::limits::limit;
 use jetstream_util::random::Random;
 use jetstream_util::time::{DateTime, Timestamp};
-use num_pending::NumPending;
-use pacing::Pacing;
-use pending_scan::Pass;
+use mode::Mode;
+use outbox::Outbox;
+use pacing::Pacer;
+use passes::Passes;
+use pause::Pause;
+use pending_count::NumPending;
 use progress::Progress;
+use readiness::Readiness;
+use recorder::Recorder;
 use redelivery::RedeliveryQueue;
-use replicated::CommittedState;
+use replication::Replication;
+use skip_list::SkipListState;
 use slow_read::Reading;
-pub use slow_read::SlowRead;
-use start::SkipList;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use subject_order::{IndexState, SubjectOrder};
-use thin_vec::ThinVec;
-use wait_queue::WaitingQueue;
+use subject_order::SubjectIndex;
 
 pub use ack_all::Acknowledged;
-pub use dead_letters::DeadLetter;
+pub use dead_letter_queue::DeadLetter;
 pub use delivery::{Budget, Delivered};
 pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
-use jetstream_api::consumer::subjects::ConsumerContext;
-use jetstream_api::consumer::subjects::Names;
+pub use slow_read::SlowRead;
+
 pub use num_pending::{Count, Counted};
 pub use replicated::ConsumerOp;
 pub use sourcing::OUTDATED_THRESHOLD;
@@ -193,92 +207,49 @@ pub struct NewConsumer {
 
 /// A consumer of a stream.
 ///
-/// The module doc gives the order of calls.
+/// The crate documentation gives the order of calls. Each concern has its own type with private
+/// fields, and the methods of `Consumer` coordinate these types.
 pub struct Consumer {
-    names: Names,
     created: DateTime,
-    context: Arc<ConsumerContext>,
-    store: ConsumerStore,
     filter: SubjectFilter,
-    /// Identifies `filter` in a run of deliveries.
-    filter_digest: u64,
     retention: RetentionPolicy,
     random: Random,
+    phase: lifetime::Phase,
+    mode: Mode,
 
+    // Output, persistence and replication.
+    outbox: Outbox,
+    recorder: Recorder,
+    replication: Replication,
+    confirmations: Confirmations,
+
+    // Messages that await an acknowledgement.
     progress: Progress,
     redelivery: RedeliveryQueue,
-    /// The last messages of each subject that are still to be delivered.
-    skip_list: Option<Box<SkipList>>,
-    /// The pending messages by subject, with `max_ack_pending_per_subject`.
-    subject_order: Option<Box<SubjectOrder>>,
-    /// Whether a job must rebuild `subject_order`.
-    index_state: IndexState,
-    /// The pending messages that are being sent to the `dead_letter_subject`, if one is configured.
+    ack_timer: AckTimer,
+    subjects: SubjectIndex,
+    /// `None` unless a `dead_letter_subject` is configured.
     dead_letters: Option<Box<DeadLetters>>,
-    num_pending: NumPending,
-    /// The driver must recount the pending messages, which is too slow to do inline. This flag is
-    /// not in [`NumPending`], where it would take a whole word.
-    is_count_stale: bool,
-    last_delivery: Option<Timestamp>,
-    last_ack: Option<Timestamp>,
-    /// Absent unless deliveries have failed recently.
-    failures: Option<Box<Counters>>,
-
-    mode: Mode,
-    pacing: Option<Box<Pacing>>,
-    /// Whether there may be something to deliver.
-    ready: bool,
-    /// No stored message from the next sequence on matches. The next matching message to be stored
-    /// is then the next to deliver, without a search.
-    caught_up: bool,
-    /// When to check pending messages for an expired ack wait.
-    pending_deadline: Option<Timestamp>,
+    passes: Passes,
     /// The sequence at which the search for purged or bulk-removed messages continues; zero if no
     /// search is in progress.
     removal_cursor: StreamSequence,
-    /// Other unfinished work on all pending messages.
-    passes: ThinVec<Pass>,
-    inactivity: inactivity::InactivityTimer,
-    /// Whether deliveries wait for the configuration's `pause_until`.
-    is_paused: bool,
-    /// The next message is not durable yet.
-    awaits_commit: bool,
+
+    // Messages that have not been delivered yet.
+    readiness: Readiness,
+    /// No stored message at or after the next sequence matches the filter. The next matching message
+    /// that the stream stores can therefore be delivered without a search.
+    caught_up: bool,
     reading: Reading,
-    confirmations: Confirmations,
-    effects: VecDeque<ConsumerEffect>,
-    phase: lifetime::Phase,
-    /// The committed state, if the consumer is replicated.
-    committed: Option<Box<CommittedState>>,
-    charges: Option<Box<charges::Charges>>,
-}
+    skip_list: SkipListState,
+    num_pending: NumPending,
+    pacer: Pacer,
+    pause: Pause,
 
-/// How messages reach clients.
-enum Mode {
-    Push(Push),
-    Pull(Pull),
-}
-
-/// The state of a push consumer.
-struct Push {
-    /// The deliver subject.
-    subject: Bytes,
-    /// Whether the deliver subject has interest.
-    active: bool,
-    /// When a heartbeat is due.
-    heartbeat: Option<Timestamp>,
-    flow: Option<Box<FlowControl>>,
-    epoch: sourcing::ToldEpoch,
-}
-
-/// The state of a pull consumer.
-struct Pull {
-    waiting: WaitingQueue,
-    /// When it was last used.
-    last_used: Timestamp,
-    /// When waiting requests were last checked for expiry.
-    last_checked: Timestamp,
-    pin: Option<Box<priority::Pin>>,
-    absent: Option<Box<absent_pulls::AbsentPulls>>,
+    // Supervision.
+    inactivity: InactivityTimer,
+    failures: FailureCounts,
+    charges: Charges,
 }
 
 impl Consumer {
@@ -290,71 +261,40 @@ impl Consumer {
         new.store.convert_stored_times(turn.now);
         let config = new.store.config();
         let stream = turn.store.config();
-        let mode = if config.is_push() {
-            let flow = config.flow_control.then(|| Box::new(FlowControl::new()));
-            let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
-            Mode::Push(Push {
-                subject,
-                active: false,
-                heartbeat: None,
-                flow,
-                epoch: Default::default(),
-            })
-        } else {
-            let max = usize::try_from(config.max_waiting).unwrap_or(0);
-            let ranked = config.priority_policy == PriorityPolicy::Prioritized;
-            let waiting = WaitingQueue::new(max, ranked);
-            Mode::Pull(Pull {
-                waiting,
-                last_used: turn.now,
-                last_checked: turn.now,
-                pin: None,
-                absent: None,
-            })
-        };
-
         let mut consumer = Consumer {
-            names: new.context.names(&stream.name, &new.name),
             created: new.created,
-            context: new.context,
             filter: SubjectFilter::any(config.filters()),
-            filter_digest: filter_digest(config),
             retention: stream.retention,
             random: Random::new(new.seed),
+            phase: lifetime::Phase::Running,
+            mode: Mode::new(config, turn.now),
+            outbox: Outbox::new(new.context.names(&stream.name, &new.name), new.context),
+            recorder: Recorder::new(new.store),
+            replication: Replication::default(),
+            confirmations: Confirmations::default(),
             progress: Progress::default(),
             redelivery: RedeliveryQueue::default(),
-            skip_list: None,
-            subject_order: None,
-            index_state: IndexState::Current,
+            ack_timer: AckTimer::default(),
+            subjects: SubjectIndex::new(),
             dead_letters: None,
-            num_pending: NumPending::default(),
-            is_count_stale: false,
-            last_delivery: None,
-            last_ack: None,
-            failures: None,
-            mode,
-            pacing: None,
-            ready: true,
-            caught_up: false,
-            pending_deadline: None,
+            passes: Passes::default(),
             removal_cursor: StreamSequence::ZERO,
-            passes: ThinVec::new(),
-            inactivity: Default::default(),
-            is_paused: false,
-            awaits_commit: false,
+            readiness: Readiness::Ready,
+            caught_up: false,
             reading: Reading::Quick,
-            confirmations: Confirmations::default(),
-            effects: VecDeque::new(),
-            phase: lifetime::Phase::Running,
-            committed: None,
-            charges: None,
-            store: new.store,
+            skip_list: SkipListState::default(),
+            num_pending: NumPending::default(),
+            pacer: Pacer::default(),
+            pause: Pause::default(),
+            inactivity: InactivityTimer::default(),
+            failures: FailureCounts::default(),
+            charges: Charges::default(),
         };
-        if consumer.store.has_lost_changes() {
-            consumer.warn(format!(
+        if consumer.recorder.store().has_lost_changes() {
+            consumer.outbox.warn(format!(
                 "JetStream consumer '{}' has corrupt or missing records of its latest changes, and \
                  may deliver acknowledged messages again",
-                consumer.label()
+                consumer.outbox.label()
             ));
         }
         if new.asleep {
@@ -364,7 +304,11 @@ impl Consumer {
 
         // A stream replica fetches missing messages from its peers, so it needs no correction.
         consumer.restore_or_select_start(turn, new.recovering && !new.stream_is_replicated)?;
-        consumer.set_inactive_threshold();
+        consumer.inactivity = InactivityTimer::for_consumer(
+            consumer.recorder.store_mut(),
+            consumer.retention,
+            &mut consumer.random,
+        );
         // The next leader of a replicated consumer continues its consumer sequence. The source is
         // still connected, and a Go server would skip messages until a restarted sequence has
         // reached the old sequence.
@@ -375,7 +319,7 @@ impl Consumer {
 
         consumer.start(turn, new.active, new.recovering);
         if !new.recovering {
-            consumer.advise(Event::Created, turn.now);
+            consumer.outbox.advise(Event::Created, turn.now);
             consumer.advise_if_paused(turn.now);
         }
         consumer.check_invariants();
@@ -389,11 +333,11 @@ impl Consumer {
         turn: &mut Turn<'_>,
         may_have_lost: bool,
     ) -> StoreResult<()> {
-        if !self.store.has_state() {
+        if !self.recorder.store().has_state() {
             return self.select_start(turn);
         }
-        self.progress = Progress::restored(self.store.state()?);
-        self.end_run_of_other_filters();
+        self.progress = Progress::restored(self.recorder.store().state()?);
+        self.recorder.end_run_of_other_filters();
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
         let has_delivered = !self.progress.delivered().consumer.is_zero();
@@ -401,20 +345,22 @@ impl Consumer {
         // A consumer keeps waiting for a start or reset sequence that the stream has not reached.
         let before_start = StreamSequence::new(self.config().opt_start_seq.saturating_sub(1));
         let highest = if has_delivered { last } else { last.max(before_start) };
-        if may_have_lost && highest < delivered && !self.store.state()?.is_reset_ahead() {
-            self.warn(format!(
+        if may_have_lost && highest < delivered && !self.recorder.store().state()?.is_reset_ahead()
+        {
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' delivered sequence {delivered} past last stream \
                  sequence of {last}",
-                self.label()
+                self.outbox.label()
             ));
             // A start or reset sequence may be ahead of the stream, so it does not prove a loss.
             if has_delivered {
-                self.effect(ConsumerEffect::DeliveredLost { last: delivered });
+                self.outbox.push(ConsumerEffect::DeliveredLost { last: delivered });
             }
             self.progress.reconcile(highest);
-            self.store.force_update(self.current_state(), turn.now)?;
+            self.recorder.overwrite(&self.progress, turn.now)?;
         }
-        self.restore_skip_list(may_have_lost.then_some(last))
+        let next = self.progress.next_stream();
+        self.skip_list.restore(may_have_lost.then_some(last), next, self.recorder.store_mut())
     }
 
     /// Sets up the indexes, counts and timers. A consumer that is `recovering` starts within one
@@ -423,9 +369,9 @@ impl Consumer {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
-        self.look_for_gone_exhausted(turn);
+        self.passes.look_for_gone_exhausted(&self.progress, turn);
 
-        if recovering || self.skip_list.as_ref().is_some_and(|list| !list.is_built) {
+        if recovering || self.skip_list.get().is_some_and(|list| !list.is_built()) {
             // Lists and monitoring show this upper bound until a job has computed the exact count.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
@@ -434,20 +380,20 @@ impl Consumer {
         }
 
         self.drop_gone(turn);
-        self.look_for_gone_interior(turn);
-        if !self.progress.pending.is_empty() {
+        self.passes.look_for_gone_interior(&self.progress, turn);
+        if !self.progress.pending().is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
-            let delay = self.ack_wait().map_or(Duration::ZERO, |wait| wait.min(jitter));
-            self.pending_deadline = Some(turn.now.saturating_add(delay));
+            let delay = self.config().ack_timeout().map_or(Duration::ZERO, |wait| wait.min(jitter));
+            self.ack_timer.set(turn.now.saturating_add(delay));
         }
 
-        self.set_rate_limit(turn);
+        self.pacer.set_rate_limit(self.recorder.config(), self.outbox.context(), turn);
         if self.config().replay_policy == ReplayPolicy::Original {
             let last = turn.store.fast_state().last_seq;
-            self.pacing.get_or_insert_default().replay_until(last);
+            self.pacer.replay_until(last);
         }
-        self.apply_pause(turn.now);
+        self.readiness.wake_if(self.pause.apply(self.recorder.config(), turn.now));
         if self.config().is_push() {
             self.set_active(active, turn.now);
         } else {
@@ -457,17 +403,17 @@ impl Consumer {
 
     /// The current configuration.
     pub fn config(&self) -> &ConsumerConfig {
-        self.store.config()
+        self.recorder.config()
     }
 
     /// The consumer's name.
     pub fn name(&self) -> &str {
-        self.names.consumer()
+        self.outbox.names().consumer()
     }
 
     /// The name of its stream.
     pub fn stream(&self) -> &str {
-        self.names.stream()
+        self.outbox.names().stream()
     }
 
     /// When it was created.
@@ -477,25 +423,24 @@ impl Consumer {
 
     /// The consumer's store, for snapshots of its stream.
     pub fn store(&self) -> &ConsumerStore {
-        &self.store
+        self.recorder.store()
     }
 
     /// Whether [`Consumer::deliver`] may have something to do.
     pub fn is_ready(&self) -> bool {
-        self.ready && !self.is_closed() && !self.is_asleep()
+        self.readiness != Readiness::Idle && !self.is_closed() && !self.is_asleep()
     }
 
     /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it
     /// again only after the stream has synced more.
     pub fn awaits_commit(&self) -> bool {
-        self.awaits_commit
+        self.readiness == Readiness::AwaitsCommit
     }
 
     /// Takes the next effect, if any.
     pub fn poll_effect(&mut self) -> Option<ConsumerEffect> {
-        let effect = self.effects.pop_front();
+        let effect = self.outbox.pop();
         if effect.is_none() {
-            self.effects = VecDeque::new();
             self.update_charges();
         }
         effect
@@ -507,22 +452,20 @@ impl Consumer {
             return None;
         }
         let of_mode = match &self.mode {
-            Mode::Push(push) => [push.heartbeat, None, None],
-            Mode::Pull(pull) => [
-                pull.next_check(),
-                pull.absent.as_ref().map(|absent| absent.due),
-                pull.pin.as_ref().and_then(|pin| pin.deadline),
-            ],
+            Mode::Push(push) => [push.next_heartbeat(), None, None],
+            Mode::Pull(pull) => {
+                [pull.next_check(), pull.next_absent_check(), pull.pinning().deadline()]
+            }
         };
         [
-            self.pending_deadline,
+            self.ack_timer.deadline(),
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
             self.reading.deadline(),
-            self.pause_deadline(),
-            self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
+            self.pause.deadline(self.config()),
+            self.pacer.deadline(),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
-            self.store.next_deadline(),
+            self.recorder.store().next_deadline(),
         ]
         .into_iter()
         .chain(of_mode)
@@ -538,13 +481,12 @@ impl Consumer {
             return;
         }
 
-        if is_due(self.pause_deadline()) {
-            self.is_paused = false;
-            self.advise(Event::pause(self.config(), now), now);
-            self.ready = true;
+        if is_due(self.pause.deadline(self.config())) {
+            self.pause.expire(self.recorder.config(), now, &mut self.outbox);
+            self.readiness.wake();
         }
-        if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
-            self.ready = true;
+        if is_due(self.pacer.deadline()) {
+            self.readiness.wake();
         }
         if is_due(self.reading.deadline()) {
             self.retry_reading(turn);
@@ -552,23 +494,26 @@ impl Consumer {
 
         if self.has_passes() {
             self.continue_passes(turn);
-        } else if is_due(self.pending_deadline) {
-            self.pending_deadline = None;
+        } else if is_due(self.ack_timer.deadline()) {
+            self.ack_timer.stop();
             self.check_pending(turn, StreamSequence::ZERO);
         }
         self.publish_dead_letters(turn);
 
-        match &self.mode {
-            Mode::Push(push) if is_due(push.heartbeat) => self.send_push_heartbeat(now),
+        match &mut self.mode {
+            Mode::Push(push) if is_due(push.next_heartbeat()) => self.send_push_heartbeat(now),
             Mode::Push(_) => {}
             Mode::Pull(pull) => {
-                let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
+                let pin = pull.pinning().deadline();
                 let waiting = pull.next_check();
-                if is_due(pull.absent.as_ref().map(|absent| absent.due)) {
-                    self.check_absent(turn);
+                if is_due(pull.next_absent_check()) {
+                    self.readiness.wake_if(pull.check_absent(turn));
                 }
-                if is_due(pin) {
-                    self.pin_timed_out(now);
+                if is_due(pin)
+                    && let Some((pull, mut cx)) = self.pull_with_context()
+                {
+                    pull.pinning_mut().expire(now, &mut cx);
+                    self.readiness.wake();
                 }
                 if is_due(waiting) {
                     self.check_waiting(turn.interest, now, true);
@@ -577,7 +522,7 @@ impl Consumer {
         }
 
         if is_due(self.inactivity.deadline()) {
-            self.check_inactivity(turn);
+            self.check_inactivity(turn, StreamSequence::ZERO, Timestamp::ZERO);
         }
         self.check_invariants();
     }
@@ -592,7 +537,8 @@ impl Consumer {
         if self.is_closed() {
             return None;
         }
-        let job = self.store.start_write(durable, self.confirmations.is_waiting(), now)?;
+        let job =
+            self.recorder.store_mut().start_write(durable, self.confirmations.is_waiting(), now)?;
         self.confirmations.start_write();
         Some(job)
     }
@@ -600,38 +546,41 @@ impl Consumer {
     /// With a `sync_interval`, writes the latest changes to the log, and confirms the
     /// acknowledgements that have waited. For `durable`, see [`ConsumerStore::start_write`].
     pub fn confirm_without_sync(&mut self, durable: Option<StreamSequence>, now: Timestamp) {
-        if self.confirms_without_sync() && self.store.write_without_sync(durable, now) {
+        if self.confirms_without_sync()
+            && self.recorder.store_mut().write_without_sync(durable, now)
+        {
             for subject in self.take_confirmations() {
-                self.send_confirmation(subject);
+                self.outbox.send_confirmation(subject);
             }
         }
     }
 
     /// Whether [`Consumer::confirm_without_sync`] has something to do.
     pub fn confirms_without_sync(&self) -> bool {
-        !self.confirmations.is_empty() && self.store.can_write_without_sync()
+        !self.confirmations.is_empty() && self.recorder.store().can_write_without_sync()
     }
 
     /// Makes the next write of the state due at once.
     pub fn hurry(&mut self) {
-        self.store.hurry();
+        self.recorder.store_mut().hurry();
     }
 
     /// Makes the next write of the state due no sooner than `until`, unless it is hurried later.
     pub fn postpone_write(&mut self, until: Timestamp) {
-        self.store.postpone(until);
+        self.recorder.store_mut().postpone(until);
     }
 
     /// Replaces the directory settings after a change of the stream's `sync_interval`. The path
     /// must be the same.
     pub fn set_directory(&mut self, directory: &Arc<store::files::ConsumerDirectory>) {
-        self.store.set_directory(directory);
+        self.recorder.store_mut().set_directory(directory);
     }
 
     /// Whether a client waits for the state to be written, and need not wait for a write that is
     /// under way.
     pub fn wants_write(&self) -> bool {
-        let can_start = !self.store.is_writing() || self.store.can_write_without_sync();
+        let can_start =
+            !self.recorder.store().is_writing() || self.recorder.store().can_write_without_sync();
         self.confirmations.is_waiting() && can_start && !self.is_closed()
     }
 
@@ -647,190 +596,44 @@ impl Consumer {
     /// # Errors
     /// The write failed; it is retried.
     pub fn end_write(&mut self) -> StoreResult<()> {
-        let written = self.store.end_write();
-        if written.is_ok() && self.store.is_written() {
-            // The acknowledgements that arrived during the write changed nothing, so no further
-            // write will follow. Confirm them now.
-            self.confirmations.start_write();
-        }
-        for subject in self.confirmations.end_write(written.is_ok()) {
-            self.send_confirmation(subject);
-        }
-
-        // A failed write is retried at the usual time.
-        if self.confirmations.is_waiting() && written.is_ok() {
-            self.hurry_for_confirmation();
-        }
-
+        let written = self.recorder.store_mut().end_write();
+        self.confirmations.write_ended(
+            written.is_ok(),
+            self.recorder.store_mut(),
+            &mut self.outbox,
+        );
         if let Err(error) = &written {
-            self.warn(format!(
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' state could not be written: {error}",
-                self.label()
+                self.outbox.label()
             ));
         }
         written
     }
 
-    /// Persists and proposes the `count`th delivery of a message.
-    fn record_delivered(
-        &mut self,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-        count: u64,
-        timestamp: Timestamp,
-        now: Timestamp,
-    ) {
-        self.store.linger(now);
-        // The store only refuses updates that it does not need.
-        let _ = self.store.update_delivered(consumer, stream, count, timestamp);
-        self.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
-    }
-
-    /// Persists and proposes that a message has reached `max_deliver`.
-    fn record_exhausted(
-        &mut self,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-        count: u64,
-        timestamp: Timestamp,
-        now: Timestamp,
-    ) {
-        self.store.linger(now);
-        // The store only refuses updates that it does not need.
-        let _ = self.store.update_exhausted(consumer, stream, count, timestamp);
-        self.propose(ConsumerOp::Exhausted { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
-    }
-
-    /// Persists and proposes an acknowledgement.
-    fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
-        // It is not an error here if the message was not pending.
-        let _ = self.store.update_acks(consumer, stream);
-        self.propose(ConsumerOp::Acked { consumer, stream });
-        self.last_ack = Some(now);
-    }
-
-    fn current_state(&self) -> ConsumerState {
-        ConsumerState { run: self.store.run(), ..self.progress.to_state() }
-    }
-
-    /// Records the last delivery and the floor, after pending messages were dropped.
-    fn record_floor(&mut self) {
-        self.propose_dropped();
-        self.store.advance(self.progress.delivered(), self.progress.floor);
-    }
-
-    fn effect(&mut self, effect: ConsumerEffect) {
-        self.effects.push_back(effect);
-    }
-
-    fn warn(&mut self, text: String) {
-        self.effect(ConsumerEffect::Warn(text));
-    }
-
-    /// Returns the consumer's label for log messages.
-    fn label(&self) -> String {
-        format!("{} > {} > {}", self.context.account, self.stream(), self.name())
-    }
-
-    fn advise(&mut self, event: Event, now: Timestamp) {
-        if self.is_asleep() {
-            // Only the leader publishes advisories.
-            return;
-        }
-        let (stream, consumer) = (self.stream().to_owned(), self.name().to_owned());
-        let advisory = Advisory { time: now, stream, consumer, event };
-        self.effect(ConsumerEffect::Advisory(Box::new(advisory)));
-    }
-
-    /// Sends a status message, which has a header and no payload.
-    fn send_status(&mut self, subject: Bytes, header: String) {
-        let header = Bytes::from(header);
-        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
-    }
-
-    /// Confirms an acknowledgement if it has a reply subject. The confirmation waits for the state
-    /// to be written, also with a `sync_interval`: a killed process must lose nothing.
-    fn confirm(&mut self, reply: &[u8]) {
-        if reply.is_empty() {
-            return;
-        }
-        let subject = Bytes::copy_from_slice(reply);
-        if self.store.is_in_files() && !self.store.is_written() {
-            self.confirmations.hold(subject);
-            self.hurry_for_confirmation();
-        } else {
-            self.send_confirmation(subject);
-        }
-    }
-
-    /// Makes a write due at once, unless [`Consumer::confirm_without_sync`] needs no job.
-    fn hurry_for_confirmation(&mut self) {
-        if !self.store.can_write_without_sync() {
-            self.store.hurry();
-        }
-    }
-
-    /// Like [`Consumer::confirm`], for an ACK or a TERM, after which a work queue removes the `job`.
+    /// Confirms an ACK or a TERM. A replicated work queue must remove the `job` first.
     fn confirm_finished(&mut self, job: StreamSequence, reply: &[u8]) {
         if !reply.is_empty() && self.retention == RetentionPolicy::WorkQueue && self.is_replica() {
             let subject = Bytes::copy_from_slice(reply);
-            self.effect(ConsumerEffect::ConfirmRemoval { job, subject });
+            self.outbox.push(ConsumerEffect::ConfirmRemoval { job, subject });
         } else {
-            self.confirm(reply);
+            self.confirmations.confirm(reply, self.recorder.store_mut(), &mut self.outbox);
         }
-    }
-
-    fn send_confirmation(&mut self, subject: Bytes) {
-        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::new() });
-    }
-
-    /// Reports acknowledged messages to an interest or work-queue stream.
-    fn release(&mut self, first: StreamSequence, last: StreamSequence) {
-        // A replicated consumer releases messages when the acknowledgement is committed.
-        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.committed.is_none()
-        {
-            self.effect(ConsumerEffect::Acked { first, last });
-        }
-    }
-
-    /// Like [`Consumer::release`], for an acknowledgement of many messages.
-    fn release_all(&mut self, mut acknowledged: Acknowledged) {
-        if self.retention == RetentionPolicy::Limits || self.committed.is_some() {
-            return;
-        }
-        for (first, last) in acknowledged.take_part() {
-            self.release(first, last);
-        }
-        if !acknowledged.is_empty() {
-            self.effect(ConsumerEffect::AckedMany(Box::new(acknowledged)));
-        }
-    }
-
-    /// How long to wait for an acknowledgement; `None` means forever.
-    fn ack_wait(&self) -> Option<Duration> {
-        limit(self.config().ack_wait).map(Duration::from_nanos)
-    }
-
-    /// How many messages may be pending; `None` for any number.
-    fn max_ack_pending(&self) -> Option<usize> {
-        usize::try_from(self.config().max_ack_pending).ok().filter(|max| *max > 0)
     }
 
     fn is_at_max_ack_pending(&self) -> bool {
-        self.max_ack_pending().is_some_and(|max| self.num_ack_pending() >= max)
+        self.config().ack_pending_limit().is_some_and(|max| self.num_ack_pending() >= max)
     }
 
     /// Returns the number of messages that clients have received and not acknowledged.
     fn num_ack_pending(&self) -> usize {
-        self.progress.pending.len().saturating_sub(self.num_held())
+        self.progress.pending().len().saturating_sub(self.subjects.num_held())
     }
 
     /// Drops all references to a message that is no longer pending.
     fn forget_pending(&mut self, sequence: StreamSequence) {
-        self.progress.unreached.remove(&sequence);
-        self.free_subject(sequence);
+        self.progress.forget_unreached(sequence);
+        self.readiness.wake_if(self.subjects.remove(sequence));
         if let Some(letters) = &mut self.dead_letters {
             letters.forget(sequence);
         }
@@ -839,22 +642,7 @@ impl Consumer {
     /// Whether a pending message is held or is a dead letter. No client has such a message, so it
     /// neither expires nor is redelivered.
     fn is_parked(&self, sequence: StreamSequence) -> bool {
-        self.is_held(sequence) || self.is_dead_letter(sequence)
-    }
-
-    fn set_rate_limit(&mut self, turn: &Turn<'_>) {
-        let bits = self.config().rate_limit_bps;
-        if bits > 0 || self.pacing.is_some() {
-            let burst = burst(turn.store.config(), &self.context);
-            self.pacing.get_or_insert_default().set_rate(bits, burst, turn.now);
-        }
-        self.drop_idle_pacing();
-    }
-
-    fn drop_idle_pacing(&mut self) {
-        if self.pacing.as_ref().is_some_and(|pacing| pacing.is_done()) {
-            self.pacing = None;
-        }
+        self.subjects.is_held(sequence, &self.progress) || self.is_dead_letter(sequence)
     }
 
     /// Checks the consumer's invariants in debug builds. The shard calls this after every entry.
@@ -862,24 +650,14 @@ impl Consumer {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
             self.redelivery.check_invariants();
-            if let Some(order) = &self.subject_order
-                && self.index_state == IndexState::Current
-            {
-                assert_eq!(order.len(), self.progress.pending.len());
-            }
-            if let Mode::Pull(pull) = &self.mode {
-                pull.waiting.check_invariants();
+            self.subjects.check_invariants(&self.progress);
+            self.inactivity.check_invariants();
+            self.confirmations.check_invariants();
+            assert_eq!(self.is_replica(), self.replication.store().is_some());
+            match &self.mode {
+                Mode::Push(_) => {}
+                Mode::Pull(pull) => pull.check_invariants(),
             }
         }
-    }
-}
-
-/// Returns the burst size of a rate limit, in bytes.
-fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
-    const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
-    match u64::try_from(stream.max_msg_size) {
-        Ok(max) if max > 0 => max,
-        _ if context.max_payload > 0 => context.max_payload,
-        _ => DEFAULT_MAX_PAYLOAD,
     }
 }

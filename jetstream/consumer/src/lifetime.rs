@@ -1,11 +1,11 @@
 //! A consumer's inactivity timeout, pausing, stopping and deletion.
 
-use super::advisory::{Event, is_after};
-use super::inactivity::InactivityTimer;
-use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
-use super::pull::ended;
-use super::update::pause_of;
-use super::{Consumer, ConsumerEffect, Mode, Turn};
+use super::advisory::Event;
+use super::mode::Mode;
+use super::passes::{MAX_CHECKED_PER_TURN, Pass};
+use super::pull_state::ended;
+use super::unserved::CONSUMER_DELETED;
+use super::{Consumer, Turn};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::error::StoreResult;
@@ -13,15 +13,6 @@ use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The default inactive threshold of a consumer without a durable name.
-const DEFAULT_THRESHOLD: Duration = Duration::from_secs(5);
-const DEFAULT_THRESHOLD_NANOS: i64 = 5_000_000_000;
-const MIN_JITTER_MILLIS: u64 = 100;
-const JITTER_MILLIS: u64 = 900;
-/// The time after which a consumer checks its inactivity again if its requested deletion has not
-/// happened.
-const DELETION_RETRY: Duration = Duration::from_secs(30);
 
 /// Where a consumer is in its life on this server. The phases follow each other in this order.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,49 +25,25 @@ pub(super) enum Phase {
 }
 
 impl Consumer {
-    /// Computes how long the consumer may stay unused before it is deleted.
-    pub(super) fn set_inactive_threshold(&mut self) {
-        let millis = MIN_JITTER_MILLIS + self.random.below(JITTER_MILLIS);
-        let jitter = Duration::from_millis(millis);
-        let given = u64::try_from(self.config().inactive_threshold).unwrap_or(0);
-        let threshold = if let Some(threshold) = self.threshold_of_source() {
-            threshold
-        } else if given > 0 {
-            let given = Duration::from_nanos(given);
-            if self.config().is_push() { given } else { given.saturating_add(jitter) }
-        } else if self.config().is_durable() {
-            Duration::ZERO
-        } else {
-            // The consumer shows the default, without jitter.
-            self.store.amend_config(|config| config.inactive_threshold = DEFAULT_THRESHOLD_NANOS);
-            DEFAULT_THRESHOLD.saturating_add(jitter)
-        };
-        self.inactivity = InactivityTimer::new(threshold);
-    }
-
     /// Restarts the inactivity timer, if there is a threshold.
     pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
-        self.passes.retain(|pass| !matches!(pass, Pass::FindActivity { .. }));
+        self.passes.cancel_activity_search();
         self.inactivity.restart(now);
     }
 
     /// Records that the consumer is in use, because a client has answered a message.
     pub(super) fn record_use(&mut self, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
-            pull.last_used = now;
+            pull.record_use(now);
         }
         if self.inactivity.deadline().is_some() {
             self.restart_inactivity(now);
         }
     }
 
-    /// Requests deletion if the consumer has been inactive for too long.
-    pub(super) fn check_inactivity(&mut self, turn: &mut Turn<'_>) {
-        self.check_inactivity_from(turn, StreamSequence::ZERO, Timestamp::ZERO);
-    }
-
-    /// A part of [`Pass::FindActivity`].
-    pub(super) fn check_inactivity_from(
+    /// Requests deletion if the consumer has been inactive for too long. `from` and `latest` are
+    /// zero, unless the call continues a [`Pass::FindActivity`].
+    pub(super) fn check_inactivity(
         &mut self,
         turn: &mut Turn<'_>,
         from: StreamSequence,
@@ -86,9 +53,9 @@ impl Consumer {
         let threshold = self.inactivity.threshold();
         let last_used = match &self.mode {
             _ if threshold.is_zero() => return,
-            Mode::Push(push) if push.active => return,
-            Mode::Push(_) => return self.request_deletion(turn.now),
-            Mode::Pull(pull) => pull.last_used,
+            Mode::Push(push) if push.is_active() => return,
+            Mode::Push(_) => return self.inactivity.request_deletion(turn.now, &mut self.outbox),
+            Mode::Pull(pull) => pull.last_used(),
         };
         if let Some(until) = self.in_use_until(turn, last_used) {
             return self.inactivity.set_deadline(Some(until));
@@ -96,13 +63,17 @@ impl Consumer {
 
         // A client may still be processing a message, so count inactivity from the end of its ack
         // wait.
-        for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
+        for (checked, (stream, pending)) in self.progress.pending().range(from..).enumerate() {
             if checked == MAX_CHECKED_PER_TURN {
                 return self.passes.push(Pass::FindActivity { from: *stream, latest });
             }
             work_counter::count(1);
             if !self.redelivery.contains(*stream) {
-                let wait = self.ack_wait_of(*stream).unwrap_or_default().saturating_add(threshold);
+                let wait = self
+                    .progress
+                    .ack_wait_of(*stream, self.config())
+                    .unwrap_or_default()
+                    .saturating_add(threshold);
                 latest = latest.max(pending.timestamp.saturating_add(wait));
             }
         }
@@ -110,15 +81,8 @@ impl Consumer {
         if latest > turn.now {
             self.inactivity.set_deadline(Some(latest));
         } else {
-            self.request_deletion(turn.now);
+            self.inactivity.request_deletion(turn.now, &mut self.outbox);
         }
-    }
-
-    /// Requests the consumer's deletion and schedules another check. In a cluster, the request may
-    /// be lost, and a client may return before it is repeated.
-    fn request_deletion(&mut self, now: Timestamp) {
-        self.effect(ConsumerEffect::Delete);
-        self.inactivity.set_deadline(Some(now.saturating_add(DELETION_RETRY)));
     }
 
     /// Returns the time of the next inactivity check for a pull consumer with recent requests, or
@@ -130,40 +94,31 @@ impl Consumer {
             return Some(due);
         }
         self.check_waiting(turn.interest, turn.now, true);
-        let has_requests = matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty());
+        let has_requests = self.has_waiting_requests();
         has_requests.then(|| turn.now.saturating_add(threshold))
-    }
-
-    /// Starts or ends the pause, according to the configuration.
-    pub(super) fn apply_pause(&mut self, now: Timestamp) {
-        let is_paused = self.pause_remaining(now).is_some();
-        self.ready |= self.is_paused && !is_paused;
-        self.is_paused = is_paused;
-    }
-
-    /// When the current pause ends.
-    pub(super) fn pause_deadline(&self) -> Option<Timestamp> {
-        self.is_paused.then(|| pause_of(self.config()))
     }
 
     /// The remaining pause; `None` if not paused.
     pub fn pause_remaining(&self, now: Timestamp) -> Option<Duration> {
-        let until = self.config().pause_until.filter(|until| is_after(*until, now))?;
-        Some(until.to_timestamp().saturating_since(now))
+        super::pause::remaining(self.config(), now)
     }
 
     /// Publishes the pause advisory after a create or update, if the consumer is paused.
     pub(super) fn advise_if_paused(&mut self, now: Timestamp) {
         if self.pause_remaining(now).is_some() {
-            self.advise(Event::pause(self.config(), now), now);
+            self.outbox.advise(Event::pause(self.config(), now), now);
         }
     }
 
     /// Ends the pull requests because the server is shutting down. A replicated consumer continues
     /// elsewhere, so its requests are left alone.
     pub fn announce_shutdown(&mut self) {
-        if !self.is_replica() && self.config().num_replicas <= 1 && !self.is_closed() {
-            self.end_all_requests(|request| ended(request, "409 Server Shutdown"));
+        if !self.is_replica()
+            && self.config().num_replicas <= 1
+            && !self.is_closed()
+            && let Some(pull) = self.mode.pull_mut()
+        {
+            pull.end_all(|request| ended(request, "409 Server Shutdown"), &mut self.outbox);
         }
     }
 
@@ -173,13 +128,13 @@ impl Consumer {
     /// The write failed; the consumer is stopped regardless.
     pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
         self.phase = Phase::Closed;
-        self.store.stop(now)
+        self.recorder.store_mut().stop(now)
     }
 
     /// The asynchronous form of [`Consumer::stop`]. Returns a job for any remaining write.
     pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         self.phase = Phase::Closed;
-        self.store.start_stop(now)
+        self.recorder.store_mut().start_stop(now)
     }
 
     /// Records that the consumer continues on other servers. When it is deleted here, its clients
@@ -195,14 +150,14 @@ impl Consumer {
     /// # Errors
     /// Its files could not be removed; the consumer is deleted regardless.
     pub fn delete(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.announce_deletion(now) { self.store.delete() } else { Ok(()) }
+        if self.announce_deletion(now) { self.recorder.store_mut().delete() } else { Ok(()) }
     }
 
     /// Deletes the consumer of a stream that is being deleted. The stream's deletion removes the
     /// consumer's files.
     pub fn delete_with_stream(&mut self, now: Timestamp) {
         self.announce_deletion(now);
-        self.store.stream_deleted();
+        self.recorder.store_mut().stream_deleted();
     }
 
     /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if it was
@@ -210,10 +165,16 @@ impl Consumer {
     fn announce_deletion(&mut self, now: Timestamp) -> bool {
         match std::mem::replace(&mut self.phase, Phase::Closed) {
             Phase::Closed => return false,
-            Phase::Moved => self.interrupt_requests(now),
+            Phase::Moved => {
+                if let Some(pull) = self.mode.pull_mut() {
+                    pull.interrupt(now, &mut self.outbox);
+                }
+            }
             Phase::Running => {
-                self.advise(Event::Deleted, now);
-                self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
+                self.outbox.advise(Event::Deleted, now);
+                if let Some(pull) = self.mode.pull_mut() {
+                    pull.end_all(|_| CONSUMER_DELETED.to_owned(), &mut self.outbox);
+                }
             }
         }
         true

@@ -5,9 +5,9 @@
 //! and [`Consumer::take_count`] takes the result. A count needed for an API response is computed
 //! before the request is applied: [`Consumer::with_count`].
 
-use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::passes::MAX_CHECKED_PER_TURN;
+use super::skip_list::SkipList;
 use super::slow_read::Reading;
-use super::start::{MAX_START, SkipList};
 use super::stream_changes::is_gone;
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
@@ -55,8 +55,8 @@ impl Count {
     /// messages.
     fn build_list(&self, store: &mut dyn Store) -> StoreResult<Option<SkipList>> {
         match &self.skip_list {
-            Some(list) if !list.is_built && list.resume <= store.fast_state().last_seq => {
-                SkipList::build(&self.filter, self.from, list.resume, store).map(Some)
+            Some(list) if !list.is_built() && list.resume() <= store.fast_state().last_seq => {
+                SkipList::build(&self.filter, self.from, list.resume(), store).map(Some)
             }
             _ => Ok(None),
         }
@@ -68,17 +68,17 @@ impl Count {
             let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
             return store.num_pending(self.from, &self.filter, by_subject);
         };
-        if store.fast_state().last_seq <= list.resume {
+        if store.fast_state().last_seq <= list.resume() {
             // The listed messages are still the last of their subjects, which a store counts
             // without lookups.
             return store.num_pending(self.from, &self.filter, true);
         }
 
-        let later = store.num_pending(self.from.max(list.resume.next()), &self.filter, false)?;
+        let later = store.num_pending(self.from.max(list.resume().next()), &self.filter, false)?;
         // The list may contain messages that a bulk removal has deleted, because only a purge takes
         // them off the list.
         let mut store = StoreRef::Free(store);
-        let listed = list.sequences.keys().filter(|it| !is_gone(&mut store, **it)).count();
+        let listed = list.sequences().filter(|it| !is_gone(&mut store, *it)).count();
         Ok(Pending { total: later.total + listed as u64, ..later })
     }
 
@@ -101,60 +101,11 @@ impl Count {
 
     /// Whether counting may take long, or wait for a job that has the store.
     pub fn takes_long(&self, store: &StoreRef<'_>) -> bool {
-        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len() as u64);
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.len() as u64);
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
         store.is_leased()
             || (is_by_subject
                 && self.filter.cost_of(store.fast_state().messages).max(listed) >= LARGE)
-    }
-}
-
-/// The number of messages that a consumer has not delivered yet.
-///
-/// Invariant: a stored message counts once, by a full count or by [`NumPending::stored`].
-#[derive(Default)]
-pub(super) struct NumPending {
-    /// May be negative while the count is out of date.
-    count: i64,
-    /// The last sequence included in the last full count.
-    counted_through: StreamSequence,
-    /// The stream's first sequence at the last full count, if that is known. The consumer may hear
-    /// of the removal of an earlier message only afterwards.
-    counted_from: StreamSequence,
-    /// A count computed in advance for the update or reset that is running.
-    prepared: Option<Box<Counted>>,
-}
-
-impl NumPending {
-    pub(super) fn get(&self) -> u64 {
-        u64::try_from(self.count).unwrap_or(0)
-    }
-
-    /// Counts a matching message, unless the last full count has included it.
-    pub(super) fn stored(&mut self, sequence: StreamSequence) {
-        self.count += i64::from(sequence > self.counted_through);
-    }
-
-    /// Discounts a removed message, unless the last full count has left the message out.
-    pub(super) fn removed(&mut self, sequence: StreamSequence) {
-        self.count -= i64::from(sequence >= self.counted_from);
-    }
-
-    /// Records that a message was delivered or removed.
-    pub(super) fn decrement(&mut self) {
-        self.count -= 1;
-    }
-
-    pub(super) fn set(&mut self, count: u64) {
-        self.count = i64::try_from(count).unwrap_or(i64::MAX);
-    }
-
-    /// Records that the consumer is past `last`, the stream's last message.
-    pub(super) fn reached_end(&mut self, last: StreamSequence) {
-        if self.count != 0 {
-            self.count = 0;
-            self.counted_through = last;
-        }
     }
 }
 
@@ -165,20 +116,21 @@ impl Consumer {
             from,
             filter: self.filter.clone(),
             last_per_subject,
-            skip_list: self.skip_list.clone(),
+            skip_list: self.skip_list.copy(),
         }
     }
 
     /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before
     /// anything else happens to the consumer or its stream.
     pub fn needs_task(&self) -> bool {
-        (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.is_closed()
+        (self.num_pending.is_stale() || self.subjects.state() == IndexState::Wanted)
+            && !self.is_closed()
     }
 
     /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
-        (self.is_count_stale && !self.is_closed())
-            .then(|| self.count_from(self.progress.next_stream))
+        (self.num_pending.is_stale() && !self.is_closed())
+            .then(|| self.count_from(self.progress.next_stream()))
     }
 
     /// Applies the result of [`Consumer::wanted_count`], unless the consumer now needs a different
@@ -190,12 +142,17 @@ impl Consumer {
     }
 
     fn set_count(&mut self, counted: Counted) {
-        self.is_count_stale = false;
-        if counted.built.is_some() {
-            self.skip_list = counted.built;
-            self.end_empty_skip_list();
+        if let Some(list) = counted.built {
+            self.skip_list.set(list);
+            self.skip_list.end_if_empty(&mut self.progress, self.retention, &mut self.outbox);
         }
-        self.set_pending(counted.pending);
+        if let Err(error) = self.num_pending.counted(counted.pending) {
+            self.reading = Reading::Failed;
+            self.outbox.warn(format!(
+                "JetStream consumer '{}' could not count its messages: {error}",
+                self.outbox.label()
+            ));
+        }
     }
 
     /// The count needed for an update to `config`, if that changes the filters.
@@ -208,20 +165,14 @@ impl Consumer {
         let count = if starts_anew {
             self.count_of_reset(None)
         } else {
-            self.count_from(self.progress.next_stream)
+            self.count_from(self.progress.next_stream())
         };
         Some(Count { filter, ..count })
     }
 
     /// The count needed for a reset to `sequence`.
     pub fn count_of_reset(&self, sequence: Option<StreamSequence>) -> Count {
-        Count { skip_list: None, ..self.count_from(self.restart(sequence)) }
-    }
-
-    /// The first sequence to deliver after a reset.
-    pub(super) fn restart(&self, sequence: Option<StreamSequence>) -> StreamSequence {
-        let first = sequence.unwrap_or_else(|| self.progress.floor.stream.next());
-        first.clamp(StreamSequence::new(1), MAX_START)
+        Count { skip_list: None, ..self.count_from(self.progress.first_after_reset(sequence)) }
     }
 
     /// Runs an update or a reset with the count that was prepared for it. The count is valid only
@@ -231,22 +182,20 @@ impl Consumer {
         counted: Option<Counted>,
         change: impl FnOnce(&mut Consumer) -> R,
     ) -> R {
-        self.num_pending.prepared = counted.map(Box::new);
+        self.num_pending.set_prepared(counted);
         let result = change(self);
-        self.num_pending.prepared = None;
+        self.num_pending.set_prepared(None);
         result
     }
 
     /// Recounts the messages to be delivered, or asks the driver to do so if that would take long.
     pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
-        let count = self.count_from(self.progress.next_stream);
-        if let Some(prepared) =
-            self.num_pending.prepared.as_ref().filter(|known| known.count == count)
-        {
+        let count = self.count_from(self.progress.next_stream());
+        if let Some(prepared) = self.num_pending.prepared().filter(|known| known.count == count) {
             let counted = Counted::clone(prepared);
             self.set_count(counted);
         } else if count.takes_long(&turn.store) {
-            self.is_count_stale = true;
+            self.num_pending.mark_stale();
         } else {
             self.count_pending(turn);
         }
@@ -254,29 +203,12 @@ impl Consumer {
 
     /// Recounts the messages to be delivered.
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
-        let count = self.count_from(self.progress.next_stream);
+        let count = self.count_from(self.progress.next_stream());
         let counted = turn.store.with(|store| count.of(store));
         let is_counted = counted.pending.is_ok();
         self.set_count(counted);
         if is_counted {
-            self.num_pending.counted_from = turn.store.fast_state().first_seq;
-        }
-    }
-
-    fn set_pending(&mut self, pending: StoreResult<Pending>) {
-        match pending {
-            Ok(pending) => {
-                self.num_pending.set(pending.total);
-                self.num_pending.counted_through = pending.valid_through;
-                self.num_pending.counted_from = StreamSequence::ZERO;
-            }
-            Err(error) => {
-                self.reading = Reading::Failed;
-                self.warn(format!(
-                    "JetStream consumer '{}' could not count its messages: {error}",
-                    self.label()
-                ));
-            }
+            self.num_pending.set_counted_from(turn.store.fast_state().first_seq);
         }
     }
 
@@ -302,26 +234,8 @@ impl Consumer {
 
     /// The number of entries that one call checks when messages are removed.
     pub fn deliveries_under_way(&self) -> usize {
-        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len());
-        let lengths = [self.progress.pending.len(), self.progress.redelivered.len(), listed];
+        let listed = self.skip_list.get().map_or(0, SkipList::len);
+        let lengths = [self.progress.pending().len(), self.progress.redelivered().len(), listed];
         lengths.into_iter().map(|len| len.min(MAX_CHECKED_PER_TURN)).sum()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_message_counts_once_and_the_end_of_the_stream_corrects_a_wrong_count() {
-        let mut pending =
-            NumPending { count: 2, counted_through: 5.into(), ..NumPending::default() };
-        (4..=6).for_each(|sequence| pending.stored(sequence.into()));
-        assert_eq!(pending.get(), 3);
-        (0..4).for_each(|_| pending.decrement());
-        assert_eq!(pending.get(), 0);
-        pending.reached_end(7.into());
-        (7..=8).for_each(|sequence| pending.stored(sequence.into()));
-        assert_eq!(pending.get(), 1);
     }
 }

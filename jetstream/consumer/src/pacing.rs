@@ -3,7 +3,11 @@
 //! Both delay one message at a time. The delay is computed, and the rate tokens are taken, when the
 //! message is first considered; after that it only waits.
 
+use super::Turn;
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::consumer::subjects::ConsumerContext;
 use jetstream_api::types::StreamSequence;
+use jetstream_store::message::StoredMessage;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -13,7 +17,7 @@ const MIN_REPLAY_DELAY: Duration = Duration::from_millis(1);
 
 /// The pacing state of a consumer with a rate limit or replay at the original pace.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(super) struct Pacing {
+struct Pacing {
     rate: Option<TokenBucket>,
     replay: Option<Replay>,
     /// The message that is held back, and until when.
@@ -61,13 +65,13 @@ fn as_f64(number: u64) -> f64 {
 
 impl Pacing {
     /// Shifts the times after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+    fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.rate.iter_mut().map(|rate| &mut rate.filled));
         step.shift(self.held.iter_mut().map(|(_, until)| until));
     }
 
     /// Sets or removes the limit, in bits per second; `burst` is in bytes.
-    pub(super) fn set_rate(&mut self, bits_per_second: u64, burst: u64, now: Timestamp) {
+    fn set_rate(&mut self, bits_per_second: u64, burst: u64, now: Timestamp) {
         let burst = as_f64(burst);
         self.rate = (bits_per_second > 0).then_some(TokenBucket {
             bytes_per_second: as_f64((bits_per_second / 8).max(1)),
@@ -78,35 +82,30 @@ impl Pacing {
     }
 
     /// Replays messages up to `until`.
-    pub(super) fn replay_until(&mut self, until: StreamSequence) {
+    fn replay_until(&mut self, until: StreamSequence) {
         self.replay = Some(Replay { until, previous: None });
     }
 
     /// Records that there is nothing to deliver before `next`.
-    pub(super) fn caught_up(&mut self, next: StreamSequence) {
+    fn caught_up(&mut self, next: StreamSequence) {
         if self.replay.is_some_and(|replay| next > replay.until) {
             self.replay = None;
         }
     }
 
     /// Whether neither a rate limit nor a replay is active.
-    pub(super) fn is_done(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.rate.is_none() && self.replay.is_none()
     }
 
     /// When the message that is held back may go out.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    fn deadline(&self) -> Option<Timestamp> {
         self.held.map(|(_, until)| until)
-    }
-
-    /// Forgets the message that is held back, because it was removed or has no receiver.
-    pub(super) fn clear_held(&mut self) {
-        self.held = None;
     }
 
     /// Returns whether a message with the timestamp `stored` may be sent now. If not, it is held
     /// back.
-    pub(super) fn admit(
+    fn admit(
         &mut self,
         sequence: StreamSequence,
         stored: Timestamp,
@@ -136,6 +135,76 @@ impl Pacing {
             .unwrap_or_default();
         let rate = self.rate.as_mut().map(|rate| rate.take(bytes, now)).unwrap_or_default();
         replay.max(rate)
+    }
+}
+
+/// The [`Pacing`] of a consumer. Empty unless a rate limit or a replay is active.
+#[derive(Default)]
+pub(super) struct Pacer(Option<Box<Pacing>>);
+
+impl Pacer {
+    /// Applies the rate limit of `config`.
+    pub(super) fn set_rate_limit(
+        &mut self,
+        config: &ConsumerConfig,
+        context: &ConsumerContext,
+        turn: &Turn<'_>,
+    ) {
+        let bits = config.rate_limit_bps;
+        if bits > 0 || self.0.is_some() {
+            let burst = burst(turn.store.config(), context);
+            self.0.get_or_insert_default().set_rate(bits, burst, turn.now);
+        }
+        self.0.take_if(|pacing| pacing.is_done());
+    }
+
+    /// Replays the messages up to `last` at their original pace.
+    pub(super) fn replay_until(&mut self, last: StreamSequence) {
+        self.0.get_or_insert_default().replay_until(last);
+    }
+
+    /// See [`Pacing::admit`].
+    #[inline]
+    pub(super) fn admit(&mut self, message: &StoredMessage, bytes: u64, now: Timestamp) -> bool {
+        self.0
+            .as_mut()
+            .is_none_or(|it| it.admit(message.sequence(), message.timestamp(), bytes, now))
+    }
+
+    /// Returns when the delayed message may be sent.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.0.as_ref()?.deadline()
+    }
+
+    /// Forgets the delayed message, because the message was removed or has no receiver.
+    pub(super) fn clear_held(&mut self) {
+        if let Some(pacing) = &mut self.0 {
+            pacing.held = None;
+        }
+    }
+
+    /// Records that delivery has stopped at `next` for a reason other than pacing.
+    pub(super) fn stalled_at(&mut self, next: StreamSequence) {
+        let Some(pacing) = &mut self.0 else { return };
+        pacing.held = None;
+        pacing.caught_up(next);
+        self.0.take_if(|pacing| pacing.is_done());
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        if let Some(pacing) = &mut self.0 {
+            pacing.clock_stepped(step);
+        }
+    }
+}
+
+/// Returns the burst size of a rate limit, in bytes.
+fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
+    const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
+    match u64::try_from(stream.max_msg_size) {
+        Ok(max) if max > 0 => max,
+        _ if context.max_payload > 0 => context.max_payload,
+        _ => DEFAULT_MAX_PAYLOAD,
     }
 }
 

@@ -6,29 +6,38 @@
 //! Invariants ([`Progress::check_invariants`]): the floors are below the next sequences; a message
 //! is pending only if it was delivered.
 
+use super::ConsumerOp;
 use super::ack_all::Acknowledged;
+use super::start::MAX_START;
 use crate::store::paged_map::PagedMap;
 use crate::store::pending_map::PendingMap;
 use crate::store::state::{ConsumerState, PendingDelivery};
+use jetstream_api::config::{AckPolicy, ConsumerConfig};
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
+use std::time::Duration;
+
+/// The ack floor is corrected if it is more than this many sequences behind the stream's first
+/// message.
+const FLOOR_DRIFT: u64 = 50;
 
 /// The next sequences, the ack floor, and the unacknowledged messages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Progress {
     /// The first message not yet looked at.
-    pub(super) next_stream: StreamSequence,
+    next_stream: StreamSequence,
     /// The number of the next delivery.
-    pub(super) next_consumer: ConsumerSequence,
+    next_consumer: ConsumerSequence,
     /// Everything up to here is acknowledged.
-    pub(super) floor: SequencePair,
+    floor: SequencePair,
     /// Messages delivered and not acknowledged.
-    pub(super) pending: PendingMap,
+    pending: PendingMap,
     /// The redelivery count of each redelivered message; never 0.
-    pub(super) redelivered: PagedMap<StreamSequence, u64>,
+    redelivered: PagedMap<StreamSequence, u64>,
     /// Pending messages whose only delivery reached nobody, so that their next delivery counts as
     /// the first.
-    pub(super) unreached: PagedMap<StreamSequence, ()>,
+    unreached: PagedMap<StreamSequence, ()>,
 }
 
 impl Progress {
@@ -74,6 +83,26 @@ impl Progress {
             stream_end: StreamSequence::ZERO,
             run: None,
         }
+    }
+
+    pub(super) fn next_stream(&self) -> StreamSequence {
+        self.next_stream
+    }
+
+    pub(super) fn next_consumer(&self) -> ConsumerSequence {
+        self.next_consumer
+    }
+
+    pub(super) fn floor(&self) -> SequencePair {
+        self.floor
+    }
+
+    pub(super) fn pending(&self) -> &PendingMap {
+        &self.pending
+    }
+
+    pub(super) fn redelivered(&self) -> &PagedMap<StreamSequence, u64> {
+        &self.redelivered
     }
 
     /// Returns the position of the last delivery, or the position just before the first delivery.
@@ -195,6 +224,189 @@ impl Progress {
         self.next_stream = last.next();
         if self.pending.is_empty() {
             self.floor.stream = last;
+        }
+    }
+
+    /// Moves the next sequence forward to `next`. A lower sequence is ignored.
+    pub(super) fn skip_to(&mut self, next: StreamSequence) {
+        self.next_stream = self.next_stream.max(next);
+    }
+
+    /// Makes the consumer continue with the message after `sequence`.
+    pub(super) fn continue_after(&mut self, sequence: StreamSequence) {
+        self.next_stream = sequence.next();
+    }
+
+    /// Allocates the consumer sequence of a delivery.
+    pub(super) fn take_consumer_sequence(&mut self) -> ConsumerSequence {
+        let consumer = self.next_consumer;
+        self.next_consumer = consumer.next();
+        consumer
+    }
+
+    /// Moves the floor to a delivery that needs no acknowledgement.
+    pub(super) fn acknowledge_on_delivery(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) {
+        self.floor = SequencePair { consumer, stream: self.floor.stream.max(stream) };
+    }
+
+    /// Removes a pending message. The caller adjusts the floor.
+    pub(super) fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
+        self.pending.remove(&stream)
+    }
+
+    /// Removes and returns the pending messages below `first`. The caller adjusts the floor.
+    pub(super) fn take_pending_below(&mut self, first: StreamSequence) -> PendingMap {
+        self.pending.take_below(&first)
+    }
+
+    /// Restarts the ack wait of a message at `start`. Returns the consumer sequence of the message's
+    /// first delivery, or `None` if the message is not pending.
+    pub(super) fn restart_ack_wait(
+        &mut self,
+        stream: StreamSequence,
+        start: Timestamp,
+    ) -> Option<ConsumerSequence> {
+        self.pending.set_time(stream, start).map(|pending| pending.sequence)
+    }
+
+    /// Shifts the delivery times after a step of the wall clock.
+    pub(super) fn shift_times(&mut self, nanos: i64) {
+        self.pending.shift(nanos);
+    }
+
+    /// Returns the ack wait of a message, which depends on its earlier deliveries. `None` means that
+    /// the consumer waits forever.
+    pub(super) fn ack_wait_of(
+        &self,
+        stream: StreamSequence,
+        config: &ConsumerConfig,
+    ) -> Option<Duration> {
+        config.ack_timeout_after(|| self.redeliveries(stream))
+    }
+
+    /// Returns the delay in nanoseconds that `nak_backoff` applies to a NAK without its own delay.
+    /// The last allowed delivery has no delay, because no redelivery follows and the advisory is
+    /// due.
+    pub(super) fn default_nak_delay(
+        &self,
+        stream: StreamSequence,
+        config: &ConsumerConfig,
+    ) -> Option<i64> {
+        let deliveries = self.next_count(stream).saturating_sub(1);
+        if config.delivery_limit().is_some_and(|max| deliveries >= max) {
+            return None;
+        }
+        config.nak_backoff(deliveries)
+    }
+
+    pub(super) fn set_redeliveries(&mut self, stream: StreamSequence, count: u64) {
+        self.redelivered.insert(stream, count);
+    }
+
+    /// Forgets the redelivery count of a message. Returns whether the message had a count.
+    pub(super) fn forget_redeliveries(&mut self, stream: StreamSequence) -> bool {
+        self.redelivered.remove(&stream).is_some()
+    }
+
+    /// Forgets the redelivery counts below `first`. Returns whether there were any.
+    pub(super) fn forget_redeliveries_below(&mut self, first: StreamSequence) -> bool {
+        !self.redelivered.take_below(&first).is_empty()
+    }
+
+    /// Whether the only delivery of a pending message has reached no client.
+    pub(super) fn is_unreached(&self, stream: StreamSequence) -> bool {
+        self.unreached.contains_key(&stream)
+    }
+
+    pub(super) fn forget_unreached(&mut self, stream: StreamSequence) {
+        self.unreached.remove(&stream);
+    }
+
+    /// Raises each sequence of the floor to at least the given sequence.
+    pub(super) fn raise_floor_to(&mut self, consumer: ConsumerSequence, stream: StreamSequence) {
+        self.floor.stream = self.floor.stream.max(stream);
+        self.floor.consumer = self.floor.consumer.max(consumer);
+    }
+
+    /// Raises the floor's consumer sequence to just below the first pending message. If no message
+    /// is pending, the floor moves to the last delivery.
+    pub(super) fn raise_floor_to_pending(&mut self) {
+        if let Some((_, awaited)) = self.pending.first_key_value() {
+            self.floor.consumer = self.floor.consumer.max(awaited.sequence.previous());
+        } else {
+            self.floor = self.delivered();
+        }
+    }
+
+    /// Corrects a floor that is far behind `first`, the first message of the stream.
+    pub(super) fn correct_floor_drift(&mut self, first: StreamSequence) {
+        if self.floor.stream.get().saturating_add(FLOOR_DRIFT) >= first.get() {
+            return;
+        }
+        self.floor = match self.pending.first_key_value() {
+            Some((stream, pending)) => {
+                SequencePair { consumer: pending.sequence.previous(), stream: stream.previous() }
+            }
+            None => {
+                let delivered = self.delivered();
+                let stream = delivered.stream.max(first.previous());
+                self.next_stream = self.next_stream.max(stream.next());
+                SequencePair { stream, ..delivered }
+            }
+        };
+    }
+
+    /// The first sequence to deliver after a reset.
+    pub(super) fn first_after_reset(&self, sequence: Option<StreamSequence>) -> StreamSequence {
+        let first = sequence.unwrap_or_else(|| self.floor.stream.next());
+        first.clamp(StreamSequence::new(1), MAX_START)
+    }
+
+    /// The messages that were pending `before`, and are not now.
+    pub(super) fn dropped_since(
+        &self,
+        before: &ConsumerState,
+    ) -> Vec<(StreamSequence, ConsumerSequence)> {
+        // No message was added, so the search can end after this many. They are usually the first
+        // entries.
+        let count = before.pending.len().saturating_sub(self.pending.len());
+        let mut left = self.pending.keys().peekable();
+        let dropped = before.pending.iter().filter(|(stream, _)| {
+            work_counter::count(1);
+            while left.next_if(|other| other < stream).is_some() {}
+            left.peek() != Some(stream)
+        });
+        dropped.take(count).map(|(stream, delivery)| (*stream, delivery.sequence)).collect()
+    }
+
+    /// Returns the messages past `max_deliver` that the consumer has forgotten when it started,
+    /// because the stream begins after them.
+    pub(super) fn exhausted_dropped_since(&self, before: &ConsumerState) -> Vec<StreamSequence> {
+        let forgotten = before.redelivered.keys().copied();
+        let forgotten = forgotten.take_while(|it| !self.redelivered.contains_key(it));
+        // A consumer also forgets a tail that the stream has lost, whose sequences will be used again.
+        let passed = forgotten.take_while(|stream| *stream < self.next_stream);
+        passed.filter(|stream| !before.pending.contains_key(stream)).collect()
+    }
+
+    /// Returns the operation that makes the replicas forget a message that is no longer pending.
+    pub(super) fn drop_op(
+        &self,
+        stream: StreamSequence,
+        consumer: ConsumerSequence,
+        policy: AckPolicy,
+    ) -> ConsumerOp {
+        // Unless the policy is `explicit`, an acknowledgement also covers all earlier messages.
+        let is_first = self.pending.range(..=stream).next().is_none()
+            && self.redelivered.range(..stream).next().is_none();
+        if is_first || policy == AckPolicy::Explicit {
+            ConsumerOp::Acked { consumer, stream }
+        } else {
+            ConsumerOp::Dropped(stream)
         }
     }
 

@@ -1,10 +1,11 @@
 //! Handling of pull requests.
 
 use super::imported_inbox::ImportedInbox;
-use super::wait_queue::{Served, WaitingRequest};
-use super::{Consumer, ConsumerEffect, Mode, Pull, ReplyInterest, Turn, Unserved};
+use super::mode::Mode;
+use super::pull_state::{PullContext, PullState};
+use super::wait_queue::WaitingRequest;
+use super::{Consumer, ReplyInterest, Turn};
 use bytes::Bytes;
-use jetstream_api::config::PriorityPolicy;
 use jetstream_api::consumer::pull_request::PullRequest;
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::{
@@ -13,45 +14,13 @@ use jetstream_api::consumer::pull_tag::{
 use jetstream_api::headers;
 use jetstream_util::time::Timestamp;
 use parser::compat::duration;
-use std::time::Duration;
-
-/// The shortest interval between searches of a full queue for expired requests.
-const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Each expiry or heartbeat scans all waiting requests, so the next scan is delayed by this much
-/// for each request. The total is 10 ms at the default `max_waiting`.
-const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
-
-/// Up to this many waiting requests, the default `max_waiting`, are scanned on every request of a
-/// client.
-const MAX_ALWAYS_CHECKED: usize = 512;
-/// The largest priority value of a request.
-const MAX_PRIORITY: i64 = 9;
 
 /// The status when the account's working memory is full. Client libraries recognise its first
 /// words, and pull again later.
 const OUT_OF_MEMORY: &str = "409 Exceeded MaxWaiting - the account's working memory is full";
 
 /// The status line for a refused request.
-type Refusal = String;
-
-impl Pull {
-    /// When to look for expired requests and due heartbeats.
-    pub(super) fn next_check(&self) -> Option<Timestamp> {
-        let due = self.waiting.deadline()?;
-        Some(due.max(self.earliest_check()))
-    }
-
-    fn earliest_check(&self) -> Timestamp {
-        let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
-        self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)
-    }
-
-    /// Whether a client's request may cause a visit of all waiting requests now.
-    pub(super) fn may_check(&self, now: Timestamp) -> bool {
-        self.waiting.len() <= MAX_ALWAYS_CHECKED || self.earliest_check() <= now
-    }
-}
+pub(super) type Refusal = String;
 
 impl Consumer {
     /// Handles a pull request or `+NXT`. The messages are sent to `reply`. A request without a
@@ -62,7 +31,7 @@ impl Consumer {
         }
         if let Err(refusal) = self.take_request(turn, reply, header, body) {
             let header = format!("NATS/1.0 {refusal}\r\n\r\n");
-            self.send_status(Bytes::copy_from_slice(reply), header);
+            self.outbox.send_status(Bytes::copy_from_slice(reply), header);
         }
         self.check_invariants();
     }
@@ -85,16 +54,13 @@ impl Consumer {
 
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
-        let Some(pull) = self.as_pull() else { return Ok(()) };
+        let Some(pull) = self.mode.pull_mut() else { return Ok(()) };
         if let Some(tag) = tag
             && has_flag(header, REPLACES)
             && pull.may_check(turn.now)
         {
-            pull.waiting.remove_replaced(tag);
-            if let Some(absent) = &mut pull.absent {
-                absent.remove_replaced(tag);
-            }
-            if pull.waiting.len() > MAX_ALWAYS_CHECKED {
+            pull.remove_replaced(tag);
+            if pull.has_many_requests() {
                 // This counts as a scan of all requests, which limits how often a client can cause
                 // a scan.
                 self.check_waiting(turn.interest, turn.now, false);
@@ -102,19 +68,20 @@ impl Consumer {
         }
 
         self.check_request(&request)?;
-        self.check_group(&request, header, turn.now)?;
+        let Some((pull, mut cx)) = self.pull_with_context() else { return Ok(()) };
+        pull.pinning_mut().check_group(&request, header, turn.now, &mut cx)?;
         if is_probe {
             let status =
                 status_with_counts(&format!("409 {WITHDRAWN}"), request.batch, request.max_bytes);
-            self.send_status(Bytes::copy_from_slice(reply), tagged(status, tag));
+            self.outbox.send_status(Bytes::copy_from_slice(reply), tagged(status, tag));
             return Ok(());
         }
         self.make_room(turn);
         if request.no_wait {
             self.check_no_wait(turn, &request)?;
         }
-        if !self.has_memory_for_pull() {
-            self.report_lack_of_memory();
+        if !self.charges.admits_pull(self.working_memory()) {
+            self.mode.report_lack_of_memory(&mut self.outbox);
             return Err(OUT_OF_MEMORY.to_owned());
         }
 
@@ -136,28 +103,21 @@ impl Consumer {
             priority: request.priority,
         };
 
-        let Some(pull) = self.as_pull() else { return Ok(()) };
-        if pull.waiting.add(waiting).is_err() {
+        let Some(pull) = self.mode.pull_mut() else { return Ok(()) };
+        if pull.add(waiting, now).is_err() {
             // A client with heartbeats notices the refusal itself, and should not retry
             // immediately.
             let is_notified = request.heartbeat.is_zero();
             return if is_notified { Err("409 Exceeded MaxWaiting".to_owned()) } else { Ok(()) };
         }
-        pull.last_used = now;
-        self.ready = true;
+
+        self.readiness.wake();
 
         // For a resent request, the client has already waited for a part of the heartbeat interval.
         if next_heartbeat.is_some() && has_flag(header, RESENT) {
-            self.send_status(Bytes::copy_from_slice(reply), self.heartbeat_header());
+            self.outbox.send_status(Bytes::copy_from_slice(reply), self.heartbeat_header());
         }
         Ok(())
-    }
-
-    fn as_pull(&mut self) -> Option<&mut Pull> {
-        match &mut self.mode {
-            Mode::Pull(pull) => Some(pull),
-            Mode::Push(_) => None,
-        }
     }
 
     /// Checks a request against the consumer's limits.
@@ -178,57 +138,13 @@ impl Consumer {
         Ok(())
     }
 
-    /// Checks how a request takes part in a priority group, and keeps a pin alive.
-    fn check_group(
-        &mut self,
-        request: &PullRequest,
-        header: &[u8],
-        now: Timestamp,
-    ) -> Result<(), Refusal> {
-        let Some(group) = &request.priority else { return Ok(()) };
-        let policy = self.config().priority_policy;
-        let bad = |text: &str| Err(format!("400 Bad Request - {text}"));
-        let has_minimum = group.min_pending != 0 || group.min_ack_pending != 0;
-        if has_minimum && policy != PriorityPolicy::Overflow {
-            return bad("Not a Overflow Priority consumer");
-        }
-        if !group.id.is_empty() && policy != PriorityPolicy::PinnedClient {
-            return bad("Not a Pinned Client Priority consumer");
-        }
-        if !(0..=MAX_PRIORITY).contains(&group.priority) {
-            return bad("Priority must be between 0 and 9");
-        }
-
-        if policy == PriorityPolicy::None {
-            return Ok(());
-        }
-        if group.group.is_empty() {
-            return bad("Priority Group missing");
-        }
-        if !self.config().priority_groups.contains(&group.group) {
-            return bad("Invalid Priority Group");
-        }
-
-        if policy == PriorityPolicy::PinnedClient {
-            self.inherit_pin(group, header, now);
-        }
-        let pinned = self.pinned_id();
-        if pinned.is_empty() || group.id.is_empty() {
-            return Ok(());
-        }
-        if group.id != pinned {
-            return Err("423 Nats-Pin-Id mismatch".to_owned());
-        }
-        self.keep_pin(&group.group, header, now);
-        Ok(())
-    }
-
     /// Drops expired requests if the queue or the account's working memory is full.
     fn make_room(&mut self, turn: &Turn<'_>) {
         let now = turn.now;
         let Mode::Pull(pull) = &self.mode else { return };
-        let is_due = now.saturating_since(pull.last_checked) > MIN_CHECK_INTERVAL;
-        if is_due && (pull.waiting.is_full() || !self.has_memory_for_pull()) {
+        if pull.may_make_room(now)
+            && (pull.waiting().is_full() || !self.charges.admits_pull(self.working_memory()))
+        {
             self.check_waiting(turn.interest, now, false);
             self.update_charges();
         }
@@ -241,17 +157,17 @@ impl Consumer {
         let refusal = if available == 0 {
             request.expires.is_none().then_some("404 No Messages")
         } else {
-            let wanted = match self.as_pull().filter(|pull| !pull.may_check(turn.now)) {
+            let wanted = match self.mode.pull_mut().filter(|pull| !pull.may_check(turn.now)) {
                 // Each request wants at least one message.
-                Some(pull) => pull.waiting.len() as i64,
+                Some(pull) => pull.waiting().len() as i64,
                 None => self.check_waiting(turn.interest, turn.now, false),
             };
             let is_short = i64::try_from(available).is_ok_and(|available| available < wanted);
             is_short.then_some("408 Requests Pending")
         };
         let Some(refusal) = refusal else { return Ok(()) };
-        if let Some(pull) = self.as_pull() {
-            pull.last_used = turn.now;
+        if let Some(pull) = self.mode.pull_mut() {
+            pull.record_use(turn.now);
         }
         Err(refusal.to_owned())
     }
@@ -267,73 +183,7 @@ impl Consumer {
     ) -> i64 {
         let heartbeat = self.heartbeat_header();
         let Mode::Pull(pull) = &mut self.mode else { return 0 };
-        pull.last_checked = now;
-        let effects = &mut self.effects;
-        let mut send = |request: &WaitingRequest, header: String| {
-            effects.push_back(status(request.reply.clone(), header));
-        };
-
-        let mut absent = Vec::new();
-        pull.waiting.retain(|request| {
-            if let Some(inbox) = &mut request.inbox {
-                inbox.look_up(interest, now.saturating_since(request.received));
-            }
-            let has_interest = request.has_interest(interest);
-            if !has_interest && request.may_outlive_connection() {
-                absent.push(request.clone());
-                return false;
-            }
-            if request.has_expired(now) {
-                send(request, ended(request, "408 Request Timeout"));
-                return false;
-            }
-            if at_end && request.no_wait && (request.expires.is_none() || request.delivered > 0) {
-                send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
-                return false;
-            }
-            if !has_interest {
-                return false;
-            }
-            if let Some(due) = request.next_heartbeat
-                && due <= now
-            {
-                send(request, heartbeat.clone());
-                request.next_heartbeat = Some(now.saturating_add(request.heartbeat));
-            }
-            true
-        });
-        absent.into_iter().for_each(|request| pull.set_aside(request, now));
-        pull.waiting.wanted()
-    }
-
-    /// Drops the requests with this reply subject, which reaches nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        // Keep the requests only if their client is absent. For a subscriber that may not receive
-        // the message, delivery would be retried endlessly.
-        let is_absent = !turn.interest.has_interest(reply);
-        let mut absent = Vec::new();
-        pull.waiting.retain(|request| {
-            if is_absent && request.reply == reply {
-                absent.push(request.clone());
-            }
-            request.reply != reply
-        });
-        absent.into_iter().for_each(|request| pull.set_aside(request, turn.now));
-    }
-
-    /// Tells the client how a request ended, and what was left of it.
-    pub(super) fn end_request(&mut self, request: &WaitingRequest, reason: &str) {
-        self.send_status(request.reply.clone(), ended(request, reason));
-    }
-
-    /// Sends `409 Batch Completed` if a request has received its last message and still has bytes
-    /// left.
-    pub(super) fn finish_request(&mut self, served: Served) {
-        if served.remaining <= 0 && served.bytes > 0 {
-            let header = status_with_counts("409 Batch Completed", served.remaining, served.bytes);
-            self.send_status(served.reply, header);
-        }
+        pull.check_waiting(interest, now, at_end, &heartbeat, &mut self.outbox)
     }
 
     /// Returns the header of a heartbeat, which reports the consumer's position.
@@ -342,7 +192,7 @@ impl Consumer {
         if self.awaits_durable() {
             // Report a missed delivery, which makes a mirror or source on any server repeat its
             // request.
-            delivered.consumer = self.progress.next_consumer;
+            delivered.consumer = self.progress.next_consumer();
         }
         format!(
             "NATS/1.0 100 Idle Heartbeat\r\n{}: {}\r\n{}: {}\r\n\r\n",
@@ -353,33 +203,28 @@ impl Consumer {
         )
     }
 
-    /// Gives up the waiting requests, which must be repeated for the next leader.
-    pub(super) fn interrupt_requests(&mut self, now: Timestamp) {
-        let (requests, pin_fields) = (self.waiting_requests(), self.pin_fields(now));
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        pull.waiting.retain(|_| false);
-        pull.absent = None;
-        for request in requests {
-            let request = Unserved::interrupted_pull(request, &pin_fields);
-            self.effects.push_back(ConsumerEffect::PassOn(Box::new(request)));
+    /// The header lines that tell the next leader of the pin, through the owners of the waiting
+    /// requests. Empty without a pin.
+    pub fn pin_fields(&self, now: Timestamp) -> String {
+        self.mode.pull().map_or_else(String::new, |pull| pull.pinning().header_fields(now))
+    }
+
+    /// Unpins the client of a group at an operator's request. No client needs to be pinned.
+    pub fn unpin(&mut self, group: &str, now: Timestamp) {
+        if let Some((pull, mut cx)) = self.pull_with_context() {
+            pull.pinning_mut().unpin(group, now, &mut cx);
+            self.readiness.wake();
         }
     }
 
-    /// Ends all requests because the server stops.
-    pub(super) fn end_all_requests(&mut self, header: impl Fn(&WaitingRequest) -> String) {
-        let Mode::Pull(pull) = &mut self.mode else { return };
-        for request in pull.waiting.drain() {
-            let header = header(&request);
-            self.effects.push_back(status(request.reply, header));
-        }
+    /// Borrows the state of a pull consumer together with the other parts that this state needs.
+    pub(super) fn pull_with_context(&mut self) -> Option<(&mut PullState, PullContext<'_>)> {
+        let cx = PullContext {
+            config: self.recorder.config(),
+            random: &mut self.random,
+            replication: &mut self.replication,
+            outbox: &mut self.outbox,
+        };
+        Some((self.mode.pull_mut()?, cx))
     }
-}
-
-fn status(subject: Bytes, header: String) -> ConsumerEffect {
-    ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::from(header) }
-}
-
-/// The header that tells how a request ended.
-pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
-    tagged(status_with_counts(reason, request.remaining, request.bytes), request.tag)
 }

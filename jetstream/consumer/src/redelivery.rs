@@ -3,7 +3,7 @@
 //! A late acknowledgement can remove a message from any position, so each message has a ticket that
 //! gives its position in the queue.
 
-use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::passes::MAX_CHECKED_PER_TURN;
 use crate::store::paged_map::PagedMap;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::work_counter;

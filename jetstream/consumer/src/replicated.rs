@@ -5,19 +5,19 @@
 //! change. Every replica keeps the committed state ([`Consumer::apply_committed`]), and the next
 //! leader starts from that state. Followers are *asleep*: they do nothing else.
 
-use super::pending_scan::MAX_CHECKED_PER_TURN;
-use super::{Acknowledged, Consumer, ConsumerEffect, Mode, OpenPull};
+use super::outbox::Role;
+use super::pull_state::PullState;
+use super::replication::{EncodedState, Replication};
+use super::{Consumer, OpenPull};
 use crate::store::ConsumerStore;
 use crate::store::pending_map::moved;
 use crate::store::run::DeliveryRun;
 use crate::store::state::ConsumerState;
 use bytes::Bytes;
-use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
+use jetstream_api::config::AckPolicy;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_store::error::StoreResult;
 use jetstream_util::time::Timestamp;
-use jetstream_util::work_counter;
-use std::sync::{Arc, OnceLock};
 
 /// An operation in a consumer's RAFT log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,31 +116,6 @@ impl ConsumerOp {
     }
 }
 
-/// A slot for a state that another thread encodes.
-type EncodedState = Arc<OnceLock<Bytes>>;
-
-/// The committed state of a replicated consumer.
-#[derive(Debug)]
-pub(super) struct CommittedState {
-    /// The committed state, with times of this server's clock.
-    pub(super) store: ConsumerStore,
-    /// This replica is a follower.
-    pub(super) asleep: bool,
-    /// Nanoseconds to add to a time of the leader's clock. Never positive, because a leader whose
-    /// clock is behind cannot be distinguished from an entry that is applied late.
-    pub(super) clock_offset: i64,
-    /// The encoding of `store`'s state, which a job fills in. Every change of the state drops it.
-    pub(super) encoded: Option<EncodedState>,
-    /// The only pin that this replica may adopt as leader. It is not part of snapshots.
-    pub(super) pin: Option<Box<str>>,
-}
-
-/// Whether an acknowledgement of all messages `below` a sequence covers too many for one turn.
-fn has_many(state: &ConsumerState, below: StreamSequence) -> bool {
-    state.pending.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
-        || state.redelivered.range(..below).nth(MAX_CHECKED_PER_TURN).is_some()
-}
-
 impl Consumer {
     /// Makes the consumer replicated, as a follower if `asleep`. `state` is the committed state.
     ///
@@ -152,106 +127,38 @@ impl Consumer {
         if let Some(state) = state {
             store.force_update(state, Timestamp::ZERO)?;
         }
-        self.committed = Some(Box::new(CommittedState {
-            store,
-            asleep,
-            clock_offset: 0,
-            encoded: None,
-            pin: None,
-        }));
+        self.replication = Replication::new(store);
+        self.outbox.set_role(if asleep { Role::Follower } else { Role::Leader });
 
         if asleep {
             return Ok(());
         }
 
         // The proposals for the starting state must precede the effects already queued.
-        let started = std::mem::take(&mut self.effects);
+        let started = self.outbox.take_all();
         if !is_known {
-            self.propose(ConsumerOp::Skip(self.progress.next_stream));
-            if let Some(end) = self.skip_list.as_ref().map(|list| list.resume.next()) {
-                self.propose(ConsumerOp::StreamEnd(end));
+            self.outbox.propose(ConsumerOp::Skip(self.progress.next_stream()));
+            if let Some(end) = self.skip_list.resume().map(|resume| resume.next()) {
+                self.outbox.propose(ConsumerOp::StreamEnd(end));
             }
         } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
-            let first = self.progress.floor.stream.next();
-            self.propose_reset(first, self.run_after_reset(first));
-        } else if let Some(before) = self.committed_state() {
-            let dropped = self.dropped_since(before);
-            let exhausted = self.exhausted_dropped_since(before);
-            self.propose_drops(dropped);
-            for stream in exhausted {
+            let first = self.progress.floor().stream.next();
+            let run = self.recorder.run_after_reset(first, &self.progress);
+            self.recorder.propose_reset(first, run, &mut self.outbox);
+        } else if let Some(before) = self.replication.state() {
+            self.recorder.propose_dropped_since(before, &self.progress, &mut self.outbox);
+            for stream in self.progress.exhausted_dropped_since(before) {
                 // With sequence 0, followers only forget the count of redeliveries.
-                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+                self.outbox.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
             }
         }
-        self.effects.extend(started);
+        self.outbox.extend(started);
         Ok(())
-    }
-
-    /// Returns the messages past `max_deliver` that the consumer has forgotten when it started,
-    /// because the stream begins after them.
-    fn exhausted_dropped_since(&self, before: &ConsumerState) -> Vec<StreamSequence> {
-        let forgotten = before.redelivered.keys().copied();
-        let forgotten = forgotten.take_while(|it| !self.progress.redelivered.contains_key(it));
-        // A consumer also forgets a tail that the stream has lost, whose sequences will be used again.
-        let passed = forgotten.take_while(|stream| *stream < self.progress.next_stream);
-        passed.filter(|stream| !before.pending.contains_key(stream)).collect()
-    }
-
-    /// Proposes to forget the messages that are pending in the store but were dropped because the
-    /// stream removed them.
-    pub(super) fn propose_dropped(&mut self) {
-        if self.committed.is_some()
-            && let Ok(before) = self.store.state()
-        {
-            let dropped = self.dropped_since(before);
-            self.propose_drops(dropped);
-        }
-    }
-
-    /// Like [`Consumer::propose_dropped`], for the given messages. Also removes them from the
-    /// store.
-    pub(super) fn record_dropped(&mut self, dropped: &[StreamSequence]) {
-        for &stream in dropped {
-            if let Some(delivery) = self.store.remove_pending(stream) {
-                self.propose_drop(stream, delivery.sequence);
-            }
-        }
-    }
-
-    /// The messages that were pending `before`, and are not now.
-    fn dropped_since(&self, before: &ConsumerState) -> Vec<(StreamSequence, ConsumerSequence)> {
-        // No message was added, so the search can end after this many. They are usually the first
-        // entries.
-        let count = before.pending.len().saturating_sub(self.progress.pending.len());
-        let mut left = self.progress.pending.keys().peekable();
-        let dropped = before.pending.iter().filter(|(stream, _)| {
-            work_counter::count(1);
-            while left.next_if(|other| other < stream).is_some() {}
-            left.peek() != Some(stream)
-        });
-        dropped.take(count).map(|(stream, delivery)| (*stream, delivery.sequence)).collect()
-    }
-
-    fn propose_drops(&mut self, dropped: Vec<(StreamSequence, ConsumerSequence)>) {
-        for (stream, consumer) in dropped {
-            self.propose_drop(stream, consumer);
-        }
-    }
-
-    fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
-        // With the other policies an acknowledgement covers all earlier messages.
-        let is_first = self.progress.pending.range(..=stream).next().is_none()
-            && self.progress.redelivered.range(..stream).next().is_none();
-        if is_first || self.config().ack_policy == AckPolicy::Explicit {
-            self.propose(ConsumerOp::Acked { consumer, stream });
-        } else {
-            self.propose(ConsumerOp::Dropped(stream));
-        }
     }
 
     /// Whether a pull request waits.
     pub fn has_waiting_requests(&self) -> bool {
-        matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty())
+        self.mode.pull().is_some_and(|pull| !pull.waiting().is_empty())
     }
 
     /// Returns the last delivery, if that is all that another server needs in order to continue.
@@ -261,23 +168,17 @@ impl Consumer {
 
     /// The pull requests that wait, by reply subject.
     pub fn waiting_requests(&self) -> Vec<OpenPull> {
-        match &self.mode {
-            Mode::Pull(pull) => {
-                let absent = pull.absent.iter().flat_map(|absent| absent.open_pulls());
-                OpenPull::merge(pull.waiting.open_pulls().chain(absent).collect())
-            }
-            Mode::Push(_) => Vec::new(),
-        }
+        self.mode.pull().map_or_else(Vec::new, PullState::open_pulls)
     }
 
     /// Whether the consumer has replicas on other servers.
     pub fn is_replica(&self) -> bool {
-        self.committed.is_some()
+        self.outbox.role() != Role::Standalone
     }
 
     /// Whether this replica is a follower.
     pub fn is_asleep(&self) -> bool {
-        self.committed.as_ref().is_some_and(|committed| committed.asleep)
+        self.outbox.role() == Role::Follower
     }
 
     /// Whether the consumer is closed or a follower.
@@ -287,18 +188,17 @@ impl Consumer {
 
     /// The committed state, once there is one.
     pub fn committed_state(&self) -> Option<&ConsumerState> {
-        let committed = self.committed.as_ref()?;
-        committed.store.state().ok().filter(|_| committed.store.has_state())
+        self.replication.state()
     }
 
     /// The store of the committed state, if the consumer is replicated.
     pub fn committed_store(&self) -> Option<&ConsumerStore> {
-        self.committed.as_ref().map(|committed| &committed.store)
+        self.replication.store()
     }
 
     /// Replaces the encoding of the current committed state, and returns the previous encoding.
     pub fn replace_encoded(&mut self, encoded: Option<EncodedState>) -> Option<EncodedState> {
-        std::mem::replace(&mut self.committed.as_mut()?.encoded, encoded)
+        self.replication.replace_encoded(encoded)
     }
 
     /// Takes over the state of a snapshot.
@@ -306,97 +206,24 @@ impl Consumer {
     /// # Errors
     /// The state is inconsistent.
     pub fn restore_committed(&mut self, state: ConsumerState) -> StoreResult<()> {
-        match &mut self.committed {
-            Some(committed) => {
-                committed.encoded = None;
-                committed.pin = None;
-                committed.store.force_update(state, Timestamp::ZERO)?;
-                self.update_charges();
-                Ok(())
-            }
-            None => Ok(()),
+        if self.is_replica() {
+            self.replication.restore(state)?;
+            self.update_charges();
         }
-    }
-
-    /// Updates the configuration of the committed state.
-    pub(super) fn update_committed_config(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
-        match &mut self.committed {
-            Some(committed) => committed.store.update_config(config.clone()),
-            None => Ok(()),
-        }
-    }
-
-    /// Proposes an operation, if the consumer is replicated.
-    pub(super) fn propose(&mut self, op: ConsumerOp) {
-        if self.committed.is_some() {
-            self.effect(ConsumerEffect::Propose(op));
-        }
+        Ok(())
     }
 
     /// Applies a committed operation. For interest and work-queue streams, returns the messages
-    /// that it acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
+    /// that the operation acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
     pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
-        let retention = self.retention;
         let policy = self.config().ack_policy;
-        let Some(committed) = &mut self.committed else { return Vec::new() };
-        committed.encoded = None;
-        if let ConsumerOp::Delivered { consumer, timestamp, .. } = op {
-            committed.compare_clocks(*consumer, *timestamp, now);
-        }
+        self.replication.apply(op, self.retention, policy, now, &mut self.outbox)
+    }
 
-        // Collect the acknowledged messages first: applying the operation removes them.
-        let store = &mut committed.store;
-        let offset = committed.clock_offset;
-        let mut gone = Vec::new();
-        match op {
-            ConsumerOp::Delivered { stream, .. } if policy == AckPolicy::None => gone.push(*stream),
-            ConsumerOp::Acked { consumer, stream } => {
-                if retention != RetentionPolicy::Limits
-                    && let Ok(state) = store.state()
-                {
-                    match policy {
-                        // A message that this consumer has never delivered may belong to another
-                        // consumer.
-                        AckPolicy::Explicit | AckPolicy::None => {
-                            let was_delivered = state.pending.contains_key(stream)
-                                || state.redelivered.contains_key(stream);
-                            if was_delivered {
-                                gone.push(*stream);
-                            }
-                        }
-                        AckPolicy::All | AckPolicy::FlowControl => {
-                            let below = state.acked_below(*consumer, *stream);
-                            if has_many(state, below) {
-                                let ConsumerState { mut pending, mut redelivered, .. } =
-                                    state.clone();
-                                let all = Acknowledged::new(
-                                    pending.take_below(&below),
-                                    redelivered.take_below(&below),
-                                );
-                                self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
-                            } else {
-                                gone.extend(state.pending.range(..below).map(|(at, _)| *at));
-                                // Messages past `max_deliver` are no longer pending.
-                                let exhausted = state.redelivered.range(..below).map(|(at, _)| *at);
-                                gone.extend(exhausted.filter(|at| !state.pending.contains_key(at)));
-                            }
-                            // The state forgets the acknowledged message even if an earlier message
-                            // is pending.
-                            if *stream >= below
-                                && state.redelivered.contains_key(stream)
-                                && !state.pending.contains_key(stream)
-                            {
-                                gone.push(*stream);
-                            }
-                        }
-                    }
-                }
-            }
-            _ => {}
-        }
-
-        op.apply_to(store, offset);
-        if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
+    /// Sets the pin id that this replica may adopt when it becomes leader. An empty `id` means that
+    /// no client is pinned.
+    pub fn set_inheritable_pin(&mut self, id: &str) {
+        self.replication.set_inheritable_pin(id);
     }
 
     /// Lets a follower keep the pin and the times of the last delivery and acknowledgement, which
@@ -405,13 +232,12 @@ impl Consumer {
         match op {
             _ if !self.is_asleep() => {}
             ConsumerOp::Delivered { .. } | ConsumerOp::Exhausted { .. } => {
-                self.last_delivery = Some(now);
+                self.recorder.set_last_delivery(now);
             }
-            ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.last_ack = Some(now),
+            ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.recorder.set_last_ack(now),
             ConsumerOp::Pinned(id) => self.set_inheritable_pin(&String::from_utf8_lossy(id)),
             ConsumerOp::Reset(..) => {
-                self.last_delivery = None;
-                self.last_ack = None;
+                self.recorder.clear_activity();
             }
             _ => {}
         }
@@ -420,15 +246,8 @@ impl Consumer {
     /// Copies the pin and the times of the last delivery and acknowledgement from `before`, which
     /// this consumer replaces when the leadership changes.
     pub fn inherit_activity(&mut self, before: &Consumer) {
-        self.last_delivery = before.last_delivery;
-        self.last_ack = before.last_ack;
-        self.set_inheritable_pin(before.inheritable_pin().unwrap_or(before.pinned_id()));
-    }
-
-    /// Whether the committed state still needs a message; `None` if not replicated.
-    pub(super) fn committed_needs(&self, sequence: StreamSequence) -> Option<bool> {
-        let state = self.committed.as_ref()?.store.state().ok()?;
-        let is_awaited = sequence > state.delivered.stream || state.pending.contains_key(&sequence);
-        Some(is_awaited || state.redelivered.contains_key(&sequence))
+        self.recorder.inherit_activity(&before.recorder);
+        let pinned = before.mode.pull().map_or("", |pull| pull.pinning().id());
+        self.set_inheritable_pin(before.replication.inheritable_pin().unwrap_or(pinned));
     }
 }

@@ -1,19 +1,16 @@
 //! Resetting a consumer to another sequence.
 
 use super::info::{RESET_TYPE, ResetResponse};
-use super::pending_scan::Pass;
 use super::progress::Progress;
 use super::replicated::ConsumerOp;
+use super::skip_list::SkipListState;
 use super::{Consumer, Turn};
-use crate::store::run::DeliveryRun;
-use bytes::Bytes;
 use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use jetstream_api::consumer::config::request::EARLIER_START;
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::gojson;
-use jetstream_api::level;
 use jetstream_api::responses::ClusterInfo;
 use jetstream_api::types::StreamSequence;
+use jetstream_api::{gojson, level};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::time::{DateTime, Timestamp};
 use parser::compat::json_read;
@@ -128,16 +125,16 @@ impl Consumer {
             return Ok(None);
         };
         let first = sequence.max(turn.store.fast_state().first_seq);
-        Ok((first <= self.progress.floor.stream).then_some(first))
+        Ok((first <= self.progress.floor().stream).then_some(first))
     }
 
     /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
     /// repeat its request. After a successful reply, the source would skip the messages below the
     /// ack floor.
     pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
-        self.warn(format!(
+        self.outbox.warn(format!(
             "JetStream consumer '{}' could not find its new start: {error}",
-            self.label()
+            self.outbox.label()
         ));
         ErrorKind::ConsumerCreate.with("the stream cannot be read")
     }
@@ -159,54 +156,46 @@ impl Consumer {
         turn: &mut Turn<'_>,
         sequence: Option<StreamSequence>,
     ) -> StreamSequence {
-        let first = self.restart(sequence);
-        let run = self.run_after_reset(first);
+        let first = self.progress.first_after_reset(sequence);
+        let run = self.recorder.run_after_reset(first, &self.progress);
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
-        self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
-        self.skip_list = None;
+        self.passes.cancel_for_reset();
+        self.skip_list = SkipListState::default();
         self.index_subjects(turn);
         if let Some(letters) = &mut self.dead_letters {
             letters.clear();
         }
         self.caught_up = false;
-        self.pending_deadline = None;
-        self.last_delivery = None;
-        self.last_ack = None;
+        self.ack_timer.stop();
+        self.recorder.clear_activity();
 
         let end = Some(turn.store.fast_state().last_seq.next()).filter(|end| *end < first);
-        if let Err(error) =
-            self.store.reset_in_stream(first.previous(), end.unwrap_or_default(), turn.now)
-        {
-            self.warn(format!(
+        if let Err(error) = self.recorder.store_mut().reset_in_stream(
+            first.previous(),
+            end.unwrap_or_default(),
+            turn.now,
+        ) {
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",
-                self.label()
+                self.outbox.label()
             ));
         }
-        self.propose_reset(first, run);
+        self.recorder.propose_reset(first, run, &mut self.outbox);
         if let Some(end) = end {
-            self.propose(ConsumerOp::StreamEnd(end));
+            self.outbox.propose(ConsumerOp::StreamEnd(end));
         }
         if self.retention == RetentionPolicy::Interest {
             // The stream checks the range in parts, and keeps what another consumer needs.
             let state = turn.store.fast_state();
             if state.first_seq < first && first.previous() <= state.last_seq {
-                self.release(state.first_seq, first.previous());
+                self.outbox.release(self.retention, state.first_seq, first.previous());
             }
         }
 
         self.recount(turn);
-        self.ready = true;
+        self.readiness.wake();
         first
-    }
-
-    /// Proposes a reset to `first`. A reset ends any run of deliveries, so a run that continues is
-    /// recorded again.
-    pub(super) fn propose_reset(&mut self, first: StreamSequence, run: Option<DeliveryRun>) {
-        self.propose(ConsumerOp::Reset(first, Bytes::new()));
-        if let Some(run) = run {
-            self.record_run(run, first);
-        }
     }
 
     /// The time that a reset to a given sequence looks up in the stream, if any.

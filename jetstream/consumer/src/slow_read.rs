@@ -1,12 +1,17 @@
 //! Lookups of the next message that are too slow for a turn ([`jetstream_store::read_budget`]). The
 //! driver repeats such a lookup in a job. A timer retries lookups that have failed.
 
+use super::delivery::load_known;
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use jetstream_api::types::StreamSequence;
+use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreRef;
+use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_store::{Lookup, Search, Store};
+use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
@@ -120,6 +125,25 @@ impl Reading {
         }
         found
     }
+
+    /// Loads a message whose sequence is known. Returns `None` if the load must be repeated in a
+    /// later turn.
+    pub(super) fn load(
+        &mut self,
+        store: &mut StoreRef<'_>,
+        sequence: StreamSequence,
+        allowance: &mut u64,
+    ) -> Option<StoreResult<Option<StoredMessage>>> {
+        let wanted = (&SubjectFilter::All, sequence);
+        let load = |store: &mut dyn Store| load_known(store, sequence);
+        store.with(|store| self.look_up(store, allowance, wanted, load))
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        if let Reading::RetryAt(at) | Reading::BackedUpUntil(at) = self {
+            step.shift([at]);
+        }
+    }
 }
 
 impl Consumer {
@@ -129,12 +153,12 @@ impl Consumer {
             self.reading = Reading::RetryAt(turn.now.saturating_add(RETRY_INTERVAL));
             return;
         }
-        self.ready = true;
+        self.readiness.wake();
         if let Reading::BackedUpUntil(_) = std::mem::take(&mut self.reading) {
             return;
         }
         self.recount(turn);
-        if self.index_state == IndexState::Failed {
+        if self.subjects.state() == IndexState::Failed {
             self.index_subjects(turn);
         }
     }
@@ -143,12 +167,12 @@ impl Consumer {
     /// [`Consumer::deliver`] runs it inline.
     pub fn has_slow_read(&self) -> bool {
         self.reading.is_wanted()
-            || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
+            || self.dead_letters.as_ref().is_some_and(|letters| letters.has_slow_read())
     }
 
     /// Takes the lookup that has given up, to run it in a job.
     pub fn take_slow_read(&mut self) -> Option<SlowRead> {
-        self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
+        self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.take_slow_read())
     }
 
     /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter
@@ -163,11 +187,11 @@ impl Consumer {
             return;
         };
         if next > read.start
-            && read.start == self.progress.next_stream
+            && read.start == self.progress.next_stream()
             && read.filter == self.filter
             && self.reading.deadline().is_none()
         {
-            self.progress.next_stream = next;
+            self.progress.skip_to(next);
             // The search goes on in another block, or has found its message.
             self.reading = Reading::Quick;
         }

@@ -10,9 +10,10 @@
 //!
 //! Both expire once their reader has left.
 
-use super::{Consumer, Mode};
-use jetstream_api::config::{AckPolicy, RetentionPolicy};
-use jetstream_api::headers;
+use super::Consumer;
+use super::inactivity::InactivityTimer;
+use super::mode::Mode;
+use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use jetstream_store::epochs::EpochId;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -21,19 +22,11 @@ use std::time::Duration;
 /// the reader's longest wait between requests.
 pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
-/// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
-/// consumer forgets this, so the reader asks once more.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ToldEpoch {
-    newest: EpochId,
-    is_outdated: bool,
-}
-
 impl Consumer {
     /// Records that the reader is told the stream's epochs, up to `newest`.
     pub fn tell_epoch(&mut self, newest: EpochId) {
         if let Mode::Push(push) = &mut self.mode {
-            push.epoch = ToldEpoch { newest, is_outdated: false };
+            push.tell_epoch(newest);
         }
     }
 
@@ -43,26 +36,10 @@ impl Consumer {
     /// extra header with the message. A delivery is therefore marked by a leading zero in its
     /// delivery count, which all other readers ignore.
     pub fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
-        let (config, is_asleep) = (self.config(), self.is_asleep());
+        let config = self.config();
         let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
         if serves_copy && let Mode::Push(push) = &mut self.mode {
-            if is_asleep {
-                // Another leader may tell the reader of other epochs.
-                push.epoch.newest = EpochId::UNKNOWN;
-            }
-            push.epoch.is_outdated = push.epoch.newest != newest();
-        }
-    }
-
-    /// Whether deliveries are marked; see [`Consumer::follow_epoch`].
-    pub(super) fn has_new_epoch(&self) -> bool {
-        matches!(&self.mode, Mode::Push(push) if push.epoch.is_outdated)
-    }
-
-    /// Marks the header of a heartbeat or of flow control; see [`Consumer::follow_epoch`].
-    pub(super) fn mark_new_epoch(&self, header: &mut Vec<u8>) {
-        if self.has_new_epoch() {
-            headers::append(header, headers::NEW_EPOCH, "true");
+            push.compare_epoch(newest(), self.outbox.role());
         }
     }
 
@@ -83,19 +60,6 @@ impl Consumer {
             && (self.awaits_durable() || !self.is_active())
     }
 
-    /// Returns the inactive threshold that overrides the configured threshold, if any. Zero means
-    /// never.
-    pub(super) fn threshold_of_source(&self) -> Option<Duration> {
-        if !self.config().is_source_durable() {
-            self.awaits_durable().then_some(OUTDATED_THRESHOLD)
-        } else if self.retention == RetentionPolicy::Limits {
-            Some(OUTDATED_THRESHOLD)
-        } else {
-            // A Go server or version 0.1 may have given it the threshold of its stream.
-            Some(Duration::ZERO)
-        }
-    }
-
     /// Adapts the consumer of a mirror or source to its stream's new retention policy.
     pub fn review_kind(&mut self, retention: RetentionPolicy, now: Timestamp) {
         self.follow_retention(retention);
@@ -103,12 +67,33 @@ impl Consumer {
             return;
         }
 
-        self.ready = true;
-        self.set_inactive_threshold();
+        self.readiness.wake();
+        self.inactivity = InactivityTimer::for_consumer(
+            self.recorder.store_mut(),
+            self.retention,
+            &mut self.random,
+        );
         if !self.is_active() {
             self.restart_inactivity(now);
         } else if self.awaits_durable() {
             self.send_push_heartbeat(now);
         }
+    }
+}
+
+/// Returns the inactive threshold that overrides the configured threshold, if any. Zero means
+/// never.
+pub(super) fn threshold_of_source(
+    config: &ConsumerConfig,
+    retention: RetentionPolicy,
+) -> Option<Duration> {
+    if !config.is_source_durable() {
+        (retention != RetentionPolicy::Limits && config.is_source_direct())
+            .then_some(OUTDATED_THRESHOLD)
+    } else if retention == RetentionPolicy::Limits {
+        Some(OUTDATED_THRESHOLD)
+    } else {
+        // A Go server or version 0.1 may have given it the threshold of its stream.
+        Some(Duration::ZERO)
     }
 }

@@ -1,12 +1,11 @@
 //! Where a new consumer starts.
 
 use super::progress::Progress;
+use super::skip_list::SkipListState;
 use super::{Consumer, Turn};
-use crate::store::paged_map::PagedMap;
 use crate::store::state::ConsumerState;
 use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
-use jetstream_api::types::MAX_SEQUENCE;
-use jetstream_api::types::StreamSequence;
+use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
@@ -21,44 +20,6 @@ use sublist::subject::subject_has_wildcard;
 const MAX_SUBJECTS: u64 = 2_048;
 /// The maximum margin by which a consumer that has lost its state starts before its creation time.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
-
-/// The last message of each subject, as it was when the consumer was made.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct SkipList {
-    /// The first message that was listed, or the position at which a restored consumer has resumed.
-    pub(super) first: StreamSequence,
-    /// The stream's last sequence at that time; delivery continues after it.
-    pub(super) resume: StreamSequence,
-    /// The messages still to be delivered.
-    pub(super) sequences: PagedMap<StreamSequence, ()>,
-    /// The sequence at which the check for purged messages continues; zero if no check is in
-    /// progress.
-    pub(super) purge_cursor: StreamSequence,
-    /// Only `resume` is stored. After a restart, the next count finds `sequences` again.
-    pub(super) is_built: bool,
-}
-
-impl SkipList {
-    /// Lists the last message up to `resume` of each matching subject, except those before `from`.
-    pub(super) fn build(
-        filter: &SubjectFilter,
-        from: StreamSequence,
-        resume: StreamSequence,
-        store: &mut dyn Store,
-    ) -> StoreResult<SkipList> {
-        let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
-        let last = store.multi_last_sequences(&filters, resume, 0)?;
-        let left = last.into_iter().filter(|sequence| (from..=resume).contains(sequence));
-        let sequences = left.map(|sequence| (sequence, ())).collect();
-        Ok(SkipList {
-            first: from,
-            resume,
-            sequences,
-            purge_cursor: StreamSequence::ZERO,
-            is_built: true,
-        })
-    }
-}
 
 /// The highest start sequence: one past the last sequence that a stream can have. A stored state
 /// with a higher sequence could not be decoded.
@@ -82,8 +43,13 @@ impl Consumer {
 
         let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
         let search = |store: &mut dyn Store| {
-            let first = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?
-                .max(state.first_seq);
+            let first = chosen_start(
+                config,
+                &filter,
+                &mut StoreRef::Free(store),
+                &mut SkipListState::default(),
+            )?
+            .max(state.first_seq);
             store.num_pending(
                 first,
                 &filter,
@@ -134,41 +100,24 @@ impl Consumer {
             return Ok((missed <= last).then_some(state));
         }
         let filter = SubjectFilter::any(config.filters());
-        let chosen = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?;
+        let chosen = chosen_start(
+            config,
+            &filter,
+            &mut StoreRef::Free(store),
+            &mut SkipListState::default(),
+        )?;
         Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
-    }
-
-    /// Makes a restored `last_per_subject` consumer continue with its initial messages.
-    /// `lost_after` is the stream's last sequence, if later sequences may be reused for other
-    /// messages.
-    pub(super) fn restore_skip_list(
-        &mut self,
-        lost_after: Option<StreamSequence>,
-    ) -> StoreResult<()> {
-        let is_wanted = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
-        let Some(mut resume) = self.store.state()?.last_initial().filter(|_| is_wanted) else {
-            return Ok(());
-        };
-        if let Some(last) = lost_after.filter(|last| *last < resume) {
-            resume = last;
-            self.store.set_stream_end(last.next());
-        }
-
-        self.skip_list = Some(Box::new(SkipList {
-            first: self.progress.next_stream,
-            resume,
-            sequences: PagedMap::default(),
-            purge_cursor: StreamSequence::ZERO,
-            is_built: false,
-        }));
-        Ok(())
     }
 
     /// Selects and records the first message to deliver.
     pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
         let state = turn.store.fast_state();
-        let chosen =
-            chosen_start(self.store.config(), &self.filter, &mut turn.store, &mut self.skip_list)?;
+        let chosen = chosen_start(
+            self.recorder.config(),
+            &self.filter,
+            &mut turn.store,
+            &mut self.skip_list,
+        )?;
         let config = self.config();
         // An explicit start sequence applies even if the stream has not reached it yet.
         let may_be_ahead = config.opt_start_seq > 0;
@@ -190,11 +139,11 @@ impl Consumer {
         let first = first.clamp(StreamSequence::new(1), MAX_START);
         let is_alone = config.replicas(turn.store.config()) <= 1;
         self.progress = Progress::starting_at(first);
-        if let Some(list) = &self.skip_list {
-            self.store.set_stream_end(list.resume.next());
+        if let Some(resume) = self.skip_list.resume() {
+            self.recorder.store_mut().set_stream_end(resume.next());
         }
         if is_alone {
-            self.store.set_starting(first.previous(), turn.now)?;
+            self.recorder.store_mut().set_starting(first.previous(), turn.now)?;
         }
         Ok(())
     }
@@ -205,7 +154,7 @@ fn chosen_start(
     config: &ConsumerConfig,
     filter: &SubjectFilter,
     store: &mut StoreRef<'_>,
-    skip_list: &mut Option<Box<SkipList>>,
+    skip_list: &mut SkipListState,
 ) -> StoreResult<StreamSequence> {
     let state = store.fast_state();
     if config.opt_start_seq > 0 {
@@ -221,16 +170,9 @@ fn chosen_start(
         DeliverPolicy::LastPerSubject if store.config().max_msgs_per_subject == 1 => {
             state.first_seq
         }
-        DeliverPolicy::LastPerSubject => {
-            let list = store.with(|store| {
-                SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)
-            })?;
-            let first = list.sequences.keys().next().copied();
-            if let Some(first) = first {
-                *skip_list = Some(Box::new(SkipList { first, ..list }));
-            }
-            first.unwrap_or(state.last_seq)
-        }
+        DeliverPolicy::LastPerSubject => store
+            .with(|store| skip_list.start(filter, state.last_seq, store))?
+            .unwrap_or(state.last_seq),
         DeliverPolicy::ByStartTime => {
             let time = config.opt_start_time.map(|time| time.to_timestamp());
             let from = store.with(|store| store.sequence_from_time(time.unwrap_or_default()))?;

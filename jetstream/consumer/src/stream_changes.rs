@@ -2,11 +2,12 @@
 
 use super::acks::UNACKED_DELETED;
 use super::delivery::load_known;
-use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
+use super::passes::{MAX_CHECKED_PER_TURN, Pass};
+use super::readiness::Readiness;
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
-use jetstream_api::config::{AckPolicy, DeliverPolicy, RetentionPolicy};
-use jetstream_api::types::StreamSequence;
+use jetstream_api::config::{AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_store::ListedMessages;
 use jetstream_store::filter::BYTES_OF_A_MATCH;
 use jetstream_store::lease::StoreRef;
@@ -26,6 +27,29 @@ enum Purged {
     Some,
 }
 
+impl Purged {
+    /// Returns how much of the consumer's filters the filter `purged` covers.
+    fn of(purged: &str, config: &ConsumerConfig) -> Purged {
+        let mut filters = config.filters().map(str::as_bytes).peekable();
+        if filters.peek().is_none() {
+            return Purged::Some;
+        }
+        let purged = Tokenized::new(purged.as_bytes());
+        let mut all = true;
+        let mut some = false;
+        for filter in filters {
+            let is_part = purged.covers(filter);
+            all &= is_part;
+            some |= is_part || purged.overlaps(filter);
+        }
+        match (all, some) {
+            (true, _) => Purged::All,
+            (false, true) => Purged::Some,
+            (false, false) => Purged::Nothing,
+        }
+    }
+}
+
 impl Consumer {
     /// Handles a message that the stream has stored. Call this in order for every message whose
     /// subject matches. A call for another message costs one comparison.
@@ -34,15 +58,15 @@ impl Consumer {
             return;
         }
         self.num_pending.stored(sequence);
-        if sequence < self.progress.next_stream {
+        if sequence < self.progress.next_stream() {
             return;
         }
         if self.caught_up {
             self.caught_up = false;
-            self.progress.next_stream = sequence;
+            self.progress.skip_to(sequence);
         }
-        if !self.ready {
-            self.ready = self.can_deliver() && !self.is_at_max_ack_pending();
+        if self.readiness == Readiness::Idle {
+            self.readiness.wake_if(self.can_deliver() && !self.is_at_max_ack_pending());
         }
     }
 
@@ -60,9 +84,9 @@ impl Consumer {
     /// Whether the consumer has unacknowledged deliveries or a skip list. After a filter change,
     /// these may be on subjects that no longer match.
     pub fn holds_deliveries(&self) -> bool {
-        !self.progress.pending.is_empty()
-            || !self.progress.redelivered.is_empty()
-            || self.skip_list.is_some()
+        !self.progress.pending().is_empty()
+            || !self.progress.redelivered().is_empty()
+            || self.skip_list.get().is_some()
     }
 
     /// Handles a message that was deleted, has expired, or was displaced by a limit. Call this if
@@ -78,25 +102,26 @@ impl Consumer {
 
     /// Forgets the deliveries of a message that has left the stream.
     fn forget_removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence) {
-        if self.progress.pending.contains_key(&sequence) {
+        if self.progress.pending().contains_key(&sequence) {
             self.terminate_gone(turn, sequence, UNACKED_DELETED);
-        } else if self.progress.redelivered.remove(&sequence).is_some() {
+        } else if self.progress.forget_redeliveries(sequence) {
             self.redelivery.remove(sequence);
             // With sequence 0, only the count of redeliveries is forgotten.
-            self.record_acked(0.into(), sequence, turn.now);
+            self.recorder.record_acked(0.into(), sequence, turn.now, &mut self.outbox);
         }
     }
 
     fn uncount_removed(&mut self, sequence: StreamSequence, subject: &[u8]) {
-        if let Some(resume) = self.skip_list.as_ref().map(|list| list.resume)
+        if let Some(resume) = self.skip_list.resume()
             && sequence <= resume
         {
             // Of the messages that existed at the consumer's start, only the last of each subject
             // is counted.
-            if self.skip(sequence) {
+            if self.skip_list.remove(sequence, &mut self.progress, self.retention, &mut self.outbox)
+            {
                 self.num_pending.decrement();
             }
-        } else if sequence >= self.progress.next_stream && self.filter.matches(subject) {
+        } else if sequence >= self.progress.next_stream() && self.filter.matches(subject) {
             self.num_pending.removed(sequence);
         }
     }
@@ -117,35 +142,19 @@ impl Consumer {
         let is_done = self.check_floor(turn);
         if is_done && !is_listed {
             self.recount(turn);
-            self.look_for_gone_exhausted(turn);
+            self.passes.look_for_gone_exhausted(&self.progress, turn);
         }
         self.check_invariants();
         is_done
     }
 
-    /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
-    /// know. A redelivery notices any other message that is gone.
-    pub(super) fn look_for_gone_exhausted(&mut self, turn: &mut Turn<'_>) {
-        if has_gaps(turn) && !self.progress.redelivered.is_empty() {
-            self.passes.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
-            self.passes.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
-        }
-    }
-
-    /// Starts a [`Pass::DropGoneInterior`]. A crash can come between the removal of a message and
-    /// the write of the consumer's state, and the message would then count towards
-    /// `max_ack_pending` until its redelivery.
-    pub(super) fn look_for_gone_interior(&mut self, turn: &mut Turn<'_>) {
-        if has_gaps(turn) && !self.progress.pending.is_empty() {
-            self.passes.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
-        }
-    }
-
     /// A part of [`Pass::DropGoneInterior`].
     pub(super) fn drop_gone_interior(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         let (part, next) =
-            next_part(self.progress.pending.range(from..).map(|(stream, _)| *stream));
-        self.passes.extend(next.map(|from| Pass::DropGoneInterior { from }));
+            next_part(self.progress.pending().range(from..).map(|(stream, _)| *stream));
+        if let Some(from) = next {
+            self.passes.push(Pass::DropGoneInterior { from });
+        }
         for stream in part {
             if is_gone(&mut turn.store, stream) {
                 self.forget_removed(turn, stream);
@@ -156,11 +165,16 @@ impl Consumer {
     /// A part of [`Pass::DropGoneExhausted`].
     pub(super) fn drop_gone_exhausted(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         let (part, next) =
-            next_part(self.progress.redelivered.range(from..).map(|(stream, _)| *stream));
-        self.passes.extend(next.map(|from| Pass::DropGoneExhausted { from }));
+            next_part(self.progress.redelivered().range(from..).map(|(stream, _)| *stream));
+        if let Some(from) = next {
+            self.passes.push(Pass::DropGoneExhausted { from });
+        }
         for stream in part {
-            let is_delivered_again = self.progress.pending.contains_key(&stream)
-                && self.max_deliver().is_none_or(|max| self.progress.next_count(stream) <= max);
+            let is_delivered_again = self.progress.pending().contains_key(&stream)
+                && self
+                    .config()
+                    .delivery_limit()
+                    .is_none_or(|max| self.progress.next_count(stream) <= max);
             if !is_delivered_again && is_gone(&mut turn.store, stream) {
                 self.forget_removed(turn, stream);
             }
@@ -171,18 +185,18 @@ impl Consumer {
     /// Returns `false` if more may remain.
     fn propose_removed_redeliveries(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
-        let gone = self.progress.redelivered.range(..first).take(MAX_CHECKED_PER_TURN);
+        let gone = self.progress.redelivered().range(..first).take(MAX_CHECKED_PER_TURN);
         let gone: Vec<StreamSequence> = gone.map(|(stream, _)| *stream).collect();
         work_counter::count(gone.len());
         for &stream in &gone {
-            self.progress.redelivered.remove(&stream);
+            self.progress.forget_redeliveries(stream);
             self.redelivery.remove(stream);
-            if !self.progress.pending.contains_key(&stream) {
-                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            if !self.progress.pending().contains_key(&stream) {
+                self.outbox.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
             }
         }
         if let Some(last) = gone.last() {
-            self.store.remove_redelivered_below(last.next());
+            self.recorder.store_mut().remove_redelivered_below(last.next());
         }
         gone.len() < MAX_CHECKED_PER_TURN
     }
@@ -206,7 +220,7 @@ impl Consumer {
         let state = turn.store.fast_state();
         let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
             None => (Purged::All, state.first_seq),
-            Some(purged) => match self.share_of(purged) {
+            Some(purged) => match Purged::of(purged, self.config()) {
                 Purged::All => (Purged::All, first),
                 other => (other, state.first_seq),
             },
@@ -215,10 +229,12 @@ impl Consumer {
         // A quick count may have seen this purge already, while handling an earlier removal.
         let uses_list = listed.is_some()
             && self.config().deliver_policy != DeliverPolicy::LastPerSubject
-            && self.count_from(self.progress.next_stream).takes_long(&turn.store);
+            && self.count_from(self.progress.next_stream()).takes_long(&turn.store);
         if uses_list && from.is_zero() && kind != Purged::Nothing {
             // The consumer may skip messages whose removal has not been reported to it yet.
-            self.is_count_stale |= self.progress.next_stream < first;
+            if self.progress.next_stream() < first {
+                self.num_pending.mark_stale();
+            }
             for (sequence, subject) in listed.into_iter().flatten() {
                 self.uncount_removed(*sequence, subject);
             }
@@ -226,8 +242,8 @@ impl Consumer {
 
         // With a list, most purges need no search of the deliveries.
         let is_delivered = |(sequence, _): &(StreamSequence, _)| {
-            self.progress.pending.contains_key(sequence)
-                || self.progress.redelivered.contains_key(sequence)
+            self.progress.pending().contains_key(sequence)
+                || self.progress.redelivered().contains_key(sequence)
         };
         let may_take_deliveries =
             !from.is_zero() || listed.is_none_or(|listed| listed.iter().any(is_delivered));
@@ -238,10 +254,18 @@ impl Consumer {
                 return false;
             }
             if may_take_deliveries {
-                self.look_for_gone_exhausted(turn);
+                self.passes.look_for_gone_exhausted(&self.progress, turn);
             }
         } else {
-            if from.is_zero() && !self.drop_purged_skips(turn, first) {
+            if from.is_zero()
+                && !self.skip_list.remove_purged(
+                    turn,
+                    first,
+                    &mut self.progress,
+                    self.retention,
+                    &mut self.outbox,
+                )
+            {
                 return false;
             }
             let look = kind == Purged::Some && may_take_deliveries;
@@ -249,7 +273,9 @@ impl Consumer {
                 self.removal_cursor = next;
                 return false;
             }
-            self.end_purge();
+            self.progress.raise_floor_to_pending();
+            self.readiness.wake();
+            self.recorder.record_floor(&self.progress, &mut self.outbox);
         }
 
         self.forget_removed_redeliveries(turn);
@@ -258,27 +284,6 @@ impl Consumer {
         }
         self.check_invariants();
         true
-    }
-
-    /// Returns how much of the consumer's filters the filter `purged` covers.
-    fn share_of(&self, purged: &str) -> Purged {
-        let mut filters = self.config().filters().map(str::as_bytes).peekable();
-        if filters.peek().is_none() {
-            return Purged::Some;
-        }
-        let purged = Tokenized::new(purged.as_bytes());
-        let mut all = true;
-        let mut some = false;
-        for filter in filters {
-            let is_part = purged.covers(filter);
-            all &= is_part;
-            some |= is_part || purged.overlaps(filter);
-        }
-        match (all, some) {
-            (true, _) => Purged::All,
-            (false, true) => Purged::Some,
-            (false, false) => Purged::Nothing,
-        }
     }
 
     /// Advances past the purged messages, and forgets a part of them that begins at `from`. With
@@ -293,97 +298,68 @@ impl Consumer {
     ) -> Option<StreamSequence> {
         let is_replica = self.is_replica();
         let progress = &mut self.progress;
-        progress.next_stream = progress.next_stream.max(first);
-        let is_behind = progress.floor.stream < first;
+        progress.skip_to(first);
+        let is_behind = progress.floor().stream < first;
         if !look && !is_replica {
             // No message that matches the consumer's filters remains below `first`.
-            progress.redelivered.take_below(&first);
-            self.store.remove_redelivered_below(first);
+            progress.forget_redeliveries_below(first);
+            self.recorder.store_mut().remove_redelivered_below(first);
         }
 
         let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
         let ends = [
-            progress.pending.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
-            progress.redelivered.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+            progress.pending().range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+            progress.redelivered().range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
         ];
         let next = ends.into_iter().flatten().min();
         if is_behind && next.is_none() {
-            progress.floor.stream = first.previous();
+            progress.raise_floor_to(ConsumerSequence::ZERO, first.previous());
         }
 
         let part = (rest.0, next.map_or(rest.1, Excluded));
         let mut is_purged = |stream: &StreamSequence| look && is_gone(&mut turn.store, *stream);
-        let pending = progress.pending.range(part).map(|(stream, _)| *stream);
+        let pending = progress.pending().range(part).map(|(stream, _)| *stream);
         let mut gone: Vec<StreamSequence> =
             pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
-        let redelivered = progress.redelivered.range(part).map(|(stream, _)| *stream);
+        let redelivered = progress.redelivered().range(part).map(|(stream, _)| *stream);
         gone.extend(redelivered.filter(|stream| !look || is_purged(stream)));
         let mut exhausted = if is_replica { gone.clone() } else { Vec::new() };
-        exhausted.retain(|it| !progress.pending.contains_key(it));
+        exhausted.retain(|it| !progress.pending().contains_key(it));
         work_counter::count(gone.len());
 
         for stream in &gone {
-            if progress.pending.remove(stream).is_some() {
-                self.last_ack = Some(turn.now);
+            if progress.remove_pending(*stream).is_some() {
+                self.recorder.set_last_ack(turn.now);
             }
-            progress.redelivered.remove(stream);
+            progress.forget_redeliveries(*stream);
             self.redelivery.remove(*stream);
         }
         if is_replica && self.retention == RetentionPolicy::WorkQueue {
             // The jobs of a former filter are still stored, and must not count as acknowledged.
             let pending = gone.iter().filter(|job| exhausted.binary_search(job).is_err());
             for &job in pending.filter(|job| !is_gone(&mut turn.store, **job)) {
-                self.store.drop_unacknowledged(job);
-                self.propose(ConsumerOp::Dropped(job));
+                self.recorder.store_mut().drop_unacknowledged(job);
+                self.outbox.propose(ConsumerOp::Dropped(job));
             }
         }
-        self.record_dropped(&gone);
+        self.recorder.record_dropped(&gone, &self.progress, &mut self.outbox);
         for stream in exhausted {
             // With the other policies an acknowledgement would release earlier messages.
-            let is_first = self.progress.pending.range(..stream).next().is_none()
-                && self.progress.redelivered.range(..stream).next().is_none();
+            let is_first = self.progress.pending().range(..stream).next().is_none()
+                && self.progress.redelivered().range(..stream).next().is_none();
             let releases_no_other = is_first || self.config().ack_policy == AckPolicy::Explicit;
             if releases_no_other && is_gone(&mut turn.store, stream) {
                 // With sequence 0, followers only forget the count of redeliveries.
-                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+                self.outbox.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
             } else {
-                self.store.drop_unacknowledged(stream);
-                self.propose(ConsumerOp::Dropped(stream));
+                self.recorder.store_mut().drop_unacknowledged(stream);
+                self.outbox.propose(ConsumerOp::Dropped(stream));
             }
         }
         for stream in gone {
             self.forget_pending(stream);
         }
         next
-    }
-
-    /// Moves the floor up to the deliveries that a purge has left.
-    fn end_purge(&mut self) {
-        let progress = &mut self.progress;
-        if let Some((_, awaited)) = progress.pending.first_key_value() {
-            progress.floor.consumer = progress.floor.consumer.max(awaited.sequence.previous());
-        } else {
-            progress.floor = progress.delivered();
-        }
-        self.ready = true;
-        self.record_floor();
-    }
-
-    /// Removes purged messages from the skip list, so that they are not delivered. Returns `false`
-    /// if more remain to be checked.
-    fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
-        let Some(list) = &mut self.skip_list else { return true };
-        list.sequences.take_below(&first);
-        let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
-        let part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN).collect();
-        work_counter::count(part.len());
-        for stream in part.iter().filter(|stream| is_gone(&mut turn.store, **stream)) {
-            list.sequences.remove(stream);
-        }
-        let next = part.get(MAX_CHECKED_PER_TURN - 1).map(|last| last.next());
-        list.purge_cursor = next.unwrap_or_default();
-        self.end_empty_skip_list();
-        next.is_none()
     }
 }
 
@@ -395,12 +371,6 @@ fn next_part(
     work_counter::count(part.len());
     let next = if part.len() == MAX_CHECKED_PER_TURN { rest.next() } else { None };
     (part, next)
-}
-
-/// Whether messages are missing between the stream's first and last message.
-fn has_gaps(turn: &Turn<'_>) -> bool {
-    let state = turn.store.fast_state();
-    state.messages < state.last_seq.get().saturating_sub(state.first_seq.previous().get())
 }
 
 /// Whether a message has been removed permanently. A store knows this without reading the message.

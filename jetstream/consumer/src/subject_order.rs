@@ -8,16 +8,16 @@
 //! the pending messages and is rebuilt from them. Its size depends only on them, not on how many
 //! subjects the stream has.
 
-use super::pending_scan::MAX_CHECKED_PER_TURN;
-use super::slow_read::Reading;
-use super::{Consumer, Turn};
+use super::passes::MAX_CHECKED_PER_TURN;
+use super::progress::Progress;
 use crate::store::paged_map::PagedMap;
 use crate::store::pending_map::{NEVER_DELIVERED, PendingMap};
 use ahash::RandomState;
+use jetstream_api::config::ConsumerConfig;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
-use jetstream_store::read_budget::{ALLOWANCE, quickly};
+use jetstream_util::random::Random;
 use jetstream_util::work_counter;
 
 /// The hash of a subject. Two subjects with the same hash would share a limit, which still
@@ -61,7 +61,7 @@ pub struct Indexing {
 }
 
 impl Indexing {
-    /// Builds the index, for [`Consumer::take_index`].
+    /// Builds the index, for [`Consumer::take_index`](super::Consumer::take_index).
     pub fn run(mut self, store: &mut dyn Store) -> Index {
         if !self.is_needed() {
             return Index(Ok(None));
@@ -159,106 +159,128 @@ impl SubjectOrder {
         let is_free = self.limit.is_none_or(|limit| taken <= limit);
         let of_key = (key, StreamSequence::ZERO)..=(key, StreamSequence::MAX);
         let next = self.blocked.range(of_key).next().map(|(next, ())| *next);
-        match next.filter(|_| is_free) {
-            Some(next) => {
+        match next {
+            Some(next) if is_free => {
                 self.blocked.remove(&next);
                 self.released.insert(next.1, ());
             }
-            None if taken > 1 => self.taken.insert(key, taken - 1),
-            None => drop(self.taken.remove(&key)),
+            _ if taken > 1 => self.taken.insert(key, taken - 1),
+            _ => drop(self.taken.remove(&key)),
         }
-    }
-
-    /// Returns the number of indexed pending messages.
-    pub(super) fn len(&self) -> usize {
-        self.keys.len()
     }
 }
 
-impl Consumer {
-    /// Builds the index from the configuration and the pending messages, if an index is needed. If
-    /// that would take long, the driver is asked to build it.
-    pub(super) fn index_subjects(&mut self, turn: &mut Turn<'_>) {
-        let pending = &self.progress.pending;
-        let is_few = pending.len() <= MAX_CHECKED_PER_TURN;
-        if is_few && self.config().max_ack_pending_per_subject().is_none() && !has_held(pending) {
-            self.subject_order = None;
-            self.index_state = IndexState::Current;
-            return;
-        }
-        // The driver then gives the consumer a turn as soon as the index is built.
-        self.index_state = IndexState::Wanted;
-        self.ready = true;
-        let is_short = pending.is_empty() || (is_few && !turn.store.is_leased());
-        if is_short && let Some(indexing) = self.take_indexing() {
-            match turn.store.with(|store| quickly(store, &mut { ALLOWANCE }, |it| indexing.run(it)))
-            {
-                Some(built) => self.take_index(built),
-                None => self.index_state = IndexState::Wanted,
-            }
-        }
+/// A consumer's [`SubjectOrder`], and the progress of rebuilding that index.
+///
+/// Invariant: an index that is [current](IndexState::Current) contains every pending message.
+pub(super) struct SubjectIndex {
+    /// `None` if the consumer has neither `max_ack_pending_per_subject` nor held messages.
+    order: Option<Box<SubjectOrder>>,
+    state: IndexState,
+}
+
+impl SubjectIndex {
+    pub(super) fn new() -> SubjectIndex {
+        SubjectIndex { order: None, state: IndexState::Current }
     }
 
-    /// The index that the driver should build, if any.
-    pub fn take_indexing(&mut self) -> Option<Indexing> {
-        if self.index_state != IndexState::Wanted {
+    pub(super) fn state(&self) -> IndexState {
+        self.state
+    }
+
+    pub(super) fn order(&self) -> Option<&SubjectOrder> {
+        self.order.as_deref()
+    }
+
+    pub(super) fn order_mut(&mut self) -> Option<&mut SubjectOrder> {
+        self.order.as_deref_mut()
+    }
+
+    /// Whether the consumer has an index, or is waiting for an index to be built.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.order.is_some() || self.state != IndexState::Current
+    }
+
+    /// Drops the index if the consumer certainly needs no index, and otherwise requests a rebuild.
+    /// Returns whether a rebuild was requested.
+    pub(super) fn invalidate(&mut self, config: &ConsumerConfig, pending: &PendingMap) -> bool {
+        let is_few = pending.len() <= MAX_CHECKED_PER_TURN;
+        if is_few && config.max_ack_pending_per_subject().is_none() && !has_held(pending) {
+            *self = SubjectIndex::new();
+            return false;
+        }
+        self.request_build();
+        true
+    }
+
+    pub(super) fn request_build(&mut self) {
+        self.state = IndexState::Wanted;
+    }
+
+    /// Starts the requested rebuild, if there is a request.
+    pub(super) fn start_build(
+        &mut self,
+        config: &ConsumerConfig,
+        pending: &PendingMap,
+        random: &mut Random,
+    ) -> Option<Indexing> {
+        if self.state != IndexState::Wanted {
             return None;
         }
-        self.index_state = IndexState::Building;
-        let [a, b, c, d] = [(); 4].map(|()| self.random.below(u64::MAX));
+        self.state = IndexState::Building;
+        let [a, b, c, d] = [(); 4].map(|()| random.below(u64::MAX));
         let order = SubjectOrder {
-            limit: self.config().max_ack_pending_per_subject(),
-            max_held: usize::try_from(self.config().max_held_messages()).unwrap_or(usize::MAX),
+            limit: config.max_ack_pending_per_subject(),
+            max_held: usize::try_from(config.max_held_messages()).unwrap_or(usize::MAX),
             hasher: RandomState::with_seeds(a, b, c, d),
             keys: PagedMap::default(),
             taken: PagedMap::default(),
             blocked: PagedMap::default(),
             released: PagedMap::default(),
         };
-        Some(Indexing { order, pending: self.progress.pending.clone() })
+        Some(Indexing { order, pending: pending.clone() })
     }
 
-    /// Applies the result of [`Indexing::run`], unless the consumer now needs a different index.
-    pub fn take_index(&mut self, built: Index) {
-        if self.index_state != IndexState::Building {
-            return;
+    /// Adopts a built index, unless a newer rebuild has been requested since.
+    pub(super) fn end_build(&mut self, built: Index) -> StoreResult<()> {
+        if self.state != IndexState::Building {
+            return Ok(());
         }
-        match built.0 {
-            Ok(order) => {
-                self.index_state = IndexState::Current;
-                self.subject_order = order;
-            }
-            Err(error) => {
-                self.index_state = IndexState::Failed;
-                self.reading = Reading::Failed;
-                let label = self.label();
-                self.warn(format!(
-                    "JetStream consumer '{label}' could not read its pending messages: {error}"
-                ));
-            }
-        }
+        self.state = if built.0.is_ok() { IndexState::Current } else { IndexState::Failed };
+        self.order = built.0?;
+        Ok(())
     }
 
     /// Returns the number of pending messages that no client has received yet.
     pub(super) fn num_held(&self) -> usize {
-        self.subject_order.as_ref().map_or(0, |order| order.held())
+        self.order.as_ref().map_or(0, |order| order.held())
     }
 
     /// Whether a message is pending although no client has got it yet.
-    pub(super) fn is_held(&self, sequence: StreamSequence) -> bool {
-        let pending = || self.progress.pending.get(&sequence);
-        let may_hold = self.subject_order.is_some() || self.index_state != IndexState::Current;
-        may_hold && pending().is_some_and(|p| p.timestamp == NEVER_DELIVERED)
+    pub(super) fn is_held(&self, sequence: StreamSequence, progress: &Progress) -> bool {
+        self.is_in_use()
+            && progress.pending().get(&sequence).is_some_and(|p| p.timestamp == NEVER_DELIVERED)
     }
 
-    /// Frees the slot of a message that is not pending any more.
-    pub(super) fn free_subject(&mut self, sequence: StreamSequence) {
-        let Some(order) = &mut self.subject_order else { return };
+    /// Frees the slot of a message that is no longer pending. Returns whether the consumer may now
+    /// have something to deliver.
+    pub(super) fn remove(&mut self, sequence: StreamSequence) -> bool {
+        let Some(order) = &mut self.order else { return false };
         let was_full = !order.can_hold_more();
         order.remove(sequence);
-        self.ready |= was_full || order.next_released().is_some();
+        let may_deliver = was_full || order.next_released().is_some();
         if order.limit.is_none() && order.held() == 0 {
-            self.subject_order = None;
+            self.order = None;
+        }
+        may_deliver
+    }
+
+    /// Panics if an invariant is broken.
+    pub(super) fn check_invariants(&self, progress: &Progress) {
+        if let Some(order) = &self.order
+            && self.state == IndexState::Current
+        {
+            assert_eq!(order.keys.len(), progress.pending().len());
         }
     }
 }

@@ -55,8 +55,8 @@ impl Consumer {
             _ => MAX_LISTED,
         };
         let from = StreamSequence::new(request.seq);
-        let pending = self.progress.pending.range(from..).map(|(sequence, _)| *sequence);
-        let redelivered = self.progress.redelivered.range(from..).map(|(sequence, _)| *sequence);
+        let pending = self.progress.pending().range(from..).map(|(sequence, _)| *sequence);
+        let redelivered = self.progress.redelivered().range(from..).map(|(sequence, _)| *sequence);
         let lowest: BTreeSet<_> =
             pending.take(limit + 1).chain(redelivered.take(limit + 1)).collect();
 
@@ -66,7 +66,7 @@ impl Consumer {
     }
 
     fn unacked_message(&self, seq: StreamSequence) -> UnackedMessage {
-        let pending = self.progress.pending.get(&seq);
+        let pending = self.progress.pending().get(&seq);
         let count = self.progress.next_count(seq).saturating_sub(1);
         let (state, deliveries) = match pending {
             None => (UnackedState::Exhausted, None),
@@ -77,7 +77,7 @@ impl Consumer {
 
         // The consumer does not keep the consumer sequence of an exhausted message.
         let consumer_sequence = pending.map_or(0, |it| it.sequence.get());
-        let prefix = self.names.ack_prefix();
+        let prefix = self.outbox.names().ack_prefix();
         let count = deliveries.unwrap_or_else(|| self.progress.redeliveries(seq));
         let ack_subject = format!("{prefix}{count}.{seq}.{consumer_sequence}.0.0");
         UnackedMessage { seq, state, deliveries, ack_subject }

@@ -14,7 +14,7 @@ use jetstream_api::message::{Incoming, Outgoing};
 use std::time::Duration;
 
 const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
-const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
+pub(super) const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
 /// The header block of the status for a request that no subscriber has received.
 pub const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
 

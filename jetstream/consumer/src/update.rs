@@ -1,9 +1,8 @@
 //! Changing a consumer that exists.
 
 use super::advisory::Event;
-use super::{Consumer, ConsumerEffect, Mode, Turn};
-use crate::store::run::filter_digest;
-use bytes::Bytes;
+use super::inactivity::InactivityTimer;
+use super::{Consumer, ConsumerEffect, Turn};
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
 use jetstream_api::consumer::config::update;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -11,7 +10,7 @@ use jetstream_api::level;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::DateTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -103,13 +102,15 @@ impl Consumer {
         earlier: Option<StreamSequence>,
     ) -> StoreResult<()> {
         let old = self.config().clone();
-        self.store.update_config(config)?;
+        self.recorder.store_mut().update_config(config)?;
         let new = self.config().clone();
-        self.update_committed_config(&new)?;
-        self.filter_digest = filter_digest(&new);
-        self.end_run_of_other_filters();
-        if old.priority_policy != new.priority_policy {
-            self.priority_policy_changed(turn.now);
+        self.replication.update_config(&new)?;
+        self.recorder.follow_filters();
+        if old.priority_policy != new.priority_policy
+            && let Some((pull, mut cx)) = self.pull_with_context()
+        {
+            pull.priority_policy_changed(turn.now, &mut cx);
+            self.readiness.wake_if(!self.is_asleep());
         }
         if self.is_asleep() {
             self.filter = SubjectFilter::any(new.filters());
@@ -117,11 +118,14 @@ impl Consumer {
         }
 
         let now = turn.now;
-        if old.deliver_subject != new.deliver_subject {
-            self.change_deliver_subject(&new.deliver_subject, now);
+        if old.deliver_subject != new.deliver_subject
+            && let Some(push) = self.mode.push_mut()
+        {
+            push.set_subject(&new.deliver_subject);
+            self.expire_all_pending(now);
         }
         if old.max_ack_pending != new.max_ack_pending {
-            self.ready = true;
+            self.readiness.wake();
         }
         let order = |config: &ConsumerConfig| {
             (config.max_ack_pending_per_subject(), config.max_held_messages())
@@ -132,21 +136,25 @@ impl Consumer {
         self.configure_dead_letters(turn);
 
         let changes_wait = old.ack_wait != new.ack_wait || old.backoff != new.backoff;
-        if changes_wait && !self.progress.pending.is_empty() {
-            self.pending_deadline = Some(now.saturating_add(CHANGED_WAIT_DELAY));
+        if changes_wait && !self.progress.pending().is_empty() {
+            self.ack_timer.set(now.saturating_add(CHANGED_WAIT_DELAY));
         }
         if old.rate_limit_bps != new.rate_limit_bps {
-            self.set_rate_limit(turn);
+            self.pacer.set_rate_limit(self.recorder.config(), self.outbox.context(), turn);
         }
         if old.inactive_threshold != new.inactive_threshold {
-            self.set_inactive_threshold();
+            self.inactivity = InactivityTimer::for_consumer(
+                self.recorder.store_mut(),
+                self.retention,
+                &mut self.random,
+            );
             if !self.is_active() {
                 self.restart_inactivity(now);
             }
         }
-        if pause_of(&old) != pause_of(&new) {
-            self.apply_pause(now);
-            self.advise(Event::pause(&new, now), now);
+        if old.pause_end() != new.pause_end() {
+            self.readiness.wake_if(self.pause.apply(self.recorder.config(), now));
+            self.outbox.advise(Event::pause(&new, now), now);
         }
 
         let filters = |config: &ConsumerConfig| -> BTreeSet<String> {
@@ -164,29 +172,17 @@ impl Consumer {
         if changes_filters {
             if self.retention == RetentionPolicy::Interest {
                 // A reset beyond the stream's end has released nothing below the floor.
-                let (floor, state) = (self.progress.floor.stream, turn.store.fast_state());
+                let (floor, state) = (self.progress.floor().stream, turn.store.fast_state());
                 let from = if floor > state.last_seq {
                     state.first_seq
                 } else {
                     self.first_retained().min(floor).max(state.first_seq)
                 };
-                self.effect(ConsumerEffect::InterestChanged { from });
+                self.outbox.push(ConsumerEffect::InterestChanged { from });
             }
             self.recount(turn);
-            self.ready = true;
+            self.readiness.wake();
         }
         Ok(())
     }
-
-    /// Switches the deliver subject, and redelivers the pending messages to the new one.
-    fn change_deliver_subject(&mut self, subject: &str, now: Timestamp) {
-        if let Mode::Push(push) = &mut self.mode {
-            push.subject = Bytes::copy_from_slice(subject.as_bytes());
-            self.expire_all_pending(now);
-        }
-    }
-}
-
-pub(super) fn pause_of(config: &ConsumerConfig) -> Timestamp {
-    config.pause_until.map(|until| until.to_timestamp()).unwrap_or_default()
 }

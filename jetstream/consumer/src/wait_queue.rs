@@ -6,10 +6,12 @@
 //! account's working memory.
 
 use super::imported_inbox::ImportedInbox;
-use super::priority::PIN_ID_LEN;
+use super::outbox::Outbox;
+use super::pinning::PIN_ID_LEN;
 use super::{OpenPull, ReplyInterest};
 use bytes::Bytes;
 use jetstream_api::consumer::pull_request::PriorityRequest;
+use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::PullTag;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
@@ -134,6 +136,17 @@ pub(super) struct Served {
     pub(super) remaining: i64,
     /// The number of bytes still wanted. It is also 0 if the request has no byte limit.
     pub(super) bytes: i64,
+}
+
+impl Served {
+    /// Sends `409 Batch Completed` if the request has received its last message and still has bytes
+    /// left.
+    pub(super) fn send_completion(self, outbox: &mut Outbox) {
+        if self.remaining <= 0 && self.bytes > 0 {
+            let header = status_with_counts("409 Batch Completed", self.remaining, self.bytes);
+            outbox.send_status(self.reply, header);
+        }
+    }
 }
 
 /// The error for a full queue.

@@ -1,7 +1,7 @@
 //! Updating and resetting a consumer, and changes of its stream.
 
 use super::*;
-use jetstream_api::config::DeliverPolicy;
+use jetstream_api::config::{DeliverPolicy, PriorityPolicy};
 use jetstream_store::PurgeRequest;
 use jetstream_store::filter::SubjectFilter;
 
@@ -403,7 +403,7 @@ fn consumer_behind_the_streams_first_message_continues_at_that_message() {
     assert_eq!(info.num_ack_pending, 0);
     // The delivered position is unchanged.
     assert_eq!(info.delivered.sequence.stream.get(), 10);
-    assert_eq!(fixture.consumer.progress.next_stream.get(), 1_000_000);
+    assert_eq!(fixture.consumer.progress.next_stream().get(), 1_000_000);
     fixture.take_got();
     fixture.publish_many(1);
     assert_eq!(fixture.take_sequences(), [1_000_000]);

@@ -385,9 +385,9 @@ fn idle_consumer_is_small_and_has_no_work() {
     for sequence in 1..=100 {
         fixture.ack(sequence);
     }
-    assert_eq!(fixture.consumer.effects.capacity(), 0);
+    assert_eq!(fixture.consumer.outbox.capacity(), 0);
     let Mode::Pull(pull) = &fixture.consumer.mode else { panic!("a pull consumer") };
-    assert!(pull.waiting.is_empty());
+    assert!(pull.waiting().is_empty());
 }
 
 #[test]
@@ -549,9 +549,9 @@ fn consumer_that_has_caught_up_goes_straight_to_the_next_match() {
         fixture.publish("b", "");
     }
     fixture.publish("a", "");
-    assert_eq!(fixture.consumer.progress.next_stream.get(), 102);
+    assert_eq!(fixture.consumer.progress.next_stream().get(), 102);
     fixture.publish("a", "");
-    assert_eq!(fixture.consumer.progress.next_stream.get(), 102);
+    assert_eq!(fixture.consumer.progress.next_stream().get(), 102);
     fixture.deliver();
     assert_eq!(fixture.take_sequences(), [1, 102, 103]);
     // With another filter, the skipped message is delivered.

@@ -20,7 +20,7 @@ mod subject_order;
 use super::advisory::{Advisory, Event};
 use super::*;
 use crate::store::codec;
-use jetstream_api::config::{AckPolicy, StorageType};
+use jetstream_api::config::{AckPolicy, StorageType, StreamConfig};
 use jetstream_api::consumer::config::{ConsumerLimits, defaults, validate};
 use jetstream_api::consumer::subjects::{self, AckFormat};
 use jetstream_api::types::MessageTtl;

@@ -176,7 +176,7 @@ impl Model {
     fn settle(&mut self, sequence: u64, payload: &str) {
         let state = self.fixture.consumer.store().state().expect("open");
         let is_late = state.pending.keys().all(|pending| pending.get() > sequence)
-            && !self.fixture.consumer.progress.floor.consumer.is_zero();
+            && !self.fixture.consumer.progress.floor().consumer.is_zero();
         if self.takes_all && !is_late && !state.pending.contains_key(&sequence.into()) {
             // The message was given up, so the consumer sequence for its acknowledgement is no
             // longer known.

@@ -431,8 +431,8 @@ fn floor_moves_past_given_up_messages_while_others_are_pending() {
     fixture.pull("r", "1");
     assert_eq!(fixture.take_sequences(), [4]);
     let progress = &fixture.consumer.progress;
-    assert_eq!((progress.pending.len(), progress.redelivered.len()), (1, 3));
-    assert_eq!(progress.floor.stream.get(), 3);
+    assert_eq!((progress.pending().len(), progress.redelivered().len()), (1, 3));
+    assert_eq!(progress.floor().stream.get(), 3);
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn last_per_subject_starts_normally_if_the_stream_keeps_one_message_per_subject(
         config.filter_subject = ">".to_owned();
     };
     let mut fixture = Fixture::on(store, push(per_subject));
-    assert!(fixture.consumer.skip_list.is_none());
+    assert!(fixture.consumer.skip_list.get().is_none());
     assert_eq!(fixture.info().num_pending, 2);
     fixture.deliver();
     assert_eq!(fixture.take_sequences(), [2, 3]);

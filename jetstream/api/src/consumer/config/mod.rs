@@ -8,6 +8,7 @@ pub mod admission;
 pub mod defaults;
 pub mod extensions;
 pub mod request;
+mod settings;
 pub mod update;
 pub mod validate;
 

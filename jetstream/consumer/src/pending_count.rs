@@ -1,0 +1,119 @@
+//! The number of messages that a consumer has not delivered yet, which the API calls `num_pending`.
+
+use super::Turn;
+use super::num_pending::Counted;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Pending;
+use jetstream_store::error::StoreResult;
+
+/// The number of messages that a consumer has not delivered yet.
+///
+/// Invariant: a stored message counts once, by a full count or by [`NumPending::stored`].
+#[derive(Default)]
+pub(super) struct NumPending {
+    /// May be negative while the count is out of date.
+    count: i64,
+    /// The last sequence included in the last full count.
+    counted_through: StreamSequence,
+    /// The stream's first sequence at the last full count, if that is known. The consumer may hear
+    /// of the removal of an earlier message only afterwards.
+    counted_from: StreamSequence,
+    /// A count computed in advance for the update or reset that is running.
+    prepared: Option<Box<Counted>>,
+    /// The driver must recount the messages in a job, because counting is too slow for a turn.
+    is_stale: bool,
+}
+
+impl NumPending {
+    pub(super) fn get(&self) -> u64 {
+        u64::try_from(self.count).unwrap_or(0)
+    }
+
+    /// Counts a matching message, unless the last full count has included it.
+    pub(super) fn stored(&mut self, sequence: StreamSequence) {
+        self.count += i64::from(sequence > self.counted_through);
+    }
+
+    /// Discounts a removed message, unless the last full count has left the message out.
+    pub(super) fn removed(&mut self, sequence: StreamSequence) {
+        self.count -= i64::from(sequence >= self.counted_from);
+    }
+
+    /// Records that a message was delivered or removed.
+    pub(super) fn decrement(&mut self) {
+        self.count -= 1;
+    }
+
+    pub(super) fn set(&mut self, count: u64) {
+        self.count = i64::try_from(count).unwrap_or(i64::MAX);
+    }
+
+    /// Resets the count to zero, because the consumer is past `last`, the stream's last message.
+    pub(super) fn reached_end(&mut self, last: StreamSequence) {
+        if self.count != 0 {
+            self.count = 0;
+            self.counted_through = last;
+        }
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    pub(super) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Applies the result of a full count. After an error, the previous count is kept.
+    pub(super) fn counted(&mut self, result: StoreResult<Pending>) -> StoreResult<()> {
+        self.is_stale = false;
+        let pending = result?;
+        self.set(pending.total);
+        self.counted_through = pending.valid_through;
+        self.counted_from = StreamSequence::ZERO;
+        Ok(())
+    }
+
+    /// Records the stream's first sequence at the time of the last full count.
+    pub(super) fn set_counted_from(&mut self, first: StreamSequence) {
+        self.counted_from = first;
+    }
+
+    pub(super) fn prepared(&self) -> Option<&Counted> {
+        self.prepared.as_deref()
+    }
+
+    pub(super) fn set_prepared(&mut self, counted: Option<Counted>) {
+        self.prepared = counted.map(Box::new);
+    }
+
+    /// Caps the count at the number of messages that the stream can have from `next` on.
+    pub(super) fn cap(&mut self, next: StreamSequence, turn: &Turn<'_>) {
+        let state = turn.store.fast_state();
+
+        if next > state.last_seq {
+            self.set(0);
+        } else if self.get() > 0 {
+            let ahead = state.last_seq.get().saturating_sub(next.get()).saturating_add(1);
+            self.set(self.get().min(state.messages).min(ahead));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_counts_once_and_the_end_of_the_stream_corrects_a_wrong_count() {
+        let mut pending =
+            NumPending { count: 2, counted_through: 5.into(), ..NumPending::default() };
+        (4..=6).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 3);
+        (0..4).for_each(|_| pending.decrement());
+        assert_eq!(pending.get(), 0);
+        pending.reached_end(7.into());
+        (7..=8).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 1);
+    }
+}

@@ -1,0 +1,401 @@
+//! The state of a pull consumer: the waiting requests, and the choice of the request that receives
+//! the next message.
+
+use super::absent_pulls::AbsentPulls;
+use super::delivery::Stall;
+use super::outbox::Outbox;
+use super::pinning::Pinning;
+use super::replication::Replication;
+use super::wait_queue::{Full, Served, WaitingQueue, WaitingRequest};
+use super::{ConsumerEffect, OpenPull, ReplyInterest, Turn, Unserved};
+use jetstream_api::config::{ConsumerConfig, PriorityPolicy};
+use jetstream_api::consumer::pull_status::status_with_counts;
+use jetstream_api::consumer::pull_tag::{PullTag, tagged};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// The shortest interval between searches of a full queue for expired requests.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Each expiry or heartbeat scans all waiting requests, so the next scan is delayed by this much
+/// for each request. The total is 10 ms at the default `max_waiting`.
+const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
+
+/// Up to this many waiting requests, the default `max_waiting`, are scanned on every request of a
+/// client.
+const MAX_ALWAYS_CHECKED: usize = 512;
+/// The parts of a consumer that the selection of a request and pinning need.
+pub(super) struct PullContext<'a> {
+    pub(super) config: &'a ConsumerConfig,
+    /// The source of pin ids.
+    pub(super) random: &'a mut Random,
+    /// Holds the pin that the previous leader has granted.
+    pub(super) replication: &'a mut Replication,
+    pub(super) outbox: &'a mut Outbox,
+}
+
+/// The counts that the `overflow` policy compares with the minimums of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog {
+    /// The messages that are still to be delivered, including the next message.
+    pending: i64,
+    ack_pending: i64,
+}
+
+impl Backlog {
+    pub(super) fn new(pending: u64, ack_pending: usize) -> Backlog {
+        Backlog {
+            pending: i64::try_from(pending).unwrap_or(i64::MAX),
+            ack_pending: i64::try_from(ack_pending).unwrap_or(i64::MAX),
+        }
+    }
+}
+
+/// The request that is selected to receive a message.
+pub(super) struct SelectedRequest {
+    /// Where the message goes, and what is left of the request.
+    pub(super) served: Served,
+    /// The pin id to send with the message: empty if no client is pinned, `None` without the
+    /// pinned-client policy.
+    pub(super) pin_id: Option<String>,
+}
+
+/// The decision about the request at the front of the queue.
+enum Verdict {
+    Serve,
+    /// The request stays at the front until its receiver has room.
+    Wait,
+    /// The request waits for another message.
+    Rotate,
+    /// The request ends with this status and its remaining counts. There is no status if its reply
+    /// subject lacks interest.
+    End(Option<&'static str>),
+}
+
+/// The state that only a pull consumer has.
+pub(super) struct PullState {
+    waiting: WaitingQueue,
+    absent: AbsentPulls,
+    pinning: Pinning,
+    /// When a client last used the consumer.
+    last_used: Timestamp,
+    /// When the waiting requests were last checked for expiry.
+    last_checked: Timestamp,
+}
+
+impl PullState {
+    pub(super) fn new(config: &ConsumerConfig, now: Timestamp) -> PullState {
+        let max = usize::try_from(config.max_waiting).unwrap_or(0);
+        let ranked = config.priority_policy == PriorityPolicy::Prioritized;
+        PullState {
+            waiting: WaitingQueue::new(max, ranked),
+            absent: AbsentPulls::default(),
+            pinning: Pinning::default(),
+            last_used: now,
+            last_checked: now,
+        }
+    }
+
+    pub(super) fn waiting(&self) -> &WaitingQueue {
+        &self.waiting
+    }
+
+    pub(super) fn pinning(&self) -> &Pinning {
+        &self.pinning
+    }
+
+    pub(super) fn pinning_mut(&mut self) -> &mut Pinning {
+        &mut self.pinning
+    }
+
+    pub(super) fn last_used(&self) -> Timestamp {
+        self.last_used
+    }
+
+    pub(super) fn record_use(&mut self, now: Timestamp) {
+        self.last_used = now;
+    }
+
+    /// Returns the memory size of the waiting and the absent requests.
+    pub(super) fn bytes(&self) -> u64 {
+        self.waiting.bytes() + self.absent.bytes()
+    }
+
+    /// Returns the waiting and the absent requests, merged by reply subject.
+    pub(super) fn open_pulls(&self) -> Vec<OpenPull> {
+        OpenPull::merge(self.waiting.open_pulls().chain(self.absent.open_pulls()).collect())
+    }
+
+    /// Queues a request, and records the use of the consumer.
+    pub(super) fn add(&mut self, request: WaitingRequest, now: Timestamp) -> Result<(), Full> {
+        self.waiting.add(request)?;
+        self.last_used = now;
+        Ok(())
+    }
+
+    /// Drops the requests that a request with `tag` replaces.
+    pub(super) fn remove_replaced(&mut self, tag: PullTag) {
+        self.waiting.remove_replaced(tag);
+        self.absent.remove_replaced(tag);
+    }
+
+    /// Whether so many requests wait that the rate of scans is limited.
+    pub(super) fn has_many_requests(&self) -> bool {
+        self.waiting.len() > MAX_ALWAYS_CHECKED
+    }
+
+    /// Whether enough time has passed since the last scan to search a full queue for expired
+    /// requests.
+    pub(super) fn may_make_room(&self, now: Timestamp) -> bool {
+        now.saturating_since(self.last_checked) > MIN_CHECK_INTERVAL
+    }
+
+    /// Returns when [`PullState::check_absent`] is due.
+    pub(super) fn next_absent_check(&self) -> Option<Timestamp> {
+        self.absent.deadline()
+    }
+
+    /// See [`AbsentPulls::check`].
+    pub(super) fn check_absent(&mut self, turn: &Turn<'_>) -> bool {
+        self.absent.check(&mut self.waiting, turn)
+    }
+
+    /// When to look for expired requests and due heartbeats.
+    pub(super) fn next_check(&self) -> Option<Timestamp> {
+        let due = self.waiting.deadline()?;
+        Some(due.max(self.earliest_check()))
+    }
+
+    fn earliest_check(&self) -> Timestamp {
+        let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)
+    }
+
+    /// Whether a client's request may cause a visit of all waiting requests now.
+    pub(super) fn may_check(&self, now: Timestamp) -> bool {
+        self.waiting.len() <= MAX_ALWAYS_CHECKED || self.earliest_check() <= now
+    }
+
+    /// Ends requests that have expired or lost interest, and sends the `heartbeat` header where a
+    /// heartbeat is due. `at_end` means that there is nothing to deliver, so `no_wait` requests end
+    /// too. Returns how many messages the remaining requests want.
+    pub(super) fn check_waiting(
+        &mut self,
+        interest: &dyn ReplyInterest,
+        now: Timestamp,
+        at_end: bool,
+        heartbeat: &str,
+        outbox: &mut Outbox,
+    ) -> i64 {
+        self.last_checked = now;
+
+        let mut send = |request: &WaitingRequest, header: String| {
+            outbox.send_status(request.reply.clone(), header);
+        };
+
+        let mut absent = Vec::new();
+        self.waiting.retain(|request| {
+            if let Some(inbox) = &mut request.inbox {
+                inbox.look_up(interest, now.saturating_since(request.received));
+            }
+            let has_interest = request.has_interest(interest);
+            if !has_interest && request.may_outlive_connection() {
+                absent.push(request.clone());
+                return false;
+            }
+            if request.has_expired(now) {
+                send(request, ended(request, "408 Request Timeout"));
+                return false;
+            }
+            if at_end && request.no_wait && (request.expires.is_none() || request.delivered > 0) {
+                send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
+                return false;
+            }
+            if !has_interest {
+                return false;
+            }
+            if let Some(due) = request.next_heartbeat
+                && due <= now
+            {
+                send(request, heartbeat.to_owned());
+                request.next_heartbeat = Some(now.saturating_add(request.heartbeat));
+            }
+            true
+        });
+        absent.into_iter().for_each(|request| self.absent.set_aside(request, now));
+        self.waiting.wanted()
+    }
+
+    /// Drops the requests with this reply subject, which reaches nobody.
+    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
+        // Keep the requests only if their client is absent. For a subscriber that may not receive
+        // the message, delivery would be retried endlessly.
+        let is_absent = !turn.interest.has_interest(reply);
+        let mut absent = Vec::new();
+        self.waiting.retain(|request| {
+            if is_absent && request.reply == reply {
+                absent.push(request.clone());
+            }
+            request.reply != reply
+        });
+        absent.into_iter().for_each(|request| self.absent.set_aside(request, turn.now));
+    }
+
+    /// Passes all requests on to the driver, which has them repeated for the next leader.
+    pub(super) fn interrupt(&mut self, now: Timestamp, outbox: &mut Outbox) {
+        let (requests, pin_fields) = (self.open_pulls(), self.pinning.header_fields(now));
+        self.waiting.retain(|_| false);
+        self.absent = AbsentPulls::default();
+        for request in requests {
+            let request = Unserved::interrupted_pull(request, &pin_fields);
+            outbox.push(ConsumerEffect::PassOn(Box::new(request)));
+        }
+    }
+
+    /// Ends all waiting requests with the status that `header` returns.
+    pub(super) fn end_all(
+        &mut self,
+        header: impl Fn(&WaitingRequest) -> String,
+        outbox: &mut Outbox,
+    ) {
+        for request in self.waiting.drain() {
+            let header = header(&request);
+            outbox.send_status(request.reply, header);
+        }
+    }
+
+    /// Picks the request for the next message of `size` bytes, ending requests that cannot be
+    /// served.
+    pub(super) fn select_request(
+        &mut self,
+        turn: &Turn<'_>,
+        size: usize,
+        backlog: Backlog,
+        cx: &mut PullContext<'_>,
+    ) -> Result<SelectedRequest, Stall> {
+        let size = i64::try_from(size).unwrap_or(i64::MAX);
+        let mut rotated = 0;
+        loop {
+            match self.validate_front(turn, size, backlog, cx).ok_or(Stall::Idle)? {
+                Verdict::Serve => {
+                    return self.serve_front(size, turn.now, cx.config).ok_or(Stall::Idle);
+                }
+                Verdict::Wait => return Err(Stall::BackedUp),
+                Verdict::Rotate => {
+                    self.waiting.rotate();
+                    rotated += 1;
+                    if rotated >= self.waiting.len() {
+                        return Err(Stall::Idle);
+                    }
+                }
+                Verdict::End(status) => {
+                    let request = self.waiting.remove_front().ok_or(Stall::Idle)?;
+                    match status {
+                        Some(status) => {
+                            cx.outbox.send_status(request.reply.clone(), ended(&request, status))
+                        }
+                        None => self.absent.set_aside(request, turn.now),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Decides what to do with the request at the front. Returns `None` if the queue is empty.
+    fn validate_front(
+        &mut self,
+        turn: &Turn<'_>,
+        size: i64,
+        backlog: Backlog,
+        cx: &mut PullContext<'_>,
+    ) -> Option<Verdict> {
+        let now = turn.now;
+        let policy = cx.config.priority_policy;
+
+        let request = self.waiting.front()?;
+        if request.has_expired(now) {
+            return Some(Verdict::End(Some("408 Request Timeout")));
+        }
+
+        let mut pins_it = false;
+        if policy == PriorityPolicy::PinnedClient || self.pinning.pinned_id().is_some() {
+            let id = request.pin_id();
+            match self.pinning.pinned_id() {
+                None if id.is_empty() => pins_it = true,
+                Some(pinned) if id == pinned => {}
+                Some(_) if id.is_empty() => return Some(Verdict::Rotate),
+                // The id of an expired pin.
+                _ => return Some(Verdict::End(Some("423 Nats-Wrong-Pin-Id"))),
+            }
+        }
+
+        if policy == PriorityPolicy::Overflow
+            && let Some(group) = &request.priority
+        {
+            let is_limited = group.min_pending > 0 || group.min_ack_pending > 0;
+            let overflows = (group.min_pending > 0 && group.min_pending <= backlog.pending)
+                || (group.min_ack_pending > 0 && group.min_ack_pending <= backlog.ack_pending);
+            if is_limited && !overflows {
+                return Some(Verdict::Rotate);
+            }
+        }
+
+        if request.bytes > 0 && size > request.bytes {
+            // A client that was about to be pinned stays unpinned, because it cannot take the
+            // message.
+            return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
+        }
+        if !request.has_interest(turn.interest) {
+            return Some(Verdict::End(None));
+        }
+        // A single request needs no check here, because each turn checks the front request at its
+        // start.
+        if self.waiting.len() > 1 && turn.interest.is_backed_up(&request.reply) {
+            return Some(Verdict::Wait);
+        }
+
+        if pins_it {
+            let request = self.waiting.front_mut().and_then(|front| front.priority.as_deref_mut());
+            self.pinning.pin(request, now, cx);
+        }
+        Some(Verdict::Serve)
+    }
+
+    /// Gives the front request its message.
+    fn serve_front(
+        &mut self,
+        size: i64,
+        now: Timestamp,
+        config: &ConsumerConfig,
+    ) -> Option<SelectedRequest> {
+        let pins = config.priority_policy == PriorityPolicy::PinnedClient;
+        let pin_id = pins.then(|| self.pinning.id().to_owned());
+        let served = self.waiting.serve_front(size, now)?;
+        Some(SelectedRequest { served, pin_id })
+    }
+
+    /// Applies a changed priority policy to the waiting requests, and ends the pin.
+    pub(super) fn priority_policy_changed(&mut self, now: Timestamp, cx: &mut PullContext<'_>) {
+        self.waiting.set_ranked(cx.config.priority_policy == PriorityPolicy::Prioritized);
+        self.pinning.end_with_policy(now, cx);
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        self.waiting.clock_stepped(step);
+        step.shift([&mut self.last_used, &mut self.last_checked]);
+        self.absent.clock_stepped(step);
+        self.pinning.clock_stepped(step);
+    }
+
+    /// Panics if an invariant is broken.
+    pub(super) fn check_invariants(&self) {
+        self.waiting.check_invariants();
+    }
+}
+
+/// The header that tells how a request ended.
+pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
+    tagged(status_with_counts(reason, request.remaining, request.bytes), request.tag)
+}
