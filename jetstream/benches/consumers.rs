@@ -7,7 +7,7 @@ use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
 use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_consumer::{
-    AlwaysInterested, Budget, Consumer, ConsumerEffect, FilterIndex, NewConsumer, Turn,
+    Budget, Consumer, ConsumerEffect, FilterIndex, NewConsumer, Turn, UniversalInterest,
 };
 use jetstream_store::lease::StoreRef;
 use jetstream_store::memory::MemoryStore;
@@ -90,7 +90,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
     };
     let mut turn = Turn {
         store: StoreRef::Free(store),
-        interest: &AlwaysInterested,
+        interest: &UniversalInterest,
         visible: VISIBLE,
         now: NOW,
     };
@@ -103,7 +103,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
 fn drain(store: &mut MemoryStore, consumer: &mut Consumer, acknowledges: bool) -> usize {
     let mut turn = Turn {
         store: StoreRef::Free(store),
-        interest: &AlwaysInterested,
+        interest: &UniversalInterest,
         visible: VISIBLE,
         now: NOW,
     };
@@ -258,7 +258,7 @@ fn many_consumers(criterion: &mut Criterion) {
                     consumer.stored(sequence.into(), subject.as_bytes());
                     let mut turn = Turn {
                         store: StoreRef::Free(&mut store),
-                        interest: &AlwaysInterested,
+                        interest: &UniversalInterest,
                         visible: VISIBLE,
                         now: NOW,
                     };

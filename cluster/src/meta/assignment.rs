@@ -155,6 +155,7 @@ impl<T: Config> Proposed<T> {
             Err(error) => {
                 let config = decode::<T>(json, T::SHAPE, false)
                     .unwrap_or_else(|_| Self::readable_fields(json));
+                let error = error.to_string();
                 let error = error.strip_prefix("json: ").unwrap_or(&error);
                 (config, Some(format!("unsupported - config error: {error}")))
             }

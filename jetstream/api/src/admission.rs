@@ -1,14 +1,15 @@
 //! The rules for which messages the server's privileged receivers accept.
 //!
 //! Permissions apply only to the subjects on which clients and leafnodes publish. The server also
-//! sends to subjects that users merely name, such as reply subjects, and imports rename subjects. So
-//! a subject does not show whose rights a message has. Instead, every message carries its [`Cause`]
-//! and its [`Via`], every subscription of the server is a [`Receiver`], and
-//! [`Receiver::admits`] decides. SECURITY.md states the resulting guarantees.
+//! sends to subjects that users merely name, such as reply subjects, and imports rename subjects.
+//! The subject of a message therefore does not show whose permissions were checked. Instead, every
+//! message carries its [`Cause`] and its [`Via`], every subscription of the server is a
+//! [`Receiver`], and [`Receiver::admits`] decides. SECURITY.md states the resulting guarantees.
 //!
 //! The rules are applied in two places. Each subscription checks the messages that it receives. A
-//! link passes on only whether a message is an answer or a copy, so the sender's server also checks
-//! on behalf of the receivers that it can recognise by subject ([`Receiver::of_subject`]).
+//! link between servers transmits only whether a message is an answer or a copy, and not the full
+//! cause, so the sender's server also checks on behalf of the receivers that it can recognise by
+//! subject ([`Receiver::of_subject`]).
 
 use crate::reserved::{AUTH_CALLOUT, is_api, is_command};
 
@@ -21,8 +22,8 @@ const PEER_INBOXES: [&[u8]; 4] = [b"_R_.", b"$JSC.R.", b"$JSC.KNOWS.", b"$JSC.DR
 pub enum Cause {
     /// A client or leafnode has published the message, and its permissions allow the subject.
     Publish,
-    /// The server responds on a subject that a requester has chosen. This includes the deliveries to
-    /// a pull request, the statuses of consumers and the chunks of a backup.
+    /// The server responds on a subject that a requester has chosen. This includes the deliveries
+    /// to a pull request, the statuses of consumers and the chunks of a backup.
     Answer,
     /// A push consumer delivers to its configured subject.
     Delivery,
@@ -138,8 +139,9 @@ impl Receiver {
         }
     }
 
-    /// Returns whether the receiver reads the subject that a consumer's delivery shows. The other
-    /// receivers act on the subject that permissions and imports have checked, and get no deliveries.
+    /// Returns whether the receiver uses the original subject of a consumer's delivery, which
+    /// differs from the deliver subject. The other receivers act on the subject that permissions
+    /// and imports have checked, and get no deliveries.
     #[inline]
     pub fn reads_shown_subject(self) -> bool {
         use Receiver as R;

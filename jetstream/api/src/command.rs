@@ -4,7 +4,7 @@
 //! requests in the same way. The checks run in the Go server's order, which differs from call to
 //! call.
 
-use super::decode::{Object, decode, is_empty, looks_like_json};
+use super::decode::{DecodeError, Object, decode, is_empty, looks_like_json};
 use super::error::{ApiError, ErrorKind};
 use super::limits::{check_filter, check_list_filter, check_request_size};
 use super::requests::{
@@ -13,7 +13,8 @@ use super::requests::{
     StreamInfoRequest, UnackedRequest, UnpinRequest,
 };
 use super::responses::{
-    ConsumerNames, EmptyBody, List, Page, Paused, Purged, Response, RestoreStarted, StreamNames,
+    ConsumerNames, EmptyBody, List, Page, PauseResponse, PurgeResponse, Response, RestoreStarted,
+    StreamNames,
 };
 use super::subjects::{Call, ConsumerCall, StreamCall};
 use super::{level, shapes};
@@ -48,7 +49,7 @@ pub enum Command {
     StreamInfo(StreamInfoRequest),
     /// Delete a stream.
     DeleteStream,
-    /// Purge a stream. A RAFT entry shows whether the request had a body.
+    /// Purge a stream. `None` means that the request had no body, which the RAFT entry must record.
     PurgeStream(Option<PurgeRequest>),
     /// Get a message.
     GetMessage(GetRequest),
@@ -107,7 +108,7 @@ pub struct Body<'a> {
     bytes: &'a [u8],
     is_strict: bool,
     /// The error with which a strict server would have refused the body.
-    ignored: Option<String>,
+    ignored: Option<DecodeError>,
     /// Describes a metadata key that was probably meant to enable an extension.
     mistaken: Option<String>,
 }
@@ -360,8 +361,8 @@ fn require(holds: bool, error: ErrorKind) -> Result<(), ApiError> {
     if holds { Ok(()) } else { Err(error.into()) }
 }
 
-/// The reply of type `kind` to a call that has failed. Some calls have empty fields beside the
-/// error.
+/// Returns the response of type `kind` for a call that has failed. For some calls, the response has
+/// empty fields in addition to the error.
 pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8> {
     fn with((kind, error): (String, ApiError), body: impl Serialize) -> Vec<u8> {
         Response { kind, error: Some(error), body }.to_json()
@@ -372,15 +373,16 @@ pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8>
         Call::StreamList => with(head, List::<()>::empty("streams")),
         Call::Stream { call, .. } => match call {
             StreamCall::Info => with(head, Page::default()),
-            StreamCall::Purge => with(head, Purged::default()),
+            StreamCall::Purge => with(head, PurgeResponse::default()),
             StreamCall::Restore => with(head, RestoreStarted::default()),
             StreamCall::ConsumerNames => with(head, ConsumerNames::default()),
             StreamCall::ConsumerList => with(head, List::<()>::empty("consumers")),
             _ => with(head, EmptyBody {}),
         },
-        Call::Consumer { call: ConsumerCall::Pause, .. } => {
-            with(head, Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 })
-        }
+        Call::Consumer { call: ConsumerCall::Pause, .. } => with(
+            head,
+            PauseResponse { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 },
+        ),
         _ => with(head, EmptyBody {}),
     }
 }

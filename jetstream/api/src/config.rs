@@ -93,7 +93,7 @@ json_words! {
 json_words! {
     /// How closed message blocks are compressed.
     StoreCompression, |_| "unknown compression algorithm".to_owned(), str::to_owned;
-    /// Not at all.
+    /// No compression.
     #[default]
     None = "none",
     /// With S2.
@@ -149,7 +149,7 @@ json_words! {
 json_words! {
     /// How fast a consumer replays.
     ReplayPolicy, can_not_unmarshal, str::to_owned;
-    /// As fast as it can.
+    /// As fast as possible.
     #[default]
     Instant = "instant",
     /// At the pace at which the messages were stored.
@@ -307,8 +307,8 @@ pub struct StreamSource {
 }
 
 impl StreamSource {
-    /// Returns the API prefix of an origin that may be in another account or domain. Even the
-    /// prefix of this server's own domain counts, because an import can route that prefix to
+    /// Returns the API prefix of an origin that may be in another account or domain. The prefix of
+    /// this server's own domain also counts as foreign, because an import can route that prefix to
     /// another account.
     pub fn foreign_api_prefix(&self) -> Option<&str> {
         let prefix = self.external.as_ref()?.api_prefix.trim_end_matches('.');

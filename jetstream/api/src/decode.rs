@@ -25,7 +25,7 @@ pub enum Shape {
     /// A date and time of RFC 3339.
     Time,
     /// One of a few words.
-    Words(&'static [&'static str], Unknown),
+    Words(&'static [&'static str], UnknownWordError),
     /// An array.
     List(&'static Shape),
     /// An object with arbitrary keys and string values.
@@ -34,16 +34,17 @@ pub enum Shape {
     Counts,
     /// An object.
     Object(&'static Object),
-    /// An object that the Go server holds by pointer, which errors about lists show as a star.
+    /// An object that the Go server holds by pointer. In error texts, the type of a list of such
+    /// objects has a `*`.
     Pointer(&'static Object),
 }
 
 /// The error for a word that is not among the known words.
 #[derive(Clone, Copy)]
-pub enum Unknown {
+pub enum UnknownWordError {
     /// `can not unmarshal "\"x\""`.
     CanNotUnmarshal,
-    /// Like [`Unknown::CanNotUnmarshal`], and known words may be written in any case.
+    /// Like [`UnknownWordError::CanNotUnmarshal`], and known words may be written in any case.
     AnyCase,
     /// This error text.
     Says(&'static str),
@@ -83,25 +84,61 @@ impl Shape {
     }
 }
 
+/// The reason why a request cannot be decoded. The text of the error follows `invalid JSON: ` in
+/// the API error, and has the Go server's wording.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// The text ends in the middle of a JSON value.
+    #[error("unexpected EOF")]
+    UnexpectedEnd,
+    /// The text is not valid JSON. The string describes the error and its offset.
+    #[error("{0}")]
+    Syntax(String),
+    /// The request is a JSON value other than an object.
+    #[error("json: cannot unmarshal {found} into Go value of type server.{object}")]
+    NotAnObject {
+        /// The JSON type of the value.
+        found: &'static str,
+        /// The [`Object::name`] of the request.
+        object: &'static str,
+    },
+    /// The value of a field has the wrong type, or is out of range.
+    #[error("json: cannot unmarshal {found} into Go struct field {field} of type {expected}")]
+    WrongType {
+        /// The JSON type of the value. For a number that is out of range, the digits follow.
+        found: String,
+        /// The name of the object, followed by the path of the field.
+        field: String,
+        /// The Go type of the field.
+        expected: String,
+    },
+    /// The request has a field with this name, which strict decoding does not allow.
+    #[error("json: unknown field {}", quote(.0))]
+    UnknownField(String),
+    /// A value is not valid for its field, for example an unknown policy or a malformed time.
+    #[error("{0}")]
+    InvalidValue(String),
+}
+
 /// Decodes a request. Several concatenated JSON values are applied in order.
 ///
 /// # Errors
-/// The text that follows `invalid JSON: ` in the API error.
+/// Returns the first error in the text. With `strict`, an unknown field is an error too.
 pub fn decode<T: DeserializeOwned>(
     json: &[u8],
     object: &'static Object,
     strict: bool,
-) -> Result<T, String> {
+) -> Result<T, DecodeError> {
     work_counter::count(json.len());
     let mut taken = Map::new();
     let mut at = 0;
     while json.get(at..).is_some_and(|rest| !rest.trim_ascii().is_empty()) {
         let end = check_next(json, at).map_err(|error| {
             if error.is_cut() {
-                return "unexpected EOF".to_owned();
+                return DecodeError::UnexpectedEnd;
             }
             let read = error.read().map(|read| format!(" at offset {read}"));
-            format!("{error}{}", read.unwrap_or_default())
+            DecodeError::Syntax(format!("{error}{}", read.unwrap_or_default()))
         })?;
 
         let mut walk = Walk { strict, first: None, refused: None };
@@ -109,23 +146,20 @@ pub fn decode<T: DeserializeOwned>(
         match reader.peek_type() {
             "null" => {}
             "object" => walk.object(&mut reader, object, "", &mut taken),
-            found => {
-                let name = object.name;
-                walk.record(format!(
-                    "json: cannot unmarshal {found} into Go value of type server.{name}"
-                ));
-            }
+            found => walk.record(DecodeError::NotAnObject { found, object: object.name }),
         }
 
-        if let Some(error) = walk.refused.or(walk.first) {
+        if let Some(error) = walk.refused.map(DecodeError::InvalidValue).or(walk.first) {
             return Err(error);
         }
         at = end;
     }
-    serde_json::from_value(Value::Object(taken)).map_err(|error| error.to_string())
+    serde_json::from_value(Value::Object(taken))
+        .map_err(|error| DecodeError::InvalidValue(error.to_string()))
 }
 
-/// Whether a body looks like JSON at all; optional bodies that do not are ignored.
+/// Whether a body starts like a JSON object or array. An optional body that starts differently is
+/// ignored.
 pub fn looks_like_json(body: &[u8]) -> bool {
     matches!(body.trim_ascii_start().first(), Some(b'{' | b'['))
 }
@@ -141,25 +175,28 @@ pub fn is_empty(body: &[u8]) -> bool {
 struct Walk {
     strict: bool,
     /// The error for the first value of a wrong type, or for the first unknown field.
-    first: Option<String>,
-    /// The error that ended the walk, for a value that its own type has refused.
+    first: Option<DecodeError>,
+    /// The error for a value that is invalid for its type, such as an unknown policy. This error
+    /// ends the walk.
     refused: Option<String>,
 }
 
 impl Walk {
-    fn record(&mut self, error: String) {
+    fn record(&mut self, error: DecodeError) {
         self.first.get_or_insert(error);
     }
 
     fn wrong(&mut self, found: &str, object: &Object, path: &str, wanted: &str) {
-        // Each element of a long list may be wrong.
+        // Only the first error is reported, so no text is built for further errors. A long list may
+        // have an error in every element.
         if self.first.is_some() {
             return;
         }
-        let name = object.name;
-        self.record(format!(
-            "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}"
-        ));
+        self.record(DecodeError::WrongType {
+            found: found.to_owned(),
+            field: format!("{}.{path}", object.name),
+            expected: wanted.to_owned(),
+        });
     }
 
     fn object(
@@ -175,7 +212,7 @@ impl Walk {
             }
             let Some((name, shape, within)) = find(object, key) else {
                 if self.strict && self.first.is_none() {
-                    self.record(format!("json: unknown field {}", quote(key)));
+                    self.record(DecodeError::UnknownField(key.to_owned()));
                 }
                 return reader.skip();
             };
@@ -191,7 +228,8 @@ impl Walk {
                 shape,
                 Shape::Pointer(_) | Shape::Time | Shape::List(_) | Shape::Map | Shape::Counts
             );
-            if let Some(value) = value.or(before.filter(|_| !is_nullable)) {
+            let value = if is_nullable { value } else { value.or(before) };
+            if let Some(value) = value {
                 into.insert(name.to_owned(), value);
             }
         });
@@ -210,7 +248,10 @@ impl Walk {
         match (shape, found) {
             // For a word with its own error text, the Go server first requires the value to be a
             // string.
-            (Shape::Words(_, Unknown::Says(_)), "number" | "bool" | "array" | "object") => {
+            (
+                Shape::Words(_, UnknownWordError::Says(_)),
+                "number" | "bool" | "array" | "object",
+            ) => {
                 self.wrong(found, object, path, "string");
             }
             (Shape::Words(known, unknown), _) => return self.word(reader.raw(), known, unknown),
@@ -283,12 +324,12 @@ impl Walk {
         Value::Object(map)
     }
 
-    fn word(&mut self, raw: &[u8], known: &[&str], unknown: Unknown) -> Option<Value> {
+    fn word(&mut self, raw: &[u8], known: &[&str], unknown: UnknownWordError) -> Option<Value> {
         let text = String::from_utf8_lossy(raw).into_owned();
         let given = text.strip_prefix('"').and_then(|t| t.strip_suffix('"'));
         let found = given.and_then(|given| {
             known.iter().find(|word| match unknown {
-                Unknown::AnyCase => word.eq_ignore_ascii_case(given),
+                UnknownWordError::AnyCase => word.eq_ignore_ascii_case(given),
                 _ => **word == given,
             })
         });
@@ -297,11 +338,11 @@ impl Walk {
         }
 
         self.refused = Some(match unknown {
-            Unknown::CanNotUnmarshal | Unknown::AnyCase => {
+            UnknownWordError::CanNotUnmarshal | UnknownWordError::AnyCase => {
                 format!("can not unmarshal {}", quote(&text))
             }
-            Unknown::Says(what) => what.to_owned(),
-            Unknown::SaysWhat(what) => format!("{what}: {text}"),
+            UnknownWordError::Says(what) => what.to_owned(),
+            UnknownWordError::SaysWhat(what) => format!("{what}: {text}"),
         });
         None
     }

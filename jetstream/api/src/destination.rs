@@ -23,9 +23,9 @@ pub enum Purpose {
     DeadLetters,
     /// The requests of a mirror or source to its origin. The destination is their prefix.
     OriginApi,
-    /// The server sends nothing outside, because the stream itself receives the messages. This is
-    /// the target of a schedule, or the subject or prefix on which a mirror or source subscribes.
-    /// The origin checks the complete subject.
+    /// The server publishes nothing, because the stream itself receives the messages. This is the
+    /// target of a schedule, or the subject or prefix on which a mirror or source subscribes. The
+    /// origin checks the complete subject.
     OwnStream,
 }
 
@@ -101,9 +101,9 @@ impl Purpose {
     }
 }
 
-/// Returns whether a receiver would trust a message on `subject` as a command, an advisory or another
-/// account's response. Mirrors and sources have deliver subjects below `$JS.`, so only parts of that
-/// prefix are reserved.
+/// Returns whether a receiver would trust a message on `subject` as a command, an advisory or
+/// another account's response. Mirrors and sources have deliver subjects below `$JS.`, so only
+/// parts of that prefix are reserved.
 fn is_always_reserved(subject: &[u8]) -> bool {
     if let Some(rest) = subject.strip_prefix(b"$JS.") {
         return is_command(subject) || rest == b"EVENT" || rest.starts_with(b"EVENT.");

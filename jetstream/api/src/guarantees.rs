@@ -16,7 +16,7 @@ pub const SYNC_INTERVAL: &str = "sync_interval";
 /// Metadata key: `strong` or `eventual`.
 pub const READ_CONSISTENCY: &str = "read_consistency";
 
-/// When a publish is acknowledged. A lesser value is safer.
+/// When a publish is acknowledged. In the order of this type, a lower value is safer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Commit {
     /// Once the message would survive a power loss.

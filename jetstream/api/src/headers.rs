@@ -59,23 +59,23 @@ pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
 /// Tells a mirror or source the epochs of its origin. The Go server does not know this header.
 pub const STREAM_EPOCHS: &str = "Nats-Stream-Epochs";
-/// In a heartbeat or flow control: the reader has not been told the stream's newest epoch. The Go
-/// server ignores it.
+/// Set in a heartbeat or flow control request if the mirror or source does not know the stream's
+/// newest epoch yet. The Go server ignores this header.
 pub const NEW_EPOCH: &str = "Nats-New-Epoch";
 /// In a snapshot request: the position up to which the client has saved the stream's messages. The
-/// Go server ignores it.
+/// Go server ignores this header.
 pub const BACKUP_AFTER: &str = "Nats-Backup-After";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
 /// Who sent a message that came through an import.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
-/// On messages read from a stream, its name.
+/// On a message read from a stream: the name of the stream.
 pub const STREAM: &str = "Nats-Stream";
-/// On messages read from a stream, their subject.
+/// On a message read from a stream: the subject of the message.
 pub const SUBJECT: &str = "Nats-Subject";
-/// On messages read from a stream, their sequence.
+/// On a message read from a stream: the sequence of the message.
 pub const SEQUENCE: &str = "Nats-Sequence";
-/// On messages read from a stream, when they were stored.
+/// On a message read from a stream: the time when the message was stored.
 pub const TIME_STAMP: &str = "Nats-Time-Stamp";
 /// The sequence of the previous message, either on the same subject or in the same reply.
 pub const LAST_SEQUENCE: &str = "Nats-Last-Sequence";
@@ -91,7 +91,8 @@ pub const LAST_STREAM: &str = "Nats-Last-Stream";
 pub const CONSUMER_STALLED: &str = "Nats-Consumer-Stalled";
 /// With `create`, a request for a stream's info gets the response type of a creation.
 pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
-/// In a message get: how many further messages the reply may have. The Go server ignores it.
+/// In a message get: how many further messages the reply may have. The Go server ignores this
+/// header.
 pub const GET_FOLLOWING: &str = "Nats-Get-Following";
 
 /// The complete header with which a stream's leader ends the consumer of a mirror or source when
@@ -134,7 +135,7 @@ pub fn remove(header: &mut Vec<u8>, name: &str) {
 
 /// Adds a field at the end of the block, which is started if it is empty.
 ///
-/// Line breaks in `value` would end the field: they become spaces.
+/// Line breaks in `value` are replaced by spaces, because a line break would end the field.
 pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
     block::append(header, name.as_bytes(), value.as_bytes());
 }
@@ -142,7 +143,7 @@ pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
 /// Gives the first field called `name` this value, adding the field if there is none. A space
 /// after the colon stays.
 ///
-/// Line breaks in `value` would end the field: they become spaces.
+/// Line breaks in `value` are replaced by spaces, because a line break would end the field.
 pub fn set(header: &mut Vec<u8>, name: &str, value: &str) {
     *header = block::set(header, name.as_bytes(), value.as_bytes());
 }

@@ -1,7 +1,7 @@
 //! The rules by which this server drops or rewrites a message that the Go server would deliver.
 //!
 //! Each rule has a row in docs/compatibility.md. The server counts and logs every application of a
-//! rule in one place; engines report theirs through `Host::intervene`.
+//! rule in one place; the engines report their interventions through `Host::intervene`.
 
 macro_rules! interventions {
     ($($(#[$doc:meta])* $rule:ident = $name:literal, $effect:literal, $remedy:literal;)*) => {

@@ -9,7 +9,8 @@ use sublist::gsl::Patterns;
 /// The maximum size of a request body, and therefore roughly of a configuration. The size is enough
 /// for the maximum metadata plus 10,000 subjects of 35 bytes.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
-/// A page of a list ends with the asset whose configuration brings the page to this size.
+/// The size limit of a page of streams or consumers. The page ends with the first configuration
+/// that reaches the limit.
 pub const MAX_PAGE_BYTES: usize = 512 * 1024;
 /// The maximum JSON size of the subjects on one page of a stream's info. Subjects of up to 167
 /// bytes still come 100,000 at a time, as from the Go server, because some clients read only the

@@ -63,7 +63,7 @@ pub struct Incoming {
 
 /// The outcome of a traced message.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Traced {
+pub struct TraceOutcome {
     /// The subject under which the message is stored, or empty if the message broke a rule.
     pub subject: Bytes,
     /// No consumer has interest in the message, and the stream retains only messages with interest.

@@ -30,7 +30,7 @@ pub(crate) struct Subjects {
     hasher: RandomState,
 }
 
-/// What the subjects of a group have in common.
+/// The token count and wildcard positions that all subjects of a group share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Shape {
     /// The number of tokens.
@@ -167,7 +167,7 @@ impl Subjects {
         Ok(first)
     }
 
-    /// The first subject that is a subset of another one.
+    /// Returns the first subject that is a subset of another subject.
     pub(crate) fn first_covered(&self) -> Result<Option<usize>, TooManyPatterns> {
         let mut first = None;
         let mut left = MAX_TOKENS;
@@ -192,7 +192,10 @@ impl Subjects {
                 } else {
                     narrow.len == wide.len && !narrow.is_full
                 };
-                for subject in covered.iter().filter(|_| fits) {
+                if !fits {
+                    continue;
+                }
+                for subject in covered {
                     if let Some((one, other)) = known.get(&self.hash(*subject, &tokens, &mut left)?)
                         && (one != subject || other.is_some())
                     {

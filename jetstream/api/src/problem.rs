@@ -197,7 +197,8 @@ kinds! {
     /// A consumer has many pending messages, and delivers none.
     ConsumerBacklog = "consumer_backlog", Warning, Account, 4, "Consumer is not read",
         "Start its clients, or pause or delete it.";
-    /// The status page lacks figures of a server. Only the page finds this.
+    /// The status page has not received the statistics of a server. Only the status page reports
+    /// this problem.
     FiguresMissing = "figures_missing", Warning, Operator, 0, "Figures are missing",
         "Check that the server runs, and ask its own monitoring port.";
 }

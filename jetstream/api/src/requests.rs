@@ -23,9 +23,9 @@ pub enum ConsumerAction {
     #[default]
     #[serde(rename = "")]
     CreateOrUpdate,
-    /// Create it only.
+    /// Create the consumer, but do not update an existing consumer.
     Create,
-    /// Update it only.
+    /// Update an existing consumer, but do not create a consumer.
     Update,
 }
 

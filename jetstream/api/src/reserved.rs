@@ -1,4 +1,4 @@
-//! Who may send to the subjects that servers use among themselves.
+//! The rules for which senders may use the subjects that servers use among themselves.
 //!
 //! Invariant: a message is checked where it enters an account, under the subject that it has after
 //! mappings and imports. Routes and gateways carry only what their servers have checked.

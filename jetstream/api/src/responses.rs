@@ -51,7 +51,7 @@ pub struct Success {
 
 /// A response that reports the start of an operation.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Initiated {
+pub struct InitiationResponse {
     /// Whether the operation has started; omitted if not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub initiated: bool,
@@ -80,7 +80,7 @@ impl Page {
 
 /// The response to a purge.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Purged {
+pub struct PurgeResponse {
     /// Whether the purge succeeded.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub success: bool,
@@ -159,7 +159,7 @@ pub struct ClusterInfo {
     /// The cluster's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The RAFT group, where there are several.
+    /// The name of the RAFT group, if there are several servers.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub raft_group: String,
     /// The name of the server that leads; empty if none does.
@@ -274,10 +274,10 @@ pub struct StreamInfo<S: Serialize> {
     /// The servers that have the stream, in a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
-    /// The stream it mirrors.
+    /// The state of the mirror, if the stream is a mirror.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror: Option<S>,
-    /// The streams it takes messages from.
+    /// The state of each source of the stream.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<S>,
     /// The stream and its mirrors, the nearest first.
@@ -343,7 +343,7 @@ pub struct StoredMessageJson {
 
 /// The response to a request to pause or resume a consumer.
 #[derive(Clone, Debug, Serialize)]
-pub struct Paused {
+pub struct PauseResponse {
     /// Whether the consumer is paused.
     pub paused: bool,
     /// When the pause ends.
@@ -353,13 +353,13 @@ pub struct Paused {
     pub pause_remaining: i64,
 }
 
-impl Paused {
+impl PauseResponse {
     /// The pause of a consumer with this configuration.
-    pub fn new(config: &crate::config::ConsumerConfig, now: Timestamp) -> Paused {
+    pub fn new(config: &crate::config::ConsumerConfig, now: Timestamp) -> PauseResponse {
         let pause_until = config.pause_until.unwrap_or(DateTime::ZERO);
         let left = config.pause_until.map(|until| until.to_timestamp().saturating_since(now));
         let left = left.map_or(0, |left| i64::try_from(left.as_nanos()).unwrap_or(i64::MAX));
-        Paused { paused: left > 0, pause_until, pause_remaining: left }
+        PauseResponse { paused: left > 0, pause_until, pause_remaining: left }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The fields of every request.
 
-use super::decode::{Object, Shape, Unknown, int64};
+use super::decode::{Object, Shape, UnknownWordError, int64};
 
 const INT: Shape = int64("int");
 const INT64: Shape = int64("int64");
@@ -76,15 +76,18 @@ pub static STREAM_CONFIG: Object = object(
         ("name", Shape::Text),
         ("description", Shape::Text),
         ("subjects", TEXTS),
-        ("retention", Shape::Words(&["limits", "interest", "workqueue"], Unknown::CanNotUnmarshal)),
+        (
+            "retention",
+            Shape::Words(&["limits", "interest", "workqueue"], UnknownWordError::CanNotUnmarshal),
+        ),
         ("max_consumers", INT),
         ("max_msgs", INT64),
         ("max_bytes", INT64),
         ("max_age", DURATION),
         ("max_msgs_per_subject", INT64),
         ("max_msg_size", Shape::Integer("int32", i32::MIN as i64, i32::MAX as i64)),
-        ("discard", Shape::Words(&["old", "new"], Unknown::AnyCase)),
-        ("storage", Shape::Words(&["file", "memory"], Unknown::CanNotUnmarshal)),
+        ("discard", Shape::Words(&["old", "new"], UnknownWordError::AnyCase)),
+        ("storage", Shape::Words(&["file", "memory"], UnknownWordError::CanNotUnmarshal)),
         ("num_replicas", INT),
         ("no_ack", Shape::Bool),
         ("duplicate_window", DURATION),
@@ -93,7 +96,7 @@ pub static STREAM_CONFIG: Object = object(
         ("sources", Shape::List(&Shape::Pointer(&STREAM_SOURCE))),
         (
             "compression",
-            Shape::Words(&["none", "s2"], Unknown::Says("unknown compression algorithm")),
+            Shape::Words(&["none", "s2"], UnknownWordError::Says("unknown compression algorithm")),
         ),
         ("first_seq", Shape::Unsigned),
         ("subject_transform", Shape::Pointer(&SUBJECT_TRANSFORM)),
@@ -111,7 +114,10 @@ pub static STREAM_CONFIG: Object = object(
         ("allow_msg_counter", Shape::Bool),
         ("allow_atomic", Shape::Bool),
         ("allow_msg_schedules", Shape::Bool),
-        ("persist_mode", Shape::Words(&["default", "async", ""], Unknown::CanNotUnmarshal)),
+        (
+            "persist_mode",
+            Shape::Words(&["default", "async", ""], UnknownWordError::CanNotUnmarshal),
+        ),
         ("allow_batched", Shape::Bool),
         ("metadata", Shape::Map),
     ],
@@ -143,21 +149,27 @@ pub static CONSUMER_CONFIG: Object = object(
                     "last_per_subject",
                     "undefined",
                 ],
-                Unknown::CanNotUnmarshal,
+                UnknownWordError::CanNotUnmarshal,
             ),
         ),
         ("opt_start_seq", Shape::Unsigned),
         ("opt_start_time", Shape::Time),
         (
             "ack_policy",
-            Shape::Words(&["none", "all", "explicit", "flow_control"], Unknown::CanNotUnmarshal),
+            Shape::Words(
+                &["none", "all", "explicit", "flow_control"],
+                UnknownWordError::CanNotUnmarshal,
+            ),
         ),
         ("ack_wait", DURATION),
         ("max_deliver", INT),
         ("backoff", Shape::List(&DURATION)),
         ("filter_subject", Shape::Text),
         ("filter_subjects", TEXTS),
-        ("replay_policy", Shape::Words(&["instant", "original"], Unknown::CanNotUnmarshal)),
+        (
+            "replay_policy",
+            Shape::Words(&["instant", "original"], UnknownWordError::CanNotUnmarshal),
+        ),
         ("rate_limit_bps", Shape::Unsigned),
         ("sample_freq", Shape::Text),
         ("max_waiting", INT),
@@ -182,7 +194,7 @@ pub static CONSUMER_CONFIG: Object = object(
             "priority_policy",
             Shape::Words(
                 &["none", "overflow", "pinned_client", "prioritized"],
-                Unknown::SaysWhat("unknown priority policy"),
+                UnknownWordError::SaysWhat("unknown priority policy"),
             ),
         ),
         ("priority_timeout", DURATION),
@@ -197,7 +209,10 @@ pub static CREATE_CONSUMER_REQUEST: Object = object(
         ("config", Shape::Object(&CONSUMER_CONFIG)),
         (
             "action",
-            Shape::Words(&["", "create", "update"], Unknown::SaysWhat("unknown consumer action")),
+            Shape::Words(
+                &["", "create", "update"],
+                UnknownWordError::SaysWhat("unknown consumer action"),
+            ),
         ),
         ("pedantic", Shape::Bool),
     ],

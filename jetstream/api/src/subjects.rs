@@ -52,13 +52,13 @@ pub enum Call<'a> {
 /// An operation on a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamCall {
-    /// Create it.
+    /// Create the stream.
     Create,
-    /// Change its configuration.
+    /// Change the stream's configuration.
     Update,
     /// Configuration and state.
     Info,
-    /// Delete it.
+    /// Delete the stream or consumer that the subject names.
     Delete,
     /// Remove messages.
     Purge,
@@ -74,11 +74,11 @@ pub enum StreamCall {
     PeerRemove,
     /// Transfer the leadership to another replica.
     LeaderStepdown,
-    /// Stop moving it to other servers.
+    /// Cancel the move of the stream to other servers.
     CancelMove,
-    /// Move its replica away from a server.
+    /// Move a replica away from a server.
     PeerEvacuate,
-    /// Names of its consumers.
+    /// List the names of the stream's consumers.
     ConsumerNames,
     /// List the stream's consumers with their states.
     ConsumerList,
@@ -91,7 +91,7 @@ pub enum ConsumerCall {
     Info,
     /// A page of the messages that were taken for delivery and are not acknowledged.
     Unacked,
-    /// Delete it.
+    /// Delete the stream or consumer that the subject names.
     Delete,
     /// Pause or resume the consumer.
     Pause,
@@ -101,7 +101,7 @@ pub enum ConsumerCall {
     LeaderStepdown,
     /// Replace a replica at once.
     PeerRemove,
-    /// Move its replica away from a server.
+    /// Move a replica away from a server.
     PeerEvacuate,
 }
 
@@ -227,13 +227,14 @@ pub fn is_cancel_move(subject: &str) -> bool {
 /// removes the original, so clients may neither publish to them nor use them as reply subjects.
 pub const DEAD_LETTER_REPLY_PREFIX: &str = "$JS.DL.";
 
-/// Whether a subject is that of a dead letter's acknowledgement, and not the API of a domain `DL`.
+/// Whether a subject is the reply subject of a dead letter. The API subjects of a domain named `DL`
+/// have the same prefix, and do not count.
 pub fn is_dead_letter_reply(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(DEAD_LETTER_REPLY_PREFIX.as_bytes());
     rest.is_some_and(|rest| !rest.starts_with(b"API."))
 }
 
-/// Returns whether a request is one that the leader of a cluster answers. A single server does not
+/// Returns whether only the leader of a cluster answers this request. A single server does not
 /// reply to such a request.
 pub fn is_for_cluster(subject: &str) -> bool {
     let Some(rest) = subject.strip_prefix(PREFIX) else { return false };

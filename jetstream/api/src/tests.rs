@@ -7,11 +7,11 @@ use super::shapes::{CREATE_CONSUMER_REQUEST, STREAM_CONFIG_REQUEST, STREAM_PURGE
 use super::subjects::{Call, ConsumerCall, StreamCall};
 
 fn stream(json: &str) -> Result<StreamConfigRequest, String> {
-    decode(json.as_bytes(), &STREAM_CONFIG_REQUEST, true)
+    decode(json.as_bytes(), &STREAM_CONFIG_REQUEST, true).map_err(|error| error.to_string())
 }
 
 fn consumer(json: &str) -> Result<CreateConsumerRequest, String> {
-    decode(json.as_bytes(), &CREATE_CONSUMER_REQUEST, true)
+    decode(json.as_bytes(), &CREATE_CONSUMER_REQUEST, true).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn a_wrong_offset_is_named_as_part_of_a_paged_request() {
         [&CONSUMERS_REQUEST, &STREAM_INFO_REQUEST, &STREAM_LIST_REQUEST, &STREAM_NAMES_REQUEST]
     {
         let decoded: Result<serde_json::Value, _> = decode(br#"{"offset":"1"}"#, shape, true);
-        let error = decoded.expect_err("a wrong type");
+        let error = decoded.expect_err("a wrong type").to_string();
         assert!(error.ends_with("Request.ApiPagedRequest.offset of type int"), "{error}");
     }
 }

@@ -12,7 +12,8 @@ use parser::compat::duration;
 pub struct InvalidTtl;
 
 impl MessageTtl {
-    /// Reads the value of a `Nats-TTL` header. `0` is a duration below a second, and so invalid.
+    /// Reads the value of a `Nats-TTL` header. The value `0` is invalid, because it is a duration
+    /// below one second.
     pub fn parse(text: &[u8]) -> Result<MessageTtl, InvalidTtl> {
         if text.eq_ignore_ascii_case(b"never") {
             return Ok(MessageTtl::Never);

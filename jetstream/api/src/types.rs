@@ -107,7 +107,7 @@ pub struct LostStreamData {
     /// The lost sequences where known, in order; `None` is written as `null`.
     #[serde(rename = "msgs")]
     pub messages: Option<Vec<u64>>,
-    /// How many bytes of the store they took.
+    /// The number of bytes that the lost messages took in the store.
     pub bytes: u64,
 }
 
@@ -159,7 +159,7 @@ pub enum MessageTtl {
     /// No header: the stream's limits alone decide.
     #[default]
     Unset,
-    /// `never`: not even the stream's `max_age` removes it.
+    /// `never`: the message does not expire, not even at the stream's `max_age`.
     Never,
     /// The message expires this many seconds after it was stored.
     Seconds(u64),

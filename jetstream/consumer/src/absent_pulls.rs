@@ -2,9 +2,9 @@
 //!
 //! A request is not served while nobody subscribes to its reply subject. Most libraries pull again
 //! after a reconnect, and the new request replaces the old request. Other libraries rely on the old
-//! request until they miss its heartbeats, and their new connection has no
-//! [owner](jetstream_api::consumer::pull_owner::PullOwner) for it. A request with an owner and
-//! heartbeats is therefore set aside, and resumes when its subscription returns.
+//! request until its heartbeats are overdue, and their new connection has no
+//! [owner](jetstream_api::consumer::pull_owner::PullOwner) for the old request. A request with an
+//! owner and heartbeats is therefore set aside, and resumes when its subscription returns.
 
 use super::wait_queue::{WaitingQueue, WaitingRequest};
 use super::{OpenPull, Turn};
@@ -15,17 +15,18 @@ use std::time::Duration;
 
 /// How often the interest in the reply subjects is checked.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The number of checks after which a request is dropped. After this minute, the client has left or
-/// has missed its heartbeats.
+/// The number of checks after which a request is dropped. The checks take one minute. By then, the
+/// client has left or has noticed the missing heartbeats.
 const MAX_CHECKS: u8 = 120;
 /// The maximum number of absent requests of one consumer, which is the default `max_waiting`.
 /// Further requests are dropped.
 const MAX_ABSENT: usize = 512;
 
-struct Absent {
+struct AbsentPull {
     request: WaitingRequest,
     checks: u8,
-    /// The last check has found interest. The client then has one interval to replace the request.
+    /// The last check found interest in the reply subject. The request is requeued at the next
+    /// check, unless the client has replaced the request by then.
     is_back: bool,
 }
 
@@ -34,7 +35,7 @@ struct Absent {
 pub(super) struct AbsentPulls(Option<Box<AbsentList>>);
 
 struct AbsentList {
-    requests: Vec<Absent>,
+    requests: Vec<AbsentPull>,
     /// When the requests are checked next.
     due: Timestamp,
     /// The memory size of the requests, as of the last check or addition.
@@ -69,8 +70,8 @@ impl AbsentPulls {
         all.requests.iter_mut().for_each(|absent| step.shift(&mut absent.request.expires));
     }
 
-    /// Keeps a request whose reply subject has lost interest, if its client may reconnect and rely
-    /// on it.
+    /// Keeps a request whose reply subject has lost interest, if the client may reconnect and still
+    /// rely on the request.
     pub(super) fn set_aside(&mut self, request: WaitingRequest, now: Timestamp) {
         if !request.may_outlive_connection() {
             return;
@@ -80,7 +81,7 @@ impl AbsentPulls {
             Box::new(AbsentList { requests: Vec::new(), due, bytes: 0 })
         });
         if all.requests.len() < MAX_ABSENT {
-            let absent = Absent { request, checks: 0, is_back: false };
+            let absent = AbsentPull { request, checks: 0, is_back: false };
             all.bytes += absent.request.bytes();
             all.requests.push(absent);
         }

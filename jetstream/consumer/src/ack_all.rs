@@ -5,28 +5,28 @@ use crate::store::pending_map::PendingMap;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::work_counter;
 
-/// The maximum number of messages of one part.
+/// The maximum number of messages that [`AckedMessages::take_part`] takes from each map.
 const PART: usize = 250;
 
 /// The delivered messages that an acknowledgement covers for the first time: pending messages, and
 /// messages that have reached `max_deliver`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Acknowledged {
+pub struct AckedMessages {
     pending: PendingMap,
     redelivered: PagedMap<StreamSequence, u64>,
 }
 
-impl Acknowledged {
+impl AckedMessages {
     pub(super) fn new(pending: PendingMap, redelivered: PagedMap<StreamSequence, u64>) -> Self {
-        Acknowledged { pending, redelivered }
+        AckedMessages { pending, redelivered }
     }
 
-    /// The highest of the acknowledged sequences that was pending.
+    /// Returns the highest acknowledged sequence among the messages that were pending.
     pub(super) fn last_pending(&self) -> Option<StreamSequence> {
         self.pending.last_key_value().map(|(last, _)| *last)
     }
 
-    /// The highest of the acknowledged sequences, if that was past `max_deliver`.
+    /// Returns the highest acknowledged sequence, if that message had reached `max_deliver`.
     pub(super) fn last_if_exhausted(&self) -> Option<StreamSequence> {
         let last = self.redelivered.last_key_value().map(|(last, _)| *last);
         if last > self.last_pending() { last } else { None }

@@ -1,21 +1,21 @@
 //! Ack confirmations that wait for the consumer's state to be written.
 //!
-//! Invariant: acks in `writing` arrived before the current write started; those in `later` wait for
-//! the next write.
+//! Invariant: the acknowledgements in `writing` arrived before the current write started. The
+//! acknowledgements in `later` wait for the next write.
 
 use super::outbox::Outbox;
 use crate::store::ConsumerStore;
 use bytes::Bytes;
 
-/// The waiting reply subjects. Bounded by the acks that arrive during one write, which the driver
-/// limits.
+/// The reply subjects of the waiting confirmations. Their number is bounded by the acknowledgements
+/// that arrive during one write, which the driver limits.
 ///
 /// Invariant: the box exists only while a confirmation waits.
 #[derive(Debug, Default)]
-pub(super) struct Confirmations(Option<Box<Held>>);
+pub(super) struct Confirmations(Option<Box<WaitingReplies>>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct WaitingReplies {
     later: Vec<Bytes>,
     writing: Vec<Bytes>,
 }
@@ -59,8 +59,9 @@ impl Confirmations {
         self.0.as_ref().is_some_and(|held| !held.later.is_empty())
     }
 
-    /// Confirms an acknowledgement if it has a reply subject. The confirmation waits for the state
-    /// to be written, also with a `sync_interval`: a killed process must lose nothing.
+    /// Confirms an acknowledgement that has a reply subject. The confirmation waits until the state
+    /// is written, even with a `sync_interval`, because a confirmed acknowledgement must survive a
+    /// crash of the process.
     pub(super) fn confirm(&mut self, reply: &[u8], store: &mut ConsumerStore, outbox: &mut Outbox) {
         if reply.is_empty() {
             return;

@@ -14,7 +14,7 @@ use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 use std::time::Duration;
 
-/// Ack deadlines are delayed by this much, so that many expire together.
+/// Ack deadlines are delayed by this much, so that one scan finds many expired messages.
 const GRANULARITY: Duration = Duration::from_millis(1);
 /// The estimated time to check one pending message. With many pending messages, checks run less
 /// often than every millisecond.
@@ -66,8 +66,8 @@ impl AckTimer {
         }
     }
 
-    /// Schedules the next scan after a complete scan of `pending` messages. If the scan has found no
-    /// expiry, the next scan follows after `ack_wait`.
+    /// Schedules the next scan after a complete scan of `pending` messages. If the scan has found
+    /// no expiry, the next scan follows after `ack_wait`.
     pub(super) fn end_scan(&mut self, pending: usize, ack_wait: Duration, now: Timestamp) {
         let cost = COST_OF_LOOKING.saturating_mul(u32::try_from(pending).unwrap_or(u32::MAX));
         let earliest = now.saturating_add(GRANULARITY.max(cost));

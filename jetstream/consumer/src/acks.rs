@@ -115,7 +115,7 @@ impl Consumer {
         is_confirmed
     }
 
-    /// Handles an acknowledgement. Returns whether it may be confirmed.
+    /// Handles an acknowledgement. Returns whether the acknowledgement may be confirmed.
     pub(super) fn acknowledge(
         &mut self,
         turn: &mut Turn<'_>,
@@ -123,7 +123,8 @@ impl Consumer {
         sample: bool,
     ) -> bool {
         let AckTarget { stream, consumer, .. } = target;
-        // Flow control acknowledges the last delivery that the client has seen, which may arrive
+        // An acknowledgement of an undelivered message is ignored, except with flow control. A flow
+        // control reply names the last delivery that the client has seen, and the reply may arrive
         // late.
         if stream >= self.progress.next_stream() && !self.config().flow_control {
             let last = turn.store.fast_state().last_seq;
@@ -181,12 +182,13 @@ impl Consumer {
             self.recorder.record_acked(floor.consumer, floor.stream, now, &mut self.outbox);
             self.progress.acknowledge_up_to(floor)
         } else {
-            // The floor advances past messages that reach `max_deliver`, but they can still be
-            // acknowledged later.
+            // The floor advances past messages that reach `max_deliver`, but a client can still
+            // acknowledge these messages later.
             self.progress.take_exhausted(floor.stream)
         };
 
-        // The store and the replicas raise their floor only for a message that is pending for them.
+        // The store and the replicas raise their floor only if the acknowledged message is pending
+        // in their own state.
         if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream) {
             self.recorder.record_acked(floor.consumer, last, now, &mut self.outbox);
         }
@@ -207,7 +209,8 @@ impl Consumer {
         let pending = self.progress.remove_pending(target.stream);
         if let Some(pending) = pending {
             if sample && self.is_sampled() {
-                // A stored state rounds the delivery's time up, and a delayed NAK can move it ahead.
+                // The delivery time can be in the future, because a stored state rounds the time up
+                // and a NAK with a delay moves the time forward.
                 let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos()).max(1);
                 self.outbox.advise(Event::Acked { delivery: target.info(), ack_time }, now);
             }
@@ -295,7 +298,8 @@ impl Consumer {
         let Some(wait) = replaced_wait else { return };
         self.redelivery.remove(stream);
         let count = self.progress.redeliveries(stream).saturating_add(1);
-        // Stores and replicas know only the timestamp, so the delay is recorded as a shift.
+        // Stores and replicas have no field for a delay, so the delay is recorded by shifting the
+        // delivery time.
         let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
         // A timestamp of 0 would mark the message as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
@@ -304,7 +308,7 @@ impl Consumer {
         self.ack_timer.expect_ack(stream, timestamp, &self.progress, self.recorder.config());
     }
 
-    /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
+    /// Handles `+TERM`: stops redelivery. Returns whether the TERM may be confirmed.
     fn terminate(&mut self, turn: &mut Turn<'_>, target: AckTarget, reason: String) -> bool {
         let is_confirmed = self.acknowledge(turn, target, false);
         self.outbox.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
@@ -354,7 +358,8 @@ impl Consumer {
     }
 }
 
-/// The delay a NAK asks for in nanoseconds: an object with `delay`, or a duration.
+/// Parses the delay of a NAK into nanoseconds. The argument is a duration, or a JSON object with
+/// the field `delay`.
 fn nak_delay(argument: &[u8]) -> Option<i64> {
     if argument.first() != Some(&b'{') {
         return duration::parse(argument).ok();

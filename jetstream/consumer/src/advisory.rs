@@ -12,7 +12,7 @@ use serde::ser::{SerializeMap, Serializer};
 /// An event of one consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Advisory {
-    /// When it happened.
+    /// When the event happened.
     pub time: Timestamp,
     /// The stream.
     pub stream: String,
@@ -29,7 +29,7 @@ pub struct DeliveryInfo {
     pub consumer_seq: u64,
     /// The message.
     pub stream_seq: u64,
-    /// How often it was delivered.
+    /// How often the message was delivered.
     pub deliveries: u64,
 }
 
@@ -42,7 +42,7 @@ pub enum Event {
     Deleted,
     /// The consumer was paused or resumed.
     Pause {
-        /// Whether it is paused now.
+        /// Whether the consumer is paused now.
         paused: bool,
         /// When the pause ends.
         until: DateTime,
@@ -69,7 +69,7 @@ pub enum Event {
     MaxDeliver {
         /// The message.
         stream_seq: u64,
-        /// How often it was delivered.
+        /// How often the message was delivered.
         deliveries: u64,
     },
     /// A client sent a NAK.
@@ -120,7 +120,7 @@ impl Event {
     }
 }
 
-/// Whether `moment` is in the future. The zero time never is.
+/// Whether `moment` is in the future. The zero time is never in the future.
 pub(super) fn is_after(moment: DateTime, now: Timestamp) -> bool {
     !moment.is_zero() && moment.to_timestamp() > now
 }
@@ -135,19 +135,19 @@ impl Advisory {
     pub fn to_json(&self, id: &str, domain: Option<&str>) -> Vec<u8> {
         let domain = domain.filter(|domain| !domain.is_empty());
         // Strings and numbers can always be encoded as JSON.
-        gojson::to_vec(&Encoded { advisory: self, id, domain }).unwrap_or_default()
+        gojson::to_vec(&AdvisoryJson { advisory: self, id, domain }).unwrap_or_default()
     }
 }
 
-struct Encoded<'a> {
+struct AdvisoryJson<'a> {
     advisory: &'a Advisory,
     id: &'a str,
     domain: Option<&'a str>,
 }
 
-impl Serialize for Encoded<'_> {
+impl Serialize for AdvisoryJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Encoded { advisory, id, domain } = self;
+        let AdvisoryJson { advisory, id, domain } = self;
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &format!("io.nats.jetstream.{}", advisory.event.names().1))?;
         map.serialize_entry("id", id)?;

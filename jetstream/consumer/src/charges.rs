@@ -1,7 +1,9 @@
-//! What a consumer charges to the [working memory](jetstream_api::working_memory) of its account.
+//! The memory that a consumer charges to the [working memory](jetstream_api::working_memory) of its
+//! account.
 //!
-//! The charges are computed from the consumer's state whenever its effects have been drained, so no
-//! change of that state can forget them. A follower is charged too, but is never refused.
+//! The charges are recomputed from the consumer's state whenever the driver has drained the
+//! effects, so the code that changes the state need not update the charges. A follower is charged
+//! too, but is never refused.
 
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_util::meter::{Charge, ROUNDING_BYTES};
@@ -60,9 +62,9 @@ impl Charges {
         self.0.as_ref().is_none_or(|it| memory.admits(Use::Pending, &it.pending))
     }
 
-    /// Records that new messages wait for memory, and returns whether the wait must be reported. The
-    /// consumer retries every few milliseconds, so the wait is reported only once until the charges
-    /// have been released.
+    /// Records that new messages wait for memory, and returns whether the wait must be reported.
+    /// The consumer retries every few milliseconds, so the wait is reported only once until the
+    /// charges have been released.
     pub(super) fn begin_wait(&mut self) -> bool {
         self.0.as_mut().is_some_and(|it| !std::mem::replace(&mut it.has_reported_wait, true))
     }

@@ -1,14 +1,15 @@
 //! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack
-//! waits keep their duration. Only `pause_until` is an absolute time and stays.
+//! waits keep their duration. Only `pause_until` is an absolute time, and is not shifted.
 //!
-//! The log and the snapshots of a replicated consumer carry times of the leader's clock, which may
-//! be ahead of this server's clock, because the clocks differ or this server's clock has been set
-//! back. Each replica converts these times; otherwise it would redeliver late when it becomes
-//! leader. It cannot simply cap them at the current time, because a NAK with a delay is recorded as
-//! a delivery in the future.
+//! The log and the snapshots of a replicated consumer contain times of the leader's clock. The
+//! leader's clock may be ahead of this server's clock, because the clocks differ or because this
+//! server's clock has been set back. Each replica converts these times to its own clock. Otherwise,
+//! the replica would redeliver too late after becoming leader. A replica cannot simply cap the
+//! times at the current time, because a NAK with a delay is recorded as a delivery in the future.
 //!
 //! The times in `o.dat` are converted in the same way when the file is read. Otherwise, if the
-//! clock was behind at startup, the step that corrects it would move those times into the future.
+//! clock was behind at startup, the step that corrects the clock would move those times into the
+//! future.
 
 use super::Consumer;
 use super::mode::Mode;
@@ -55,8 +56,8 @@ impl Consumer {
         step.shift_nanos([&mut nanos]);
         self.replication.clock_stepped(nanos, self.outbox.role());
         self.progress.shift_times(nanos);
-        // After a restart, the times on disk are compared with the stepped clock, so shift them
-        // too.
+        // After a restart, the times on disk are compared with the stepped clock, so the stored
+        // times are shifted too.
         self.recorder.store_mut().shift_pending(nanos);
     }
 }

@@ -1,4 +1,5 @@
-//! The dead letters of one consumer that no stream has stored yet, and the attempts to publish them.
+//! The dead letters of one consumer that no stream has stored yet, and the attempts to publish
+//! them.
 //!
 //! See [`dead_letters`](super::dead_letters) for the protocol.
 
@@ -25,13 +26,13 @@ use std::time::Duration;
 
 /// A publish that failed or got no reply is repeated after this time.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// The maximum number of publishes that await a reply. It is large enough for them to share the
-/// target stream's syncs.
+/// The maximum number of publishes that await a reply. The limit is large enough for many publishes
+/// to share one fsync of the target stream.
 pub(super) const MAX_IN_FLIGHT: usize = 128;
 /// The maximum size of the publishes that await a reply; a single message may exceed it. This also
 /// bounds the work of one turn.
 const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
-/// Bytes of a client's TERM reason, or of a stream's error, that are kept.
+/// The maximum number of bytes that are kept of a client's TERM reason or of a stream's error.
 const MAX_TEXT_LEN: usize = 256;
 /// A longer reply cannot be a stream's acknowledgement, and is not parsed.
 const MAX_RESPONSE_LEN: usize = 4096;
@@ -43,9 +44,10 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct DeadLetter {
     /// The dead-letter subject.
     pub subject: String,
-    /// Where the target stream acknowledges it.
+    /// The subject on which the target stream acknowledges the dead letter.
     pub reply: String,
-    /// The original headers without the server's, and those that describe the failure.
+    /// The original headers except the `Nats-` headers, followed by headers that describe the
+    /// failure.
     pub header: Vec<u8>,
     /// The original payload.
     pub payload: Bytes,
@@ -54,16 +56,16 @@ pub struct DeadLetter {
 /// The dead letters of one consumer that are not stored yet.
 #[derive(Default)]
 pub(super) struct DeadLetters {
-    /// The prefix of the reply subjects. The message's sequence is appended to it.
+    /// The prefix of the reply subjects. The message's sequence is appended to the prefix.
     reply_prefix: String,
     /// Invariant: all these messages are pending.
-    unsettled: Unsettled,
+    unsettled: UnsettledLetters,
     /// The dead letters to publish. New dead letters go before retries, so that messages which the
     /// target refuses do not delay others. Both queues may list messages that have been settled
     /// since.
     new: VecDeque<StreamSequence>,
     repeated: VecDeque<StreamSequence>,
-    /// Oldest first.
+    /// The publishes that await a reply, oldest first.
     in_flight: VecDeque<Attempt>,
     /// How the next message is loaded.
     reading: Reading,
@@ -74,8 +76,8 @@ pub(super) struct DeadLetters {
     last_warning: Option<Timestamp>,
 }
 
-/// The unsettled dead letters, by stream sequence.
-pub(super) type Unsettled = PagedMap<StreamSequence, Failure>;
+/// The dead letters that no stream has stored yet, by stream sequence.
+pub(super) type UnsettledLetters = PagedMap<StreamSequence, Failure>;
 
 /// The reason why a message is a dead letter.
 #[derive(Clone)]
@@ -139,7 +141,7 @@ impl DeadLetters {
         DeadLetters { reply_prefix, ..Default::default() }
     }
 
-    pub(super) fn into_unsettled(self) -> Unsettled {
+    pub(super) fn into_unsettled(self) -> UnsettledLetters {
         self.unsettled
     }
 
@@ -215,8 +217,9 @@ impl DeadLetters {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
-            // The user who set the dead-letter subject was checked only against the filters of the
-            // same update. The message stays pending, so a work queue does not lose it.
+            // The permissions of the user who set the dead-letter subject were checked only against
+            // the filters of that update, so a message outside the current filters is not
+            // published. The message stays pending, so that a work queue does not lose the message.
             Ok(Some(message)) if !filter.matches(message.subject()) => {
                 attempt.is_refused = true;
                 self.record_failed_attempt(
@@ -376,7 +379,7 @@ impl DeadLetters {
         }
     }
 
-    /// Forgets all messages, because none is pending any more.
+    /// Forgets all dead letters, because their messages are no longer pending.
     pub(super) fn clear(&mut self) {
         self.unsettled.clear();
         self.new = VecDeque::new();

@@ -1,19 +1,19 @@
-//! Dead letters: a message that reached `max_deliver` or was terminated is stored under another
-//! subject, and acknowledged only then (docs/extensions.md).
+//! Dead letters: a message that has reached `max_deliver` or was terminated is published to another
+//! subject, and is acknowledged only after a stream has stored the copy (docs/extensions.md).
 //!
 //! The consumer publishes the message with a reply subject, like a client, so the target stream may
 //! be on any server. Until that stream's acknowledgement arrives, the message stays pending and is
 //! not redelivered.
 //!
 //! None of this state is stored. After a restart or a change of leader, the message is still
-//! pending with its delivery count, so it expires and is published again; its message id prevents a
-//! duplicate. A TERM that has not been settled yet is lost like any unconfirmed acknowledgement,
-//! and the message is redelivered.
+//! pending with its delivery count, so the message expires and is published again. The message id
+//! prevents a duplicate. A TERM whose dead letter has not been stored yet is lost like any
+//! unconfirmed acknowledgement, and the message is redelivered.
 
 use super::acks::{AckTarget, UNACKED_DELETED};
 use super::advisory::Event;
 use super::dead_letter_queue::{
-    DeadLetters, Failure, MAX_IN_FLIGHT, PublishStep, Unsettled, stream_response,
+    DeadLetters, Failure, MAX_IN_FLIGHT, PublishStep, UnsettledLetters, stream_response,
 };
 use super::passes::{MAX_CHECKED_PER_TURN, Pass};
 use super::{Consumer, ConsumerEffect, Turn};
@@ -35,9 +35,13 @@ impl Consumer {
         }
     }
 
-    /// A part of [`Pass::EndDeadLetters`]: the messages end as they would have without dead
-    /// letters.
-    pub(super) fn end_dead_letters(&mut self, turn: &mut Turn<'_>, mut unsettled: Unsettled) {
+    /// Runs one step of [`Pass::EndDeadLetters`]. Each message is terminated or given up, as if the
+    /// consumer had never had a dead-letter subject.
+    pub(super) fn end_dead_letters(
+        &mut self,
+        turn: &mut Turn<'_>,
+        mut unsettled: UnsettledLetters,
+    ) {
         for _ in 0..MAX_CHECKED_PER_TURN {
             let Some(sequence) = unsettled.keys().next().copied() else { return };
             let Some(failure) = unsettled.remove(&sequence) else { return };
@@ -59,8 +63,8 @@ impl Consumer {
             || self.passes.has_dead_letter(sequence)
     }
 
-    /// Makes a pending message a dead letter if it has had its last delivery; returns whether it
-    /// did.
+    /// Turns a pending message into a dead letter if the message has had its last delivery. Returns
+    /// whether the message has become a dead letter.
     pub(super) fn dead_letter_if_exhausted(
         &mut self,
         sequence: StreamSequence,
@@ -110,8 +114,8 @@ impl Consumer {
         true
     }
 
-    /// Publishes dead letters within the in-flight limits, and retries those that were not stored
-    /// in time.
+    /// Publishes dead letters within the in-flight limits, and retries the dead letters that were
+    /// not stored in time.
     pub(super) fn publish_dead_letters(&mut self, turn: &mut Turn<'_>) {
         let Some(letters) = &mut self.dead_letters else { return };
         letters.retry_overdue(turn.now, self.recorder.config(), &mut self.outbox);

@@ -9,7 +9,7 @@ use super::pull_state::Backlog;
 use super::push_state::PushState;
 use super::readiness::Readiness;
 use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
-use super::wait_queue::Served;
+use super::wait_queue::RemainingBatch;
 use super::{Consumer, ConsumerEffect, Delivery, Turn};
 use crate::store::pending_map::NEVER_DELIVERED;
 use bytes::{Bytes, BytesMut};
@@ -37,26 +37,26 @@ const REPLY_BUFFER_LEN: usize = 2048;
 pub struct Budget {
     /// The maximum number of messages.
     pub messages: usize,
-    /// Bytes of subjects, headers and payloads; one message may exceed it.
+    /// Bytes of subjects, headers and payloads; the last message may exceed this limit.
     pub bytes: usize,
 }
 
 impl Budget {
-    /// The budget of a consumer for which each call costs a sync on a quorum. It covers the 500
-    /// messages that clients pull by default.
+    /// The budget of a replicated consumer, for which each call costs an fsync on a quorum. The
+    /// budget covers the 500 messages that clients pull by default.
     pub const REPLICATED: Budget = Budget { messages: 512, bytes: 256 << 10 };
 }
 
 impl Default for Budget {
-    /// Enough to make a write to a socket worthwhile.
+    /// Returns a budget that is large enough to make a write to a socket worthwhile.
     fn default() -> Self {
         Budget { messages: 256, bytes: 256 << 10 }
     }
 }
 
-/// What was delivered.
+/// The messages and bytes that one call of [`Consumer::deliver`] has delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Delivered {
+pub struct DeliveryTotals {
     /// The number of messages.
     pub messages: usize,
     /// Bytes of subjects, headers and payloads.
@@ -112,8 +112,8 @@ pub(super) enum Stall {
     MaxAckPending,
     /// The rate limit or replay pace delays the message.
     Paced,
-    /// The message is not durable yet. If it were lost, another message would get its sequence and
-    /// count as delivered.
+    /// The message is not durable yet. If the message were delivered and then lost in a crash,
+    /// another message would get the same sequence and count as delivered.
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
@@ -126,8 +126,8 @@ pub(super) enum Stall {
 impl Consumer {
     /// Delivers as many messages as possible within a budget. If the budget is exhausted,
     /// [`Consumer::is_ready`] stays true.
-    pub fn deliver(&mut self, turn: &mut Turn<'_>, budget: Budget) -> Delivered {
-        let mut delivered = Delivered::default();
+    pub fn deliver(&mut self, turn: &mut Turn<'_>, budget: Budget) -> DeliveryTotals {
+        let mut delivered = DeliveryTotals::default();
         self.readiness.begin_delivery();
         if !self.is_ready() {
             return delivered;
@@ -145,7 +145,8 @@ impl Consumer {
             has_memory: self.charges.admits_pending(self.working_memory()),
         };
         if let Some(letters) = &mut self.dead_letters {
-            // If the driver has not taken over the slow load of a dead letter, the load runs inline.
+            // If the driver has not taken over the slow load of a dead letter, the load runs
+            // inline.
             letters.take_slow_read();
         }
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
@@ -340,7 +341,7 @@ impl Consumer {
     }
 
     /// Updates flow control, heartbeats, the pull request and the activity time after a delivery.
-    fn after_delivery(&mut self, served: Option<Served>, bytes: usize, now: Timestamp) {
+    fn after_delivery(&mut self, served: Option<RemainingBatch>, bytes: usize, now: Timestamp) {
         let wants_acks =
             self.config().ack_policy == AckPolicy::FlowControl && self.is_at_max_ack_pending();
         match &mut self.mode {
@@ -390,7 +391,8 @@ impl Consumer {
             }
         }
 
-        // Released messages are pending already too. Their acknowledgements free memory.
+        // The memory limit does not apply to the released messages above. They are already pending,
+        // and their acknowledgements free memory.
         if !allowance.has_memory && !self.caught_up {
             if self.charges.begin_wait() {
                 self.mode.report_lack_of_memory(&mut self.outbox);
@@ -400,8 +402,9 @@ impl Consumer {
 
         while let Some(list) = self.skip_list.get() {
             let Some(sequence) = list.sequences().next() else {
-                // The list is not built yet. Messages that the stream still lacks may never arrive,
-                // and a shorter list only skips fewer messages.
+                // The list is not built yet. The consumer does not wait for messages that the
+                // stream still lacks, because they may never arrive. Ending the list earlier is
+                // safe: the consumer then skips fewer messages.
                 self.skip_list.limit_to(turn.store.fast_state().last_seq);
                 self.recount(turn);
                 return Err(Stall::Searching);
@@ -459,8 +462,8 @@ impl Consumer {
         turn: &mut Turn<'_>,
         allowance: &mut Allowance,
     ) -> Result<Option<Candidate>, Stall> {
-        // Finish the pass first. It would queue a message again that was sent to a new deliver
-        // subject before the pass reached it.
+        // Finish the pass before delivering. Otherwise, a message could be sent to the new deliver
+        // subject, and then be queued a second time when the pass reaches the message.
         if self.passes.is_redelivering() || self.redelivery.has_stale() {
             self.continue_passes(turn);
             return Err(Stall::Searching);
@@ -569,7 +572,8 @@ fn ack_reply(
     buffer.split().freeze()
 }
 
-/// Loads a message that the stream once had. Returns `None` if it has been removed permanently.
+/// Loads a message that the stream has stored earlier. Returns `None` if the message has been
+/// removed permanently.
 pub(super) fn load_known(
     store: &mut dyn Store,
     sequence: StreamSequence,

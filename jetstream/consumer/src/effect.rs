@@ -1,10 +1,10 @@
-//! What a consumer asks its driver to do.
+//! The actions that a consumer asks its driver to perform.
 
-use super::ack_all::Acknowledged;
+use super::ack_all::AckedMessages;
 use super::advisory::Advisory;
 use super::dead_letter_queue::DeadLetter;
 use super::replicated::ConsumerOp;
-use super::unserved::Unserved;
+use super::unserved::UnservedRequest;
 use bytes::Bytes;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::message::StoredMessage;
@@ -15,9 +15,9 @@ pub enum ConsumerEffect {
     /// Deliver a message of the stream.
     Deliver(Delivery),
     /// Send a status, a heartbeat, a flow control request, or the empty confirmation of an
-    /// acknowledgement. It has no payload.
+    /// acknowledgement. These messages have no payload.
     Send {
-        /// Where it is sent; also the subject the receiver sees.
+        /// The subject to which the message is sent. The receiver sees the same subject.
         subject: Bytes,
         /// The reply subject, empty for none.
         reply: Bytes,
@@ -33,22 +33,23 @@ pub enum ConsumerEffect {
     },
     /// Publish a dead letter.
     DeadLetter(Box<DeadLetter>),
-    /// Subscribe to this subject in place of the previous one, or to none, and pass its messages to
+    /// Replace the subscription for dead-letter replies with this subject, or unsubscribe if there
+    /// is no subject. Pass the received messages to
     /// [`Consumer::dead_letter_replied`](super::Consumer::dead_letter_replied).
     DeadLetterReplies(Option<String>),
     /// Publish an advisory, if anybody listens.
     Advisory(Box<Advisory>),
-    /// These messages are acknowledged, so the stream may remove those that no other consumer
-    /// needs. Only emitted for interest and work-queue streams.
+    /// These messages are acknowledged, so the stream may remove the messages that no other
+    /// consumer needs. Only emitted for interest and work-queue streams.
     Acked {
         /// The first acknowledged sequence.
         first: StreamSequence,
         /// The last acknowledged sequence.
         last: StreamSequence,
     },
-    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits
-    /// it too.
-    AckedMany(Box<Acknowledged>),
+    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower also
+    /// emits this effect.
+    AckedMany(Box<AckedMessages>),
     /// `last_per_subject` has skipped messages in this range, which the stream may have kept for
     /// the consumer. Only emitted for interest streams.
     Skipped {
@@ -63,19 +64,20 @@ pub enum ConsumerEffect {
         /// The first message to look at.
         from: StreamSequence,
     },
-    /// Propose this operation to the RAFT group. Later effects wait until it is committed.
+    /// Propose this operation to the RAFT group. Later effects must wait until the operation is
+    /// committed.
     Propose(ConsumerOp),
     /// Keep this pull request until the consumer has another leader. Only emitted in a cluster.
-    PassOn(Box<Unserved>),
+    PassOn(Box<UnservedRequest>),
     /// The inactive threshold has passed: delete the consumer.
     Delete,
     /// The consumer was recovered, and had delivered messages beyond its stream's end.
     DeliveredLost {
-        /// The last sequence that it had delivered.
+        /// The last sequence that the consumer had delivered.
         last: StreamSequence,
     },
     /// The account's working memory is full, so a pull request was refused or new messages wait.
-    /// The subject is that of the consumer's requests or deliveries.
+    /// The value is the consumer's pull request subject or deliver subject.
     OutOfMemory(Bytes),
     /// A warning for the log.
     Warn(String),
@@ -99,7 +101,7 @@ impl ConsumerEffect {
         (size_of::<ConsumerEffect>() + texts) as u64
     }
 
-    /// Whether it confirms an acknowledgement.
+    /// Whether the effect confirms an acknowledgement.
     pub fn is_confirmation(&self) -> bool {
         match self {
             ConsumerEffect::Send { header, .. } => header.is_empty(),
@@ -118,7 +120,7 @@ pub struct Delivery {
     /// The subject by which the message is routed: the deliver subject, or the reply subject of a
     /// pull request.
     pub to: Bytes,
-    /// Where the client acknowledges it.
+    /// The subject on which the client acknowledges the message.
     pub reply: Bytes,
     /// The header, if it differs from the stored header.
     pub(super) header: Option<Bytes>,
@@ -129,7 +131,8 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// The subject the client sees: the one the message was stored under.
+    /// Returns the subject that the client sees, which is the subject under which the message was
+    /// stored.
     pub fn subject(&self) -> &[u8] {
         self.message.subject()
     }

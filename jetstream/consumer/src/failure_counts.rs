@@ -11,7 +11,7 @@ pub(super) struct FailureCounts(Option<Box<Counters>>);
 
 impl FailureCounts {
     /// Counts a failed delivery or message. The consumer of a mirror or source has no workers that
-    /// could fail; the copy reports its own problems.
+    /// could fail; the mirror or source reports its own problems.
     pub(super) fn count(&mut self, failure: Failure, config: &ConsumerConfig) {
         if !config.direct && config.ack_policy != AckPolicy::FlowControl {
             self.0.get_or_insert_default().add(failure, 1);

@@ -12,7 +12,8 @@ const MAX_IDLE: Duration = Duration::from_secs(60);
 
 impl Consumer {
     /// Returns the numbers of pending, unacknowledged and redelivered messages; `None` on a
-    /// follower, which does not know them, and for the hidden consumer of a mirror or source.
+    /// follower, which does not know these numbers, and for the hidden consumer of a mirror or
+    /// source.
     pub fn backlog(&self) -> Option<[u64; 3]> {
         let is_shown = !self.is_silent() && !self.config().direct;
         let redelivered = self.progress.redelivered().len() as u64;

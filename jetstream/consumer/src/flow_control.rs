@@ -1,8 +1,8 @@
 //! The flow control window of a push consumer.
 //!
 //! Sent bytes are outstanding until the client answers a flow control request. A request is sent
-//! when half the window is outstanding, and delivery stalls when all of it is. Each reply doubles
-//! the window, up to its limit.
+//! when half the window is outstanding, and delivery stalls when the whole window is outstanding.
+//! Each reply doubles the window, up to its limit.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ const LIMIT: u64 = 32 << 20;
 /// The first window in bytes.
 const FIRST_WINDOW: u64 = LIMIT / 16;
 
-/// The window and what is outstanding.
+/// The size of the window, and the bytes that the client has not confirmed yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FlowControl {
     window: u64,
@@ -67,7 +67,7 @@ impl FlowControl {
         self.request = Some(Request { reply, bytes: self.outstanding });
     }
 
-    /// Handles a reply. Returns whether it answers the latest request.
+    /// Handles a reply. Returns whether the reply answers the latest request.
     pub(super) fn replied(&mut self, reply: &[u8]) -> bool {
         let Some(request) = self.request.take_if(|request| request.reply == reply) else {
             return false;

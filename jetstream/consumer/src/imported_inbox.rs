@@ -4,9 +4,9 @@
 //! client's server matches. On any other server, that subject always has interest, so only the
 //! original inbox shows that the client has left.
 //!
-//! Invariant: an inbox counts as closed only after it has been seen open. Its interest can arrive
-//! after the request, on another connection, and the interest of an account behind a leafnode never
-//! arrives.
+//! Invariant: an inbox counts as closed only after it has been seen open. The interest in the inbox
+//! can arrive after the request, because the interest may travel on another connection. Also, the
+//! interest of an account behind a leafnode never arrives.
 
 use super::ReplyInterest;
 use jetstream_api::headers;
@@ -20,10 +20,11 @@ const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
 const INBOX_PREFIX: &str = "_INBOX";
 /// The maximum length of an inbox. The inboxes of client libraries are shorter.
 const MAX_INBOX_BYTES: usize = 256;
-/// How long after its request an inbox without interest is looked up again.
+/// If an inbox has no interest when its request arrives, the interest is looked up again after this
+/// delay.
 const RECHECK_AFTER: Duration = Duration::from_millis(100);
 
-/// An inbox as `Nats-Request-Info` names it, and what is known of its interest.
+/// An inbox from the `Nats-Request-Info` header, and whether the inbox has been seen with interest.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 pub(super) struct ImportedInbox {
     #[serde(rename = "acc")]
@@ -31,11 +32,11 @@ pub(super) struct ImportedInbox {
     #[serde(rename = "reply")]
     subject: String,
     #[serde(skip)]
-    seen: Seen,
+    seen: InboxState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Seen {
+enum InboxState {
     #[default]
     NotYet,
     NotAtRecheck,
@@ -67,22 +68,22 @@ impl ImportedInbox {
         Some(Box::new(inbox))
     }
 
-    /// Records whether the inbox is open, `age` after its request arrived.
+    /// Records whether the inbox has interest. `age` is the time since the request arrived.
     pub(super) fn look_up(&mut self, interest: &dyn ReplyInterest, age: Duration) {
-        if self.seen == Seen::Open || self.has_interest(interest) == Some(true) {
-            self.seen = Seen::Open;
+        if self.seen == InboxState::Open || self.has_interest(interest) == Some(true) {
+            self.seen = InboxState::Open;
         } else if age >= RECHECK_AFTER {
-            self.seen = Seen::NotAtRecheck;
+            self.seen = InboxState::NotAtRecheck;
         }
     }
 
     /// When [`ImportedInbox::look_up`] is due.
     pub(super) fn deadline(&self, received: Timestamp) -> Option<Timestamp> {
-        (self.seen == Seen::NotYet).then(|| received.saturating_add(RECHECK_AFTER))
+        (self.seen == InboxState::NotYet).then(|| received.saturating_add(RECHECK_AFTER))
     }
 
     pub(super) fn is_closed(&self, interest: &dyn ReplyInterest) -> bool {
-        self.seen == Seen::Open && self.has_interest(interest) == Some(false)
+        self.seen == InboxState::Open && self.has_interest(interest) == Some(false)
     }
 
     /// Returns the combined length of the account name and the subject.

@@ -17,8 +17,8 @@ const DEFAULT_THRESHOLD: Duration = Duration::from_secs(5);
 const DEFAULT_THRESHOLD_NANOS: i64 = 5_000_000_000;
 const MIN_JITTER_MILLIS: u64 = 100;
 const JITTER_MILLIS: u64 = 900;
-/// The time after which a consumer checks its inactivity again if its requested deletion has not
-/// happened.
+/// If a consumer has requested its deletion and still exists after this time, the consumer checks
+/// its inactivity again.
 const DELETION_RETRY: Duration = Duration::from_secs(30);
 
 /// The timer after which an unused consumer is deleted.
@@ -55,7 +55,7 @@ impl InactivityTimer {
         } else if store.config().is_durable() {
             Duration::ZERO
         } else {
-            // The consumer shows the default, without jitter.
+            // The consumer's configuration shows the default threshold, without jitter.
             store.amend_config(|config| config.inactive_threshold = DEFAULT_THRESHOLD_NANOS);
             DEFAULT_THRESHOLD.saturating_add(jitter)
         };
@@ -63,7 +63,7 @@ impl InactivityTimer {
     }
 
     /// Requests the consumer's deletion and schedules another check. In a cluster, the request may
-    /// be lost, and a client may return before it is repeated.
+    /// be lost, and a client may return before the request is repeated.
     pub(super) fn request_deletion(&mut self, now: Timestamp, outbox: &mut Outbox) {
         outbox.push(ConsumerEffect::Delete);
         self.set_deadline(Some(now.saturating_add(DELETION_RETRY)));
@@ -73,7 +73,7 @@ impl InactivityTimer {
         Duration::from_nanos(self.threshold_nanos)
     }
 
-    /// Returns the time of the next check whether the consumer is still in use.
+    /// Returns when the consumer is next checked for inactivity.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         self.deadline
     }

@@ -22,14 +22,14 @@ pub struct ConsumerInfo {
     pub stream_name: String,
     /// The consumer's name.
     pub name: String,
-    /// When it was created.
+    /// When the consumer was created.
     pub created: DateTime,
     /// The consumer's configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<ConsumerConfig>,
     /// The last delivery.
     pub delivered: SequenceInfo,
-    /// Everything up to here is acknowledged.
+    /// The ack floor: all deliveries up to this position are acknowledged.
     pub ack_floor: SequenceInfo,
     /// Messages delivered and not acknowledged.
     pub num_ack_pending: usize,
@@ -45,7 +45,7 @@ pub struct ConsumerInfo {
     /// Whether anybody listens on its deliver subject.
     #[serde(skip_serializing_if = "is_default")]
     pub push_bound: bool,
-    /// Whether it is paused.
+    /// Whether the consumer is paused.
     #[serde(skip_serializing_if = "is_default")]
     pub paused: bool,
     /// The remaining pause, in nanoseconds.
@@ -57,16 +57,16 @@ pub struct ConsumerInfo {
     /// The consumer's first priority group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub priority_groups: Vec<PriorityGroupInfo>,
-    /// With `max_ack_pending_per_subject`: messages that wait for earlier ones of their subjects.
-    /// They are part of `num_pending`.
+    /// With `max_ack_pending_per_subject`: the messages that wait until earlier messages of their
+    /// subjects are acknowledged. They are part of `num_pending`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub num_held: Option<usize>,
-    /// With `dead_letter_subject`: its counters.
+    /// The counters of dead letters, if a `dead_letter_subject` is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<DeadLetterInfo>,
 }
 
-/// The dead letters of a consumer since this server began to lead it.
+/// The dead letters of a consumer since this server became the consumer's leader.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct DeadLetterInfo {
     /// Dead letters that a stream has acknowledged.

@@ -1,19 +1,82 @@
 //! The consumer engine: delivery, acknowledgement and redelivery.
 //!
-//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or
-//! connection: it takes events and returns [`ConsumerEffect`]s. Its driver
+//! ```
+//! use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
+//! use jetstream_api::consumer::config::{ConsumerLimits, defaults};
+//! use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
+//! use jetstream_api::types::MessageTtl;
+//! use jetstream_consumer::store::ConsumerStore;
+//! use jetstream_consumer::{Budget, Consumer, ConsumerEffect, NewConsumer, Turn, UniversalInterest};
+//! use jetstream_store::{NewMessage, Store, lease::StoreRef, memory::MemoryStore};
+//! use jetstream_util::time::Timestamp;
 //!
-//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a
-//!    [`ConsumerStore`], and reports every message its stream stores ([`Consumer::stored`], for
-//!    consumers whose filters match: [`FilterIndex`] finds them) and removes
-//!    ([`Consumer::removed`], [`Consumer::removed_many`], [`Consumer::purged`]);
+//! // A stream with one message.
+//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
+//! let stream = StreamConfig { name, storage, ..StreamConfig::default() };
+//! let mut messages = MemoryStore::new(stream.clone())?;
+//! let (subject, payload) = (b"ORDERS", b"one pizza");
+//! let order = NewMessage { subject, header: b"", payload, ttl: MessageTtl::Unset };
+//! messages.store_message(order, now)?;
+//!
+//! // A pull consumer with explicit acknowledgements.
+//! let mut config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..Default::default() };
+//! defaults::apply(&mut config, &stream, &ConsumerLimits::default(), false).unwrap();
+//! let context = ConsumerContext {
+//!     account: "$G".into(),
+//!     domain: None,
+//!     ack_format: AckFormat::V1,
+//!     max_payload: 0,
+//!     memory: Default::default(),
+//! };
+//! let new = NewConsumer {
+//!     name: "WORKER".into(),
+//!     created: now.to_date_time(),
+//!     store: ConsumerStore::in_memory("WORKER", config)?,
+//!     context: context.into(),
+//!     seed: 1,
+//!     active: false,
+//!     recovering: false,
+//!     asleep: false,
+//!     stream_is_replicated: false,
+//! };
+//! let store = StoreRef::Free(&mut messages);
+//! let mut turn = Turn { store, interest: &UniversalInterest, visible: 1.into(), now };
+//! let mut consumer = Consumer::new(&mut turn, new)?;
+//!
+//! // A client pulls the message, and acknowledges it on the reply subject of the delivery.
+//! consumer.pull(&mut turn, b"inbox", b"", b"1");
+//! consumer.deliver(&mut turn, Budget::default());
+//! let mut effects = std::iter::from_fn(|| consumer.poll_effect());
+//! let delivery = effects.find_map(|effect| match effect {
+//!     ConsumerEffect::Deliver(delivery) => Some(delivery),
+//!     _ => None,
+//! });
+//! let delivery = delivery.unwrap();
+//! assert_eq!(delivery.payload(), b"one pizza");
+//!
+//! consumer.ack(&mut turn, &delivery.reply, b"", b"+ACK");
+//! assert_eq!(consumer.info(&mut turn).ack_floor.sequence.stream.get(), 1);
+//! # Ok::<(), jetstream_store::error::StoreError>(())
+//! ```
+//!
+//! A [`Consumer`] is a plain struct that works beside the [`Store`](jetstream_store::Store) of its
+//! stream. A consumer has no clock, thread or connection: its methods take events and produce
+//! [`ConsumerEffect`]s. The code that calls these methods is the *driver*. The driver:
+//!
+//! 1. creates the consumer with [`Consumer::new`] from a [validated
+//!    configuration](jetstream_api::consumer::config) and a [`ConsumerStore`], and reports every
+//!    message that the stream stores ([`Consumer::stored`], for consumers whose filters match:
+//!    [`FilterIndex`] finds them) and removes ([`Consumer::removed`], [`Consumer::removed_many`],
+//!    [`Consumer::purged`]);
 //! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`],
 //!    [`Consumer::flow_control_reply`], [`Consumer::reset`]) and configuration changes;
 //! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
 //!    budget in turn;
 //! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then
 //!    [`Consumer::start_write`], and [`Consumer::end_write`] once the write job has run; and calls
-//!    [`Consumer::start_write`] and [`Consumer::confirm_without_sync`] if [`Consumer::wants_write`];
+//!    [`Consumer::start_write`] and [`Consumer::confirm_without_sync`] if
+//!    [`Consumer::wants_write`];
 //! 5. drains [`Consumer::poll_effect`] after every one of these calls.
 //!
 //! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
@@ -120,20 +183,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use subject_order::SubjectIndex;
 
-pub use ack_all::Acknowledged;
+pub use ack_all::AckedMessages;
 pub use dead_letter_queue::DeadLetter;
-pub use delivery::{Budget, Delivered};
+pub use delivery::{Budget, DeliveryTotals};
 pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
 pub use slow_read::SlowRead;
 
-pub use num_pending::{Count, Counted};
+pub use num_pending::{Count, CountResult};
 pub use replicated::ConsumerOp;
 pub use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 pub use unserved::NO_RESPONDERS;
-pub use unserved::{Failure, OpenPull, Unserved};
+pub use unserved::{Failure, OpenPull, UnservedRequest};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
@@ -152,8 +215,8 @@ pub trait ReplyInterest {
         None
     }
 
-    /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it
-    /// must wait.
+    /// Whether a subscriber of `subject` has so much queued output that further deliveries must
+    /// wait.
     fn is_backed_up(&self, _subject: &[u8]) -> bool {
         false
     }
@@ -161,9 +224,9 @@ pub trait ReplyInterest {
 
 /// Reports interest in every subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct AlwaysInterested;
+pub struct UniversalInterest;
 
-impl ReplyInterest for AlwaysInterested {
+impl ReplyInterest for UniversalInterest {
     fn has_interest(&self, _: &[u8]) -> bool {
         true
     }
@@ -175,7 +238,7 @@ pub struct Turn<'a> {
     pub store: StoreRef<'a>,
     /// Subscription interest in the account.
     pub interest: &'a dyn ReplyInterest,
-    /// The last sequence that may be delivered: later ones are not durable yet.
+    /// The last sequence that may be delivered. Later messages are not durable yet.
     pub visible: StreamSequence,
     /// The current time.
     pub now: Timestamp,
@@ -185,7 +248,7 @@ pub struct Turn<'a> {
 pub struct NewConsumer {
     /// The consumer's name.
     pub name: String,
-    /// When it was created.
+    /// When the consumer was created.
     pub created: DateTime,
     /// The consumer's store, with the validated configuration. Consumers of mirrors and sources
     /// have a store in memory.
@@ -194,11 +257,11 @@ pub struct NewConsumer {
     pub context: Arc<ConsumerContext>,
     /// A random seed, different for each consumer.
     pub seed: u64,
-    /// Whether its deliver subject has interest.
+    /// Whether the consumer's deliver subject has interest.
     pub active: bool,
-    /// Whether it existed before the server started.
+    /// Whether the consumer existed before the server started.
     pub recovering: bool,
-    /// Whether it starts as a follower.
+    /// Whether the consumer starts as a follower.
     pub asleep: bool,
     /// Whether the stream has replicas on other servers. A stream with `num_replicas` 1 has such
     /// replicas while it is being moved.
@@ -231,14 +294,11 @@ pub struct Consumer {
     /// `None` unless a `dead_letter_subject` is configured.
     dead_letters: Option<Box<DeadLetters>>,
     passes: Passes,
-    /// The sequence at which the search for purged or bulk-removed messages continues; zero if no
-    /// search is in progress.
-    removal_cursor: StreamSequence,
 
     // Messages that have not been delivered yet.
     readiness: Readiness,
-    /// No stored message at or after the next sequence matches the filter. The next matching message
-    /// that the stream stores can therefore be delivered without a search.
+    /// No stored message at or after the next sequence matches the filter. The next matching
+    /// message that the stream stores can therefore be delivered without a search.
     caught_up: bool,
     reading: Reading,
     skip_list: SkipListState,
@@ -275,10 +335,10 @@ impl Consumer {
             progress: Progress::default(),
             redelivery: RedeliveryQueue::default(),
             ack_timer: AckTimer::default(),
-            subjects: SubjectIndex::new(),
+            subjects: SubjectIndex::default(),
             dead_letters: None,
             passes: Passes::default(),
-            removal_cursor: StreamSequence::ZERO,
+
             readiness: Readiness::Ready,
             caught_up: false,
             reading: Reading::Quick,
@@ -302,16 +362,17 @@ impl Consumer {
             return Ok(consumer);
         }
 
-        // A stream replica fetches missing messages from its peers, so it needs no correction.
+        // A replica of a stream fetches missing messages from its peers, so the consumer's state
+        // need not be rolled back.
         consumer.restore_or_select_start(turn, new.recovering && !new.stream_is_replicated)?;
         consumer.inactivity = InactivityTimer::for_consumer(
             consumer.recorder.store_mut(),
             consumer.retention,
             &mut consumer.random,
         );
-        // The next leader of a replicated consumer continues its consumer sequence. The source is
-        // still connected, and a Go server would skip messages until a restarted sequence has
-        // reached the old sequence.
+        // A new leader of a replicated consumer must continue the consumer sequence instead of
+        // resetting the consumer. The source is still connected. If the sequence restarted, a
+        // source on a Go server would skip messages until the sequence had reached its old value.
         let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
@@ -363,8 +424,8 @@ impl Consumer {
         self.skip_list.restore(may_have_lost.then_some(last), next, self.recorder.store_mut())
     }
 
-    /// Sets up the indexes, counts and timers. A consumer that is `recovering` starts within one
-    /// turn, and defers slow work.
+    /// Sets up the indexes, counts and timers. A consumer that is `recovering` must start within
+    /// one turn, so slow work is deferred.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
@@ -411,12 +472,12 @@ impl Consumer {
         self.outbox.names().consumer()
     }
 
-    /// The name of its stream.
+    /// The name of the consumer's stream.
     pub fn stream(&self) -> &str {
         self.outbox.names().stream()
     }
 
-    /// When it was created.
+    /// When the consumer was created.
     pub fn created(&self) -> DateTime {
         self.created
     }
@@ -431,8 +492,8 @@ impl Consumer {
         self.readiness != Readiness::Idle && !self.is_closed() && !self.is_asleep()
     }
 
-    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it
-    /// again only after the stream has synced more.
+    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call
+    /// `deliver` again only after the stream has synced more messages.
     pub fn awaits_commit(&self) -> bool {
         self.readiness == Readiness::AwaitsCommit
     }
@@ -565,7 +626,8 @@ impl Consumer {
         self.recorder.store_mut().hurry();
     }
 
-    /// Makes the next write of the state due no sooner than `until`, unless it is hurried later.
+    /// Postpones the next write of the state until `until`. A later call of [`Consumer::hurry`]
+    /// overrides the postponement.
     pub fn postpone_write(&mut self, until: Timestamp) {
         self.recorder.store_mut().postpone(until);
     }
@@ -576,16 +638,15 @@ impl Consumer {
         self.recorder.store_mut().set_directory(directory);
     }
 
-    /// Whether a client waits for the state to be written, and need not wait for a write that is
-    /// under way.
+    /// Whether a client waits for the state to be written, and a write can start now.
     pub fn wants_write(&self) -> bool {
         let can_start =
             !self.recorder.store().is_writing() || self.recorder.store().can_write_without_sync();
         self.confirmations.is_waiting() && can_start && !self.is_closed()
     }
 
-    /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must write
-    /// the current state before it confirms them.
+    /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must
+    /// write the current state before sending the confirmations.
     pub fn take_confirmations(&mut self) -> Vec<Bytes> {
         self.confirmations.start_write();
         self.confirmations.end_write(true)
@@ -594,7 +655,7 @@ impl Consumer {
     /// Completes a write whose job has run, and confirms the acknowledgements that waited for it.
     ///
     /// # Errors
-    /// The write failed; it is retried.
+    /// The write failed. The write is retried later.
     pub fn end_write(&mut self) -> StoreResult<()> {
         let written = self.recorder.store_mut().end_write();
         self.confirmations.write_ended(
@@ -639,8 +700,8 @@ impl Consumer {
         }
     }
 
-    /// Whether a pending message is held or is a dead letter. No client has such a message, so it
-    /// neither expires nor is redelivered.
+    /// Whether a pending message is held back for order per key, or is a dead letter. No client is
+    /// processing such a message, so the message neither expires nor is redelivered.
     fn is_parked(&self, sequence: StreamSequence) -> bool {
         self.subjects.is_held(sequence, &self.progress) || self.is_dead_letter(sequence)
     }

@@ -14,7 +14,7 @@ use jetstream_util::work_counter;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where a consumer is in its life on this server. The phases follow each other in this order.
+/// The lifecycle phase of a consumer on this server. The phases follow each other in this order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Running,
@@ -86,7 +86,7 @@ impl Consumer {
     }
 
     /// Returns the time of the next inactivity check for a pull consumer with recent requests, or
-    /// `None` if it has had none.
+    /// `None` if the consumer has had no recent request.
     fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
         let threshold = self.inactivity.threshold();
         let due = last_used.saturating_add(threshold);
@@ -137,8 +137,8 @@ impl Consumer {
         self.recorder.store_mut().start_stop(now)
     }
 
-    /// Records that the consumer continues on other servers. When it is deleted here, its clients
-    /// are told of a change of leader, after which they pull again.
+    /// Records that the consumer continues on other servers. When the consumer is then deleted on
+    /// this server, its clients receive a leadership change instead of a deletion, and pull again.
     pub fn set_moved(&mut self) {
         if self.phase == Phase::Running {
             self.phase = Phase::Moved;
@@ -160,8 +160,8 @@ impl Consumer {
         self.recorder.store_mut().stream_deleted();
     }
 
-    /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if it was
-    /// already closed.
+    /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if the
+    /// consumer was already closed.
     fn announce_deletion(&mut self, now: Timestamp) -> bool {
         match std::mem::replace(&mut self.phase, Phase::Closed) {
             Phase::Closed => return false,

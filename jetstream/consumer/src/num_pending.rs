@@ -1,5 +1,5 @@
 //! Counting a consumer's pending messages. Counting by subject is slow in a large stream, so the
-//! driver runs it on another thread.
+//! driver runs the count on another thread.
 //!
 //! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount
 //! and [`Consumer::take_count`] takes the result. A count needed for an API response is computed
@@ -20,7 +20,7 @@ use jetstream_store::limits::LARGE;
 use jetstream_store::{Pending, Store};
 use sublist::subject::MAX_SUBJECT_BYTES;
 
-/// Which messages are to be counted.
+/// A request to count the messages that a consumer has not delivered yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Count {
     from: StreamSequence,
@@ -33,7 +33,7 @@ pub struct Count {
 
 /// The result of a count.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Counted {
+pub struct CountResult {
     count: Count,
     pending: StoreResult<Pending>,
     /// The skip list, if the count had to build it.
@@ -42,17 +42,17 @@ pub struct Counted {
 
 impl Count {
     /// Counts the matching messages in `store`.
-    pub fn of(self, store: &mut dyn Store) -> Counted {
+    pub fn of(self, store: &mut dyn Store) -> CountResult {
         let built = match self.build_list(store) {
             Ok(built) => built.map(Box::new),
-            Err(error) => return Counted { count: self, pending: Err(error), built: None },
+            Err(error) => return CountResult { count: self, pending: Err(error), built: None },
         };
         let pending = self.pending(built.as_deref().or(self.skip_list.as_deref()), store);
-        Counted { count: self, pending, built }
+        CountResult { count: self, pending, built }
     }
 
-    /// Builds the skip list of a restored consumer, unless a replay has not yet restored its
-    /// messages.
+    /// Builds the skip list of a restored consumer. Builds nothing while the stream is still
+    /// replaying the messages that the list must cover.
     fn build_list(&self, store: &mut dyn Store) -> StoreResult<Option<SkipList>> {
         match &self.skip_list {
             Some(list) if !list.is_built() && list.resume() <= store.fast_state().last_seq => {
@@ -75,16 +75,16 @@ impl Count {
         }
 
         let later = store.num_pending(self.from.max(list.resume().next()), &self.filter, false)?;
-        // The list may contain messages that a bulk removal has deleted, because only a purge takes
-        // them off the list.
+        // The list may contain messages that a bulk removal has deleted, because only a purge
+        // updates the list in bulk.
         let mut store = StoreRef::Free(store);
         let listed = list.sequences().filter(|it| !is_gone(&mut store, *it)).count();
         Ok(Pending { total: later.total + listed as u64, ..later })
     }
 
     /// Counts for several consumers, reusing the result for consecutive identical counts.
-    pub fn all<Id>(wanted: Vec<(Id, Count)>, store: &mut dyn Store) -> Vec<(Id, Counted)> {
-        let mut all: Vec<(Id, Counted)> = Vec::with_capacity(wanted.len());
+    pub fn all<Id>(wanted: Vec<(Id, Count)>, store: &mut dyn Store) -> Vec<(Id, CountResult)> {
+        let mut all: Vec<(Id, CountResult)> = Vec::with_capacity(wanted.len());
         for (consumer, count) in wanted {
             let same = all.last().filter(|(_, last)| last.count == count);
             let counted = same.map(|(_, last)| last.clone()).unwrap_or_else(|| count.of(store));
@@ -135,13 +135,13 @@ impl Consumer {
 
     /// Applies the result of [`Consumer::wanted_count`], unless the consumer now needs a different
     /// count.
-    pub fn take_count(&mut self, counted: Counted) {
+    pub fn take_count(&mut self, counted: CountResult) {
         if self.wanted_count().is_some_and(|wanted| wanted == counted.count) {
             self.set_count(counted);
         }
     }
 
-    fn set_count(&mut self, counted: Counted) {
+    fn set_count(&mut self, counted: CountResult) {
         if let Some(list) = counted.built {
             self.skip_list.set(list);
             self.skip_list.end_if_empty(&mut self.progress, self.retention, &mut self.outbox);
@@ -179,7 +179,7 @@ impl Consumer {
     /// during this call.
     pub fn with_count<R>(
         &mut self,
-        counted: Option<Counted>,
+        counted: Option<CountResult>,
         change: impl FnOnce(&mut Consumer) -> R,
     ) -> R {
         self.num_pending.set_prepared(counted);
@@ -192,7 +192,7 @@ impl Consumer {
     pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream());
         if let Some(prepared) = self.num_pending.prepared().filter(|known| known.count == count) {
-            let counted = Counted::clone(prepared);
+            let counted = CountResult::clone(prepared);
             self.set_count(counted);
         } else if count.takes_long(&turn.store) {
             self.num_pending.mark_stale();
@@ -212,8 +212,9 @@ impl Consumer {
         }
     }
 
-    /// Returns the cost of a bulk removal for the consumer's filters, measured in notifications.
-    /// Each filter is compared with the filter of a purge, and a small stream is recounted inline.
+    /// Estimates the work that the consumer's filters add to a bulk removal. The unit is the work
+    /// of notifying one consumer of one message. Each filter is compared with the filter of a
+    /// purge, and a small stream is recounted inline.
     pub fn cost_of_filters(&self, store: &StoreRef<'_>) -> usize {
         let compared: usize =
             self.config().filters().map(|filter| 1 + filter.len() / BYTES_OF_A_MATCH).sum();
@@ -227,7 +228,7 @@ impl Consumer {
         if matches >= LARGE {
             return compared;
         }
-        // A count copies the subjects, which may be most of the bytes.
+        // A count copies the subjects, and the subjects may make up most of the stream's bytes.
         let copied = state.bytes.min(state.num_subjects.saturating_mul(MAX_SUBJECT_BYTES as u64));
         compared + (matches / 8 + copied / 4096) as usize
     }

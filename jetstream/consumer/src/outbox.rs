@@ -1,7 +1,7 @@
 //! The queue of effects that a consumer has produced and its driver has not polled yet.
 
 use super::advisory::{Advisory, Event};
-use super::{Acknowledged, ConsumerEffect, ConsumerOp};
+use super::{AckedMessages, ConsumerEffect, ConsumerOp};
 use bytes::Bytes;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::consumer::subjects::{ConsumerContext, Names};
@@ -132,7 +132,7 @@ impl Outbox {
     pub(super) fn release_all(
         &mut self,
         retention: RetentionPolicy,
-        mut acknowledged: Acknowledged,
+        mut acknowledged: AckedMessages,
     ) {
         if retention == RetentionPolicy::Limits || self.role != Role::Standalone {
             return;

@@ -1,7 +1,7 @@
-//! When the next message may go out: rate limits and replay at the original pace.
+//! Delays deliveries for a rate limit, or for a replay at the original pace.
 //!
 //! Both delay one message at a time. The delay is computed, and the rate tokens are taken, when the
-//! message is first considered; after that it only waits.
+//! message is first considered; after that, the message only waits for its time.
 
 use super::Turn;
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
@@ -43,12 +43,14 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Takes `bytes`; returns how long to wait for them.
+    /// Takes the tokens for `bytes`. Returns how long the message must wait until the tokens are
+    /// available.
     fn take(&mut self, bytes: u64, now: Timestamp) -> Duration {
         let elapsed = now.saturating_since(self.filled).as_secs_f64();
         self.filled = self.filled.max(now);
         self.tokens = (self.tokens + elapsed * self.bytes_per_second).min(self.burst);
-        // A message larger than the burst costs one full burst, so that it is sent at all.
+        // A message larger than the burst costs only one full burst. Otherwise, the message could
+        // never be sent.
         self.tokens -= as_f64(bytes).min(self.burst.max(1.0));
         if self.tokens >= 0.0 {
             return Duration::ZERO;
@@ -103,8 +105,8 @@ impl Pacing {
         self.held.map(|(_, until)| until)
     }
 
-    /// Returns whether a message with the timestamp `stored` may be sent now. If not, it is held
-    /// back.
+    /// Returns whether a message with the timestamp `stored` may be sent now. If not, the message
+    /// is held back.
     fn admit(
         &mut self,
         sequence: StreamSequence,

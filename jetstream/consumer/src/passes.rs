@@ -1,18 +1,19 @@
-//! Work that visits all pending messages, of which there may be millions. One call does a bounded
-//! part, and [`Consumer::tick`](super::Consumer::tick) is due at once for the rest.
+//! A *pass* is a task that visits all pending messages, of which there may be millions. One call
+//! does a bounded part of the pass, and [`Consumer::tick`](super::Consumer::tick) is then due
+//! immediately to continue the pass.
 //!
 //! Clients are served between two parts, so each pass must be correct whatever happens to the
 //! messages meanwhile.
 
 use super::Turn;
-use super::dead_letter_queue::Unsettled;
+use super::dead_letter_queue::UnsettledLetters;
 use super::progress::Progress;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use thin_vec::ThinVec;
 
-/// The most pending messages that one call checks or gives up.
+/// The maximum number of pending messages that one call checks or gives up.
 pub(super) const MAX_CHECKED_PER_TURN: usize = 1_024;
 
 /// An unfinished pass.
@@ -31,57 +32,89 @@ pub(super) enum Pass {
     /// Forgetting messages that have had their last delivery and were removed from the middle of
     /// the stream.
     DropGoneExhausted { from: StreamSequence },
-    /// Ending the dead letters of a consumer that has switched them off.
-    EndDeadLetters(Unsettled),
+    /// Settling the remaining dead letters after the dead-letter subject was removed from the
+    /// configuration.
+    EndDeadLetters(UnsettledLetters),
 }
 
-/// The unfinished passes of one consumer, oldest first.
+/// The unfinished passes of one consumer. The state is boxed, because most consumers have none.
 #[derive(Default)]
-pub(super) struct Passes(ThinVec<Pass>);
+pub(super) struct Passes(Option<Box<UnfinishedWork>>);
+
+#[derive(Default)]
+struct UnfinishedWork {
+    /// The passes that [`Consumer::tick`](super::Consumer::tick) continues, oldest first.
+    passes: ThinVec<Pass>,
+    /// The sequence at which the search for purged or bulk-removed messages continues; zero if no
+    /// search is in progress. The driver continues this search by repeating its call.
+    removal_cursor: StreamSequence,
+}
 
 impl Passes {
+    fn all(&self) -> &[Pass] {
+        self.0.as_ref().map_or(&[], |work| &work.passes)
+    }
+
+    fn retain(&mut self, keep: impl FnMut(&Pass) -> bool) {
+        if let Some(work) = &mut self.0 {
+            work.passes.retain(keep);
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all().is_empty()
     }
 
     pub(super) fn push(&mut self, pass: Pass) {
-        self.0.push(pass);
+        self.0.get_or_insert_default().passes.push(pass);
     }
 
     /// Removes the oldest pass. The caller pushes the pass again if work remains.
     pub(super) fn pop(&mut self) -> Option<Pass> {
-        (!self.0.is_empty()).then(|| self.0.remove(0))
+        let passes = &mut self.0.as_mut()?.passes;
+        (!passes.is_empty()).then(|| passes.remove(0))
     }
 
-    /// Frees the buffer if no pass remains.
+    /// Frees the memory if no work remains.
     pub(super) fn release_if_empty(&mut self) {
-        if self.0.is_empty() {
-            self.0 = ThinVec::new();
-        }
+        self.0.take_if(|work| work.passes.is_empty() && work.removal_cursor.is_zero());
+    }
+
+    /// Records where the next call continues the search for purged or bulk-removed messages.
+    pub(super) fn set_removal_cursor(&mut self, next: StreamSequence) {
+        self.0.get_or_insert_default().removal_cursor = next;
+    }
+
+    /// Returns and resets the removal cursor. Returns zero if no search is in progress.
+    pub(super) fn take_removal_cursor(&mut self) -> StreamSequence {
+        let Some(work) = &mut self.0 else { return StreamSequence::ZERO };
+        let cursor = std::mem::take(&mut work.removal_cursor);
+        self.release_if_empty();
+        cursor
     }
 
     pub(super) fn is_redelivering(&self) -> bool {
-        self.0.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }))
+        self.all().iter().any(|pass| matches!(pass, Pass::Redeliver { .. }))
     }
 
     /// Whether a [`Pass::EndDeadLetters`] has not reached this dead letter yet.
     pub(super) fn has_dead_letter(&self, sequence: StreamSequence) -> bool {
-        self.0
+        self.all()
             .iter()
             .any(|pass| matches!(pass, Pass::EndDeadLetters(rest) if rest.contains_key(&sequence)))
     }
 
     pub(super) fn cancel_redelivery(&mut self) {
-        self.0.retain(|pass| !matches!(pass, Pass::Redeliver { .. }));
+        self.retain(|pass| !matches!(pass, Pass::Redeliver { .. }));
     }
 
     pub(super) fn cancel_activity_search(&mut self) {
-        self.0.retain(|pass| !matches!(pass, Pass::FindActivity { .. }));
+        self.retain(|pass| !matches!(pass, Pass::FindActivity { .. }));
     }
 
     /// Cancels the passes that a reset makes obsolete. The inactivity check continues.
     pub(super) fn cancel_for_reset(&mut self) {
-        self.0.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
+        self.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
     }
 
     /// Schedules the redelivery of all pending messages. The work is left to the consumer's own
@@ -93,11 +126,12 @@ impl Passes {
     }
 
     /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
-    /// know. A redelivery notices any other message that is gone.
+    /// know. Other removed messages need no pass, because their removal is noticed when they are
+    /// redelivered.
     pub(super) fn look_for_gone_exhausted(&mut self, progress: &Progress, turn: &Turn<'_>) {
         if has_gaps(turn) && !progress.redelivered().is_empty() {
-            self.0.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
-            self.0.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
+            self.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
+            self.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
         }
     }
 
@@ -106,12 +140,12 @@ impl Passes {
     /// `max_ack_pending` until its redelivery.
     pub(super) fn look_for_gone_interior(&mut self, progress: &Progress, turn: &Turn<'_>) {
         if has_gaps(turn) && !progress.pending().is_empty() {
-            self.0.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
+            self.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
         }
     }
 
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        for pass in &mut self.0 {
+        for pass in self.0.iter_mut().flat_map(|work| &mut work.passes) {
             if let Pass::FindActivity { latest, .. } = pass {
                 step.shift([latest]);
             }

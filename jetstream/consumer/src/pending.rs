@@ -11,7 +11,7 @@ use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 
 impl Consumer {
-    /// A part of [`Pass::Expire`]: queues messages that were not acknowledged in time for
+    /// Runs one step of [`Pass::Expire`]: queues messages that were not acknowledged in time for
     /// redelivery.
     pub(super) fn check_pending(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         if self.config().ack_timeout().is_none() {
@@ -86,7 +86,7 @@ impl Consumer {
             return self.dead_letter_if_exhausted(stream, now);
         }
         let Some(max) = self.config().delivery_limit() else { return false };
-        // A delivery that reached nobody does not count, so the message is not given up for it.
+        // A delivery that reached nobody does not count, so the message is not given up.
         if self.progress.is_unreached(stream) {
             return false;
         }
@@ -130,8 +130,8 @@ impl Consumer {
         }
     }
 
-    /// Removes a message that has reached `max_deliver` from the pending messages. It stays in
-    /// `redelivered`, so that the stream keeps it.
+    /// Removes a message that has reached `max_deliver` from the pending messages. The message
+    /// keeps its redelivery count, which makes the stream retain the message.
     pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.readiness.wake_if(self.is_at_max_ack_pending());
         if let Some(pending) = self.progress.remove_pending(stream) {
@@ -154,7 +154,7 @@ impl Consumer {
         self.redeliver_step(StreamSequence::ZERO, self.progress.delivered().stream, now);
     }
 
-    /// A part of [`Pass::Redeliver`].
+    /// Runs one step of [`Pass::Redeliver`].
     pub(super) fn redeliver_step(
         &mut self,
         from: StreamSequence,
@@ -172,7 +172,7 @@ impl Consumer {
         let keeps_order = self.config().is_mqtt();
         for stream in part {
             if keeps_order {
-                // A NAK may have queued it before earlier messages.
+                // A NAK may have queued this message ahead of earlier messages.
                 self.redelivery.remove(stream);
             }
             let is_with_client = !self.redelivery.contains(stream) && !self.is_parked(stream);
@@ -185,14 +185,15 @@ impl Consumer {
         self.readiness.wake();
     }
 
-    /// A part of [`Pass::DropGone`].
+    /// Runs one step of [`Pass::DropGone`].
     pub(super) fn drop_gone(&mut self, turn: &mut Turn<'_>) {
         let before = self.progress.pending().len();
         if !self.check_floor(turn) && self.progress.pending().len() < before {
             self.passes.push(Pass::DropGone);
         }
-        // A purge that comes before the next part must begin at the start.
-        self.removal_cursor = StreamSequence::ZERO;
+        // Reset the cursor, because a purge that arrives before the next step must scan from the
+        // first pending message.
+        self.passes.take_removal_cursor();
     }
 
     /// Corrects the ack floor after bulk removals: messages below the stream's first message are no
@@ -200,7 +201,7 @@ impl Consumer {
     pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
         let floor = self.progress.floor().stream;
-        let from = std::mem::take(&mut self.removal_cursor);
+        let from = self.passes.take_removal_cursor();
         if from.is_zero() && (first.is_zero() || floor >= first.previous()) {
             return true;
         }
@@ -212,7 +213,7 @@ impl Consumer {
             self.terminate_gone(turn, *stream, DELETED_BY_LIMITS);
         }
         if let Some(last) = gone.get(MAX_CHECKED_PER_TURN - 1) {
-            self.removal_cursor = last.next();
+            self.passes.set_removal_cursor(last.next());
             return false;
         }
 

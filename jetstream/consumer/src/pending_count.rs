@@ -1,25 +1,33 @@
 //! The number of messages that a consumer has not delivered yet, which the API calls `num_pending`.
 
 use super::Turn;
-use super::num_pending::Counted;
+use super::num_pending::CountResult;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Pending;
 use jetstream_store::error::StoreResult;
 
 /// The number of messages that a consumer has not delivered yet.
 ///
-/// Invariant: a stored message counts once, by a full count or by [`NumPending::stored`].
+/// Invariant: each stored message is counted exactly once, either by a full count or by
+/// [`NumPending::stored`].
 #[derive(Default)]
 pub(super) struct NumPending {
     /// May be negative while the count is out of date.
     count: i64,
     /// The last sequence included in the last full count.
     counted_through: StreamSequence,
-    /// The stream's first sequence at the last full count, if that is known. The consumer may hear
-    /// of the removal of an earlier message only afterwards.
+    /// The stream's first sequence at the last full count, if that is known. The removal of an
+    /// earlier message may be reported to the consumer after that count, and must not be subtracted
+    /// again.
     counted_from: StreamSequence,
+    /// Boxed, because a recount is rare and an idle consumer must stay small.
+    recount: Option<Box<Recount>>,
+}
+
+#[derive(Default)]
+struct Recount {
     /// A count computed in advance for the update or reset that is running.
-    prepared: Option<Box<Counted>>,
+    prepared: Option<CountResult>,
     /// The driver must recount the messages in a job, because counting is too slow for a turn.
     is_stale: bool,
 }
@@ -57,16 +65,19 @@ impl NumPending {
     }
 
     pub(super) fn is_stale(&self) -> bool {
-        self.is_stale
+        self.recount.as_ref().is_some_and(|recount| recount.is_stale)
     }
 
     pub(super) fn mark_stale(&mut self) {
-        self.is_stale = true;
+        self.recount.get_or_insert_default().is_stale = true;
     }
 
     /// Applies the result of a full count. After an error, the previous count is kept.
     pub(super) fn counted(&mut self, result: StoreResult<Pending>) -> StoreResult<()> {
-        self.is_stale = false;
+        if let Some(recount) = &mut self.recount {
+            recount.is_stale = false;
+        }
+        self.release_recount();
         let pending = result?;
         self.set(pending.total);
         self.counted_through = pending.valid_through;
@@ -79,12 +90,19 @@ impl NumPending {
         self.counted_from = first;
     }
 
-    pub(super) fn prepared(&self) -> Option<&Counted> {
-        self.prepared.as_deref()
+    pub(super) fn prepared(&self) -> Option<&CountResult> {
+        self.recount.as_ref()?.prepared.as_ref()
     }
 
-    pub(super) fn set_prepared(&mut self, counted: Option<Counted>) {
-        self.prepared = counted.map(Box::new);
+    pub(super) fn set_prepared(&mut self, counted: Option<CountResult>) {
+        if counted.is_some() || self.recount.is_some() {
+            self.recount.get_or_insert_default().prepared = counted;
+            self.release_recount();
+        }
+    }
+
+    fn release_recount(&mut self) {
+        self.recount.take_if(|recount| !recount.is_stale && recount.prepared.is_none());
     }
 
     /// Caps the count at the number of messages that the stream can have from `next` on.

@@ -25,7 +25,7 @@ pub(super) const PIN_ID_LEN: usize = 22;
 /// The pinned client, which alone receives messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Pin {
-    /// The id it was given.
+    /// The pin id that the client has received.
     id: String,
     /// The client's priority group.
     group: String,
@@ -71,7 +71,8 @@ impl Pinning {
         format!("{PIN_ID}: {}\r\n{PIN_TIME_LEFT}: {left}\r\n", pin.id)
     }
 
-    /// Checks how a request takes part in a priority group, and keeps a pin alive.
+    /// Validates the priority group parameters of a request. A request of the pinned client renews
+    /// the pin.
     pub(super) fn check_group(
         &mut self,
         request: &PullRequest,
@@ -127,9 +128,7 @@ impl Pinning {
         let timeout = cx.config.pin_timeout();
         let mut id = String::with_capacity(PIN_ID_LEN);
         cx.random.append_name(PIN_ID_LEN, &mut id);
-        let Some(request) = request else {
-            return;
-        };
+        let Some(request) = request else { return };
         if request.group.is_empty() {
             return;
         }
@@ -142,8 +141,9 @@ impl Pinning {
         cx.outbox.advise(Event::Pinned { account, group, id }, now);
     }
 
-    /// Adopts the former leader's pin from the first request that names it. A resent request names
-    /// the pin in its `header`, and a request of the pinned client names it by its id.
+    /// Adopts the former leader's pin when the first request with that pin id arrives. A resent
+    /// request has the id in its `header`, and a new request of the pinned client has the id in its
+    /// body.
     fn inherit(
         &mut self,
         request: &PriorityRequest,

@@ -7,7 +7,7 @@
 //! is pending only if it was delivered.
 
 use super::ConsumerOp;
-use super::ack_all::Acknowledged;
+use super::ack_all::AckedMessages;
 use super::start::MAX_START;
 use crate::store::paged_map::PagedMap;
 use crate::store::pending_map::PendingMap;
@@ -25,11 +25,11 @@ const FLOOR_DRIFT: u64 = 50;
 /// The next sequences, the ack floor, and the unacknowledged messages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Progress {
-    /// The first message not yet looked at.
+    /// The first stream sequence that the consumer has neither delivered nor skipped.
     next_stream: StreamSequence,
     /// The number of the next delivery.
     next_consumer: ConsumerSequence,
-    /// Everything up to here is acknowledged.
+    /// The ack floor: all deliveries up to this position are acknowledged.
     floor: SequencePair,
     /// Messages delivered and not acknowledged.
     pending: PendingMap,
@@ -118,7 +118,7 @@ impl Progress {
         self.redelivered.get(&sequence).copied().unwrap_or(0)
     }
 
-    /// The count of the next delivery of a message that was delivered before.
+    /// Returns the delivery count that the next redelivery of a message will have.
     pub(super) fn next_count(&self, sequence: StreamSequence) -> u64 {
         if self.unreached.contains_key(&sequence) {
             return 1;
@@ -176,14 +176,15 @@ impl Progress {
         }
     }
 
-    /// Lowers a new floor to below the deliveries that stay pending. A redelivery has a higher
-    /// consumer sequence than those deliveries, and a floor above them would make their
-    /// acknowledgements look like duplicates.
+    /// Lowers the consumer sequence of a new floor so that the floor stays below all deliveries
+    /// that remain pending. An acknowledged redelivery can have a higher consumer sequence than
+    /// those deliveries. With the floor at that sequence, their later acknowledgements would be
+    /// ignored as duplicates.
     pub(super) fn below_pending(&self, floor: SequencePair) -> SequencePair {
         let Some((_, next)) = self.pending.range(floor.stream.next()..).next() else {
             return floor;
         };
-        // The Go server shows the first delivery of the acknowledged message.
+        // The Go server reports the first delivery of the acknowledged message as the floor.
         let first = self.pending.get(&floor.stream).map(|own| own.sequence);
         let bounds = first.into_iter().chain([next.sequence.previous()]);
         // The store and the replicas ignore a floor that does not rise.
@@ -192,20 +193,20 @@ impl Progress {
     }
 
     /// Acknowledges everything up to a delivery.
-    pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Acknowledged {
+    pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> AckedMessages {
         self.floor = floor;
         let above = floor.stream.next();
         self.unreached.take_below(&above);
-        Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
+        AckedMessages::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
     }
 
     /// Takes the messages up to `last` that have reached `max_deliver` and precede all pending
     /// messages.
-    pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> Acknowledged {
+    pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> AckedMessages {
         let pending =
             self.pending.first_key_value().map_or(StreamSequence::MAX, |(first, _)| *first);
         let exhausted = self.redelivered.take_below(&last.next().min(pending));
-        Acknowledged::new(PendingMap::default(), exhausted)
+        AckedMessages::new(PendingMap::default(), exhausted)
     }
 
     /// Rolls the state back to `last` after the stream lost its tail.
@@ -220,7 +221,8 @@ impl Progress {
         let highest = self.pending.values().map(|pending| pending.sequence).max();
         self.next_consumer = highest.unwrap_or(self.floor.consumer).next();
 
-        // The Go server resumes after the last pending message, and so repeats acknowledged messages.
+        // The Go server resumes after the last pending message, and so repeats acknowledged
+        // messages.
         self.next_stream = last.next();
         if self.pending.is_empty() {
             self.floor.stream = last;
@@ -263,8 +265,8 @@ impl Progress {
         self.pending.take_below(&first)
     }
 
-    /// Restarts the ack wait of a message at `start`. Returns the consumer sequence of the message's
-    /// first delivery, or `None` if the message is not pending.
+    /// Restarts the ack wait of a message at `start`. Returns the consumer sequence of the
+    /// message's first delivery, or `None` if the message is not pending.
     pub(super) fn restart_ack_wait(
         &mut self,
         stream: StreamSequence,
@@ -278,8 +280,8 @@ impl Progress {
         self.pending.shift(nanos);
     }
 
-    /// Returns the ack wait of a message, which depends on its earlier deliveries. `None` means that
-    /// the consumer waits forever.
+    /// Returns the ack wait of a message, which depends on its earlier deliveries. `None` means
+    /// that the consumer waits forever.
     pub(super) fn ack_wait_of(
         &self,
         stream: StreamSequence,
@@ -366,13 +368,13 @@ impl Progress {
         first.clamp(StreamSequence::new(1), MAX_START)
     }
 
-    /// The messages that were pending `before`, and are not now.
+    /// Returns the messages that are pending in `before`, but are no longer pending.
     pub(super) fn dropped_since(
         &self,
         before: &ConsumerState,
     ) -> Vec<(StreamSequence, ConsumerSequence)> {
-        // No message was added, so the search can end after this many. They are usually the first
-        // entries.
+        // No message was added, so exactly `count` messages were dropped, and the search can end
+        // when they are found. The dropped messages are usually the first entries.
         let count = before.pending.len().saturating_sub(self.pending.len());
         let mut left = self.pending.keys().peekable();
         let dropped = before.pending.iter().filter(|(stream, _)| {
@@ -383,12 +385,13 @@ impl Progress {
         dropped.take(count).map(|(stream, delivery)| (*stream, delivery.sequence)).collect()
     }
 
-    /// Returns the messages past `max_deliver` that the consumer has forgotten when it started,
-    /// because the stream begins after them.
+    /// Returns the messages past `max_deliver` that are in `before`, but that the consumer forgot
+    /// at startup because they are below the stream's first sequence.
     pub(super) fn exhausted_dropped_since(&self, before: &ConsumerState) -> Vec<StreamSequence> {
         let forgotten = before.redelivered.keys().copied();
         let forgotten = forgotten.take_while(|it| !self.redelivered.contains_key(it));
-        // A consumer also forgets a tail that the stream has lost, whose sequences will be used again.
+        // A consumer also forgets messages that the stream has lost from its end. These messages
+        // are excluded, because the stream will reuse their sequences.
         let passed = forgotten.take_while(|stream| *stream < self.next_stream);
         passed.filter(|stream| !before.pending.contains_key(stream)).collect()
     }

@@ -15,8 +15,8 @@ use jetstream_api::headers;
 use jetstream_util::time::Timestamp;
 use parser::compat::duration;
 
-/// The status when the account's working memory is full. Client libraries recognise its first
-/// words, and pull again later.
+/// The status when the account's working memory is full. Client libraries recognise the first words
+/// of the status, and pull again later.
 const OUT_OF_MEMORY: &str = "409 Exceeded MaxWaiting - the account's working memory is full";
 
 /// The status line for a refused request.
@@ -105,8 +105,8 @@ impl Consumer {
 
         let Some(pull) = self.mode.pull_mut() else { return Ok(()) };
         if pull.add(waiting, now).is_err() {
-            // A client with heartbeats notices the refusal itself, and should not retry
-            // immediately.
+            // A client that has requested heartbeats gets no status, so that the client does not
+            // retry immediately. The missing heartbeats reveal the refusal later.
             let is_notified = request.heartbeat.is_zero();
             return if is_notified { Err("409 Exceeded MaxWaiting".to_owned()) } else { Ok(()) };
         }
@@ -203,8 +203,8 @@ impl Consumer {
         )
     }
 
-    /// The header lines that tell the next leader of the pin, through the owners of the waiting
-    /// requests. Empty without a pin.
+    /// Returns the header lines that describe the pin, or an empty string if there is no pin. The
+    /// owners of the waiting requests pass these lines on to the next leader.
     pub fn pin_fields(&self, now: Timestamp) -> String {
         self.mode.pull().map_or_else(String::new, |pull| pull.pinning().header_fields(now))
     }

@@ -6,8 +6,8 @@ use super::delivery::Stall;
 use super::outbox::Outbox;
 use super::pinning::Pinning;
 use super::replication::Replication;
-use super::wait_queue::{Full, Served, WaitingQueue, WaitingRequest};
-use super::{ConsumerEffect, OpenPull, ReplyInterest, Turn, Unserved};
+use super::wait_queue::{QueueFull, RemainingBatch, WaitingQueue, WaitingRequest};
+use super::{ConsumerEffect, OpenPull, ReplyInterest, Turn, UnservedRequest};
 use jetstream_api::config::{ConsumerConfig, PriorityPolicy};
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::{PullTag, tagged};
@@ -23,8 +23,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// for each request. The total is 10 ms at the default `max_waiting`.
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
-/// Up to this many waiting requests, the default `max_waiting`, are scanned on every request of a
-/// client.
+/// While at most this many requests wait, every request of a client may cause a scan of the queue.
+/// The value is the default `max_waiting`.
 const MAX_ALWAYS_CHECKED: usize = 512;
 /// The parts of a consumer that the selection of a request and pinning need.
 pub(super) struct PullContext<'a> {
@@ -55,8 +55,8 @@ impl Backlog {
 
 /// The request that is selected to receive a message.
 pub(super) struct SelectedRequest {
-    /// Where the message goes, and what is left of the request.
-    pub(super) served: Served,
+    /// The reply subject and the remaining counts of the request.
+    pub(super) served: RemainingBatch,
     /// The pin id to send with the message: empty if no client is pinned, `None` without the
     /// pinned-client policy.
     pub(super) pin_id: Option<String>,
@@ -129,7 +129,7 @@ impl PullState {
     }
 
     /// Queues a request, and records the use of the consumer.
-    pub(super) fn add(&mut self, request: WaitingRequest, now: Timestamp) -> Result<(), Full> {
+    pub(super) fn add(&mut self, request: WaitingRequest, now: Timestamp) -> Result<(), QueueFull> {
         self.waiting.add(request)?;
         self.last_used = now;
         Ok(())
@@ -173,7 +173,7 @@ impl PullState {
         self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)
     }
 
-    /// Whether a client's request may cause a visit of all waiting requests now.
+    /// Whether a client's request may cause a scan of all waiting requests now.
     pub(super) fn may_check(&self, now: Timestamp) -> bool {
         self.waiting.len() <= MAX_ALWAYS_CHECKED || self.earliest_check() <= now
     }
@@ -228,10 +228,11 @@ impl PullState {
         self.waiting.wanted()
     }
 
-    /// Drops the requests with this reply subject, which reaches nobody.
+    /// Drops the requests with this reply subject, after a delivery to the subject has reached
+    /// nobody.
     pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
-        // Keep the requests only if their client is absent. For a subscriber that may not receive
-        // the message, delivery would be retried endlessly.
+        // Set the requests aside only if the subject has no subscriber. If a subscriber exists but
+        // is not permitted to receive the message, the delivery would be retried endlessly.
         let is_absent = !turn.interest.has_interest(reply);
         let mut absent = Vec::new();
         self.waiting.retain(|request| {
@@ -249,7 +250,7 @@ impl PullState {
         self.waiting.retain(|_| false);
         self.absent = AbsentPulls::default();
         for request in requests {
-            let request = Unserved::interrupted_pull(request, &pin_fields);
+            let request = UnservedRequest::interrupted_pull(request, &pin_fields);
             outbox.push(ConsumerEffect::PassOn(Box::new(request)));
         }
     }
@@ -326,7 +327,7 @@ impl PullState {
                 None if id.is_empty() => pins_it = true,
                 Some(pinned) if id == pinned => {}
                 Some(_) if id.is_empty() => return Some(Verdict::Rotate),
-                // The id of an expired pin.
+                // The request has the id of a pin that has ended.
                 _ => return Some(Verdict::End(Some("423 Nats-Wrong-Pin-Id"))),
             }
         }
@@ -343,8 +344,8 @@ impl PullState {
         }
 
         if request.bytes > 0 && size > request.bytes {
-            // A client that was about to be pinned stays unpinned, because it cannot take the
-            // message.
+            // A client that was about to be pinned stays unpinned, because its request has no room
+            // for the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
         if !request.has_interest(turn.interest) {
@@ -395,7 +396,7 @@ impl PullState {
     }
 }
 
-/// The header that tells how a request ended.
+/// Returns the header of the status that ends a request.
 pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
     tagged(status_with_counts(reason, request.remaining, request.bytes), request.tag)
 }

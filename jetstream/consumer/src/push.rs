@@ -27,8 +27,8 @@ impl Consumer {
     }
 
     /// Whether this change of interest makes all pending messages due. A resumed MQTT session must
-    /// receive them first [MQTT-4.4.0-1], and only the consumer knows which messages were still in
-    /// transit.
+    /// receive the pending messages first [MQTT-4.4.0-1], and only the consumer knows which
+    /// messages were still in transit.
     pub fn must_resend(&self, active: bool) -> bool {
         if !self.config().is_mqtt() || self.progress.pending().is_empty() {
             false
@@ -37,7 +37,7 @@ impl Consumer {
             // fill the client's window.
             active && !self.is_active()
         } else {
-            // While a group has members, they may be working on the messages.
+            // While a deliver group has members, the members may still be processing the messages.
             !active
         }
     }
@@ -67,7 +67,8 @@ impl Consumer {
         push.restart_heartbeat(config, now);
     }
 
-    /// Tells the mirror or source that reads this consumer to ask the stream's next leader.
+    /// Tells the mirror or source that reads from this consumer to request a consumer from the
+    /// stream's next leader.
     pub fn announce_step_down(&mut self) {
         if let Mode::Push(push) = &self.mode {
             self.outbox.send_status(push.subject().clone(), headers::ORIGIN_STEPS_DOWN.to_owned());
@@ -100,8 +101,8 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to
-    /// have interest; otherwise the request would get the same message forever.
+    /// Handles a delivery to `to` that reached nobody. A pull request is ended even if its reply
+    /// subject seems to have interest; otherwise the request would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
         if let Some(pull) = self.mode.pull_mut() {
             pull.drop_requests(to, turn);

@@ -13,8 +13,9 @@ use jetstream_util::time::Timestamp;
 
 const FLOW_CONTROL_NAME_LEN: usize = 4;
 
-/// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
-/// consumer forgets this, so the reader asks once more.
+/// The newest stream epoch that was reported to the mirror or source that reads from this consumer.
+/// The value is lost at a restart or a change of leader, and the reader then requests the epochs
+/// again.
 #[derive(Clone, Copy, Debug, Default)]
 struct ToldEpoch {
     newest: EpochId,
@@ -111,7 +112,8 @@ impl PushState {
         self.flow.as_ref().is_some_and(|flow| flow.unanswered().is_none())
     }
 
-    /// Asks the client to confirm that it keeps up.
+    /// Sends a flow control request, which the client answers after processing the earlier
+    /// deliveries.
     pub(super) fn send_flow_control(&mut self, random: &mut Random, outbox: &mut Outbox) {
         let names = outbox.names();
         let mut reply = outbox.context().flow_control_prefix(names.stream(), names.consumer());

@@ -90,7 +90,7 @@ impl Recorder {
         outbox: &mut Outbox,
     ) {
         self.store.linger(now);
-        // The store only refuses updates that it does not need.
+        // The error is ignored, because the store refuses only unnecessary updates.
         let _ = self.store.update_delivered(consumer, stream, count, timestamp);
         outbox.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
         self.last_delivery = Some(now);
@@ -121,8 +121,8 @@ impl Recorder {
     ) {
         let Some(wait) = progress.ack_wait_of(stream, self.config()) else { return };
         let Some(first) = progress.pending().get(&stream).map(|it| it.sequence) else { return };
-        // A timestamp of 0 would mark the message as held, and a stored state rounds fractions of a
-        // second up.
+        // The timestamp is rounded down to whole seconds, because a stored state would round it up.
+        // The timestamp must not be 0, which marks a held message.
         let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
         let last_delivery = self.last_delivery;
         self.record_delivered(first, stream, 1, timestamp, now, outbox);
@@ -140,7 +140,7 @@ impl Recorder {
         outbox: &mut Outbox,
     ) {
         self.store.linger(now);
-        // The store only refuses updates that it does not need.
+        // The error is ignored, because the store refuses only unnecessary updates.
         let _ = self.store.update_exhausted(consumer, stream, count, timestamp);
         outbox.propose(ConsumerOp::Exhausted { consumer, stream, count, timestamp });
         self.last_delivery = Some(now);
@@ -154,7 +154,7 @@ impl Recorder {
         now: Timestamp,
         outbox: &mut Outbox,
     ) {
-        // It is not an error here if the message was not pending.
+        // The store reports a message that was not pending, which is not an error here.
         let _ = self.store.update_acks(consumer, stream);
         outbox.propose(ConsumerOp::Acked { consumer, stream });
         self.last_ack = Some(now);
@@ -189,7 +189,8 @@ impl Recorder {
         }
     }
 
-    /// Removes the `dropped` messages from the store's pending messages, and proposes to forget them.
+    /// Removes the `dropped` messages from the store's pending messages, and proposes to forget
+    /// them.
     pub(super) fn record_dropped(
         &mut self,
         dropped: &[StreamSequence],

@@ -17,7 +17,8 @@ struct Queue {
     by_ticket: PagedMap<u64, StreamSequence>,
     tickets: PagedMap<StreamSequence, u64>,
     next_ticket: u64,
-    /// Messages that have left `tickets` in bulk, and are still in `by_ticket`.
+    /// The messages that were removed from `tickets` in bulk, and must still be removed from
+    /// `by_ticket`.
     stale: Vec<PagedMap<StreamSequence, u64>>,
 }
 
@@ -81,8 +82,8 @@ impl RedeliveryQueue {
         }
     }
 
-    /// Whether [`RedeliveryQueue::keep_from`] has left work. [`RedeliveryQueue::front`] is slow
-    /// until that is done.
+    /// Whether [`RedeliveryQueue::keep_from`] has left entries to clean up.
+    /// [`RedeliveryQueue::front`] is slow until the cleanup is complete.
     pub(super) fn has_stale(&self) -> bool {
         self.0.as_ref().is_some_and(|queue| !queue.stale.is_empty())
     }

@@ -3,7 +3,8 @@
 //! The leader delivers messages and proposes every change of state ([`ConsumerEffect::Propose`]).
 //! Its driver holds back the effects that follow a change until the RAFT group has committed the
 //! change. Every replica keeps the committed state ([`Consumer::apply_committed`]), and the next
-//! leader starts from that state. Followers are *asleep*: they do nothing else.
+//! leader starts from that state. Followers are called *asleep*, because they only apply committed
+//! operations.
 
 use super::outbox::Role;
 use super::pull_state::PullState;
@@ -28,7 +29,7 @@ pub enum ConsumerOp {
         consumer: ConsumerSequence,
         /// The message.
         stream: StreamSequence,
-        /// How often it was delivered by now.
+        /// How often the message has been delivered so far.
         count: u64,
         /// The time of the delivery.
         timestamp: Timestamp,
@@ -70,9 +71,9 @@ pub enum ConsumerOp {
     PullRemoved(Bytes),
     /// The consumer is reset to this sequence; the response goes to the reply subject.
     Reset(StreamSequence, Bytes),
-    /// The [`ConsumerState::stream_end`] of the skip or reset before it.
+    /// The [`ConsumerState::stream_end`] of the preceding skip or reset.
     StreamEnd(StreamSequence),
-    /// The client with this id is pinned; none if it is empty.
+    /// The client with this id is pinned. An empty id means that no client is pinned.
     Pinned(Bytes),
 }
 
@@ -94,8 +95,8 @@ impl ConsumerOp {
             }
             ConsumerOp::Dropped(stream) => store.drop_unacknowledged(*stream),
             ConsumerOp::Run { run, next } => {
-                // During a replay, the state may already be newer, and this operation then does not
-                // apply to it.
+                // During a replay of the log, the state may already be newer than this operation,
+                // which must then be ignored.
                 if store.state().is_ok_and(|state| state.delivered.stream < *next) {
                     store.set_run(Some(*run));
                 }
@@ -161,7 +162,8 @@ impl Consumer {
         self.mode.pull().is_some_and(|pull| !pull.waiting().is_empty())
     }
 
-    /// Returns the last delivery, if that is all that another server needs in order to continue.
+    /// Returns the last delivery of a consumer without acknowledgements. Another server needs no
+    /// other state to continue such a consumer.
     pub fn position(&self) -> Option<SequencePair> {
         (self.config().ack_policy == AckPolicy::None).then(|| self.progress.delivered())
     }
@@ -186,7 +188,7 @@ impl Consumer {
         self.is_closed() || self.is_asleep()
     }
 
-    /// The committed state, once there is one.
+    /// Returns the committed state, or `None` if nothing has been committed.
     pub fn committed_state(&self) -> Option<&ConsumerState> {
         self.replication.state()
     }
@@ -226,8 +228,8 @@ impl Consumer {
         self.replication.set_inheritable_pin(id);
     }
 
-    /// Lets a follower keep the pin and the times of the last delivery and acknowledgement, which
-    /// the state does not have.
+    /// On a follower, tracks the pin and the times of the last delivery and acknowledgement. These
+    /// values are not part of the committed state.
     pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
         match op {
             _ if !self.is_asleep() => {}

@@ -3,7 +3,7 @@
 use super::outbox::{Outbox, Role};
 use super::passes::MAX_CHECKED_PER_TURN;
 use super::pinning::PIN_ID_LEN;
-use super::{Acknowledged, ConsumerEffect, ConsumerOp};
+use super::{AckedMessages, ConsumerEffect, ConsumerOp};
 use crate::store::ConsumerStore;
 use crate::store::pending_map::NEVER_DELIVERED;
 use crate::store::state::ConsumerState;
@@ -26,9 +26,10 @@ struct CommittedState {
     /// Nanoseconds to add to a time of the leader's clock. Never positive, because a leader whose
     /// clock is behind cannot be distinguished from an entry that is applied late.
     clock_offset: i64,
-    /// The encoding of `store`'s state, which a job fills in. Every change of the state drops it.
+    /// The encoding of `store`'s state, which a job fills in. Every change of the state discards
+    /// the encoding.
     encoded: Option<EncodedState>,
-    /// The only pin that this replica may adopt as leader. It is not part of snapshots.
+    /// The only pin id that this replica may adopt as leader. Snapshots do not contain the pin.
     pin: Option<Box<str>>,
 }
 
@@ -113,8 +114,8 @@ impl Replication {
         committed.store.shift_pending(nanos);
     }
 
-    /// Returns the id that the previous leader has pinned, until this replica makes its own
-    /// decision as leader.
+    /// Returns the pin id that the previous leader has granted. Returns `None` once this replica
+    /// has pinned or unpinned a client as leader.
     pub(super) fn inheritable_pin(&self) -> Option<&str> {
         self.0.as_ref()?.pin.as_deref()
     }
@@ -142,7 +143,7 @@ impl Replication {
     }
 
     /// Applies a committed operation. For interest and work-queue streams, returns the messages
-    /// that it acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
+    /// that the operation acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
     pub(super) fn apply(
         &mut self,
         op: &ConsumerOp,
@@ -182,7 +183,7 @@ impl Replication {
                             if has_many(state, below) {
                                 let ConsumerState { mut pending, mut redelivered, .. } =
                                     state.clone();
-                                let all = Acknowledged::new(
+                                let all = AckedMessages::new(
                                     pending.take_below(&below),
                                     redelivered.take_below(&below),
                                 );

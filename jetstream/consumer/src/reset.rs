@@ -15,6 +15,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::time::{DateTime, Timestamp};
 use parser::compat::json_read;
 use parser::compat::json_read::{Kind, Value};
+use std::fmt;
 
 const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))];
 
@@ -33,6 +34,27 @@ pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
         .map_err(|error| ErrorKind::InvalidJson.with(error))?;
     }
     Ok((sequence != 0).then_some(sequence.into()))
+}
+
+/// The reason why a consumer cannot be reset to a sequence. Clients see the text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ResetError {
+    BelowStartSequence,
+    BelowStartTime,
+    UnreadableStream,
+    /// The deliver policy allows no reset to a given sequence.
+    NotAllowed,
+}
+
+impl fmt::Display for ResetError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ResetError::BelowStartSequence => "below start seq",
+            ResetError::BelowStartTime => "below start time",
+            ResetError::UnreadableStream => "the stream cannot be read",
+            ResetError::NotAllowed => "not allowed",
+        })
+    }
 }
 
 impl Consumer {
@@ -90,9 +112,10 @@ impl Consumer {
         result.map_err(|reason| ErrorKind::ConsumerInvalidReset.with(reason))
     }
 
-    /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
-    /// leader that applied the request as a follower has not reset the consumer, and a Go server
-    /// assumes that it has stored all messages that the reply shows as delivered.
+    /// Resets the durable consumer of a mirror or source before the reply to the consumer request
+    /// is sent. The current leader may have applied the request while it was a follower, and a
+    /// follower does not reset the consumer. Without the reset, a source on a Go server would skip
+    /// all messages that the reply shows as delivered.
     ///
     /// # Errors
     /// `10012` if the stream cannot be searched for the requested start.
@@ -109,7 +132,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed it.
+    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed that
+    /// sequence.
     pub(super) fn earlier_start(
         &self,
         config: &ConsumerConfig,
@@ -121,7 +145,7 @@ impl Consumer {
         } else if let Ok(time) = DateTime::parse(start) {
             turn.store.with(|store| store.sequence_from_time(time.to_timestamp()))?
         } else {
-            // The value is malformed, so it does not come from a server.
+            // A server never sends a malformed value, so the value is ignored.
             return Ok(None);
         };
         let first = sequence.max(turn.store.fast_state().first_seq);
@@ -143,7 +167,7 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         sequence: Option<StreamSequence>,
-    ) -> Result<StreamSequence, &'static str> {
+    ) -> Result<StreamSequence, ResetError> {
         if let Some(sequence) = sequence {
             self.check_reset(turn, sequence)?;
         }
@@ -198,23 +222,20 @@ impl Consumer {
         first
     }
 
-    /// The time that a reset to a given sequence looks up in the stream, if any.
+    /// Returns the start time that must be looked up in the stream to validate a reset to a given
+    /// sequence, if there is such a time.
     pub fn time_of_reset_check(&self) -> Option<Timestamp> {
         let config = self.config();
         let time = config.opt_start_time.map(|time| time.to_timestamp()).unwrap_or_default();
         (config.deliver_policy == DeliverPolicy::ByStartTime).then_some(time)
     }
 
-    fn check_reset(
-        &self,
-        turn: &mut Turn<'_>,
-        sequence: StreamSequence,
-    ) -> Result<(), &'static str> {
+    fn check_reset(&self, turn: &mut Turn<'_>, sequence: StreamSequence) -> Result<(), ResetError> {
         let config = self.config();
         match config.deliver_policy {
             DeliverPolicy::All => Ok(()),
             DeliverPolicy::ByStartSequence if sequence.get() < config.opt_start_seq => {
-                Err("below start seq")
+                Err(ResetError::BelowStartSequence)
             }
             DeliverPolicy::ByStartSequence => Ok(()),
             DeliverPolicy::ByStartTime => {
@@ -222,10 +243,10 @@ impl Consumer {
                 let first = turn
                     .store
                     .with(|store| store.sequence_from_time(time))
-                    .map_err(|_| "the stream cannot be read")?;
-                if sequence < first { Err("below start time") } else { Ok(()) }
+                    .map_err(|_| ResetError::UnreadableStream)?;
+                if sequence < first { Err(ResetError::BelowStartTime) } else { Ok(()) }
             }
-            _ => Err("not allowed"),
+            _ => Err(ResetError::NotAllowed),
         }
     }
 }

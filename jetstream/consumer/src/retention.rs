@@ -16,8 +16,8 @@ impl Consumer {
         state.delivered.stream.max(state.ack_floor.stream)
     }
 
-    /// Returns the lowest sequence that the stream may have kept for this consumer. It can be below
-    /// the ack floor, which advances past messages that reach `max_deliver` or that
+    /// Returns the lowest sequence that the stream may have kept for this consumer. The sequence
+    /// can be below the ack floor, which advances past messages that reach `max_deliver` or that
     /// `last_per_subject` skips.
     pub fn first_retained(&self) -> StreamSequence {
         if self.awaits_durable() {
@@ -35,7 +35,8 @@ impl Consumer {
             return false;
         }
         if self.awaits_durable() {
-            // No acknowledgement shows which of the consumer's deliveries its reader has stored.
+            // A direct consumer has no acknowledgements, so it is unknown which deliveries the
+            // mirror or source has stored.
             return true;
         }
         if let Some(is_needed) = self.replication.needs(sequence) {
@@ -48,8 +49,9 @@ impl Consumer {
         is_awaited || progress.redelivered().contains_key(&sequence)
     }
 
-    /// Whether a job is in the consumer's [`DeliveryRun`]. If such a job matches the consumer's
-    /// filters and is no longer needed, the consumer has acknowledged it.
+    /// Whether a work-queue message (a *job*) is in the consumer's
+    /// [`DeliveryRun`](crate::store::run::DeliveryRun). If such a job matches the consumer's
+    /// filters and the consumer no longer needs the job, then the job has been acknowledged.
     pub fn has_in_run(&self, job: StreamSequence) -> bool {
         // A closed consumer proves no acknowledgement, so the job is kept.
         self.committed_store().unwrap_or(self.store()).state().is_ok_and(|state| {

@@ -17,12 +17,13 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_util::work_counter;
 
-/// The last message of each subject, as it was when the consumer was made.
+/// The last message of each subject at the time when the consumer was created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
     /// The first message that was listed, or the position at which a restored consumer has resumed.
     first: StreamSequence,
-    /// The stream's last sequence at that time; delivery continues after it.
+    /// The stream's last sequence when the consumer was created. After the listed messages,
+    /// delivery continues after this sequence.
     resume: StreamSequence,
     /// The messages still to be delivered.
     sequences: PagedMap<StreamSequence, ()>,
@@ -34,7 +35,8 @@ pub(super) struct SkipList {
 }
 
 impl SkipList {
-    /// Lists the last message up to `resume` of each matching subject, except those before `from`.
+    /// Lists the last message up to `resume` of each matching subject, except the messages before
+    /// `from`.
     pub(super) fn build(
         filter: &SubjectFilter,
         from: StreamSequence,

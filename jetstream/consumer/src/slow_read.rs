@@ -1,5 +1,6 @@
-//! Lookups of the next message that are too slow for a turn ([`jetstream_store::read_budget`]). The
-//! driver repeats such a lookup in a job. A timer retries lookups that have failed.
+//! Handles lookups of the next message that are too slow for one turn
+//! ([`jetstream_store::read_budget`]). The driver repeats such a lookup in a job. A timer retries
+//! lookups that have failed.
 
 use super::delivery::load_known;
 use super::subject_order::IndexState;
@@ -15,10 +16,11 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// The bytes of blocks after which one call stops searching for messages that match its filter. It
-/// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
+/// The number of block bytes that one call searches for a message that matches the filter. The
+/// value is less than [`ALLOWANCE`], so that a search of loaded blocks pauses instead of being
+/// handed to a job.
 pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
-/// The highest [`SubjectFilter::cost`] with which a search is a short job.
+/// The highest [`SubjectFilter::cost`] for which a search counts as a short job.
 const MAX_COST_OF_SHORT_READ: usize = 2;
 /// How long a consumer waits after it could not read its stream.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +52,7 @@ pub struct SlowRead {
 }
 
 impl SlowRead {
-    /// Whether its filter makes the search too long for a short job.
+    /// Whether the filter makes the search too long for a short job.
     pub fn is_long(&self) -> bool {
         self.filter.cost() > MAX_COST_OF_SHORT_READ
     }
@@ -96,8 +98,8 @@ impl Reading {
         }
     }
 
-    /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a
-    /// later turn.
+    /// Runs `read`, which looks for `filter` from `start` on. Returns `None` if the lookup must be
+    /// repeated in a later turn.
     #[inline(always)]
     pub(super) fn look_up<T>(
         &mut self,
@@ -163,8 +165,8 @@ impl Consumer {
         }
     }
 
-    /// Whether a lookup has given up. If the driver does not take it over, the next
-    /// [`Consumer::deliver`] runs it inline.
+    /// Whether a lookup has given up. If the driver does not run the lookup in a job, the next
+    /// [`Consumer::deliver`] runs the lookup inline.
     pub fn has_slow_read(&self) -> bool {
         self.reading.is_wanted()
             || self.dead_letters.as_ref().is_some_and(|letters| letters.has_slow_read())
@@ -179,8 +181,9 @@ impl Consumer {
     /// since.
     pub fn end_slow_read(&mut self, read: &SlowRead, next: Option<StreamSequence>) {
         let Some(next) = next else {
-            // The next lookup gets the error itself. But an expensive lookup may give up before it
-            // reaches the error, and would then start one job after another.
+            // The job has failed. Normally, the next inline lookup hits the same error and handles
+            // it. However, an expensive lookup may give up before reaching the error, and would
+            // then start jobs endlessly.
             if read.is_long() && matches!(self.reading, Reading::Prepared) {
                 self.reading = Reading::Failed;
             }

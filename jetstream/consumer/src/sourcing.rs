@@ -1,14 +1,15 @@
 //! The consumer of a mirror or source, after a change of its stream's retention or epoch.
 //!
-//! A limits stream gives such a reader a direct consumer, and any other stream gives it a durable
-//! consumer. Only the reader knows what it has stored, so after a change of retention it must
-//! request the other kind itself:
+//! The mirror or source is called the *reader* here. A reader has a direct consumer on a stream
+//! with limits retention, and a durable consumer on any other stream. Only the reader knows which
+//! messages it has stored, so after a change of retention the reader itself must request the other
+//! kind of consumer:
 //!
 //! * A direct consumer stops delivering, retains its messages, and makes its reader repeat the
 //!   request.
 //! * A durable consumer serves its reader until the reader repeats its request for any reason.
 //!
-//! Both expire once their reader has left.
+//! Both kinds of consumer expire once their reader has left.
 
 use super::Consumer;
 use super::inactivity::InactivityTimer;
@@ -23,7 +24,7 @@ use std::time::Duration;
 pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl Consumer {
-    /// Records that the reader is told the stream's epochs, up to `newest`.
+    /// Records that the stream's epochs up to `newest` are being reported to the mirror or source.
     pub fn tell_epoch(&mut self, newest: EpochId) {
         if let Mode::Push(push) = &mut self.mode {
             push.tell_epoch(newest);
@@ -31,10 +32,11 @@ impl Consumer {
     }
 
     /// Compares the stream's `newest` epoch with the epoch that a mirror or source was told. While
-    /// they differ, the consumer marks everything that it sends, which makes a reader on one of our
-    /// servers repeat its request. A single notice could be lost, and a Go server would store an
-    /// extra header with the message. A delivery is therefore marked by a leading zero in its
-    /// delivery count, which all other readers ignore.
+    /// the epochs differ, the consumer marks every message that it sends, because a single notice
+    /// could be lost. The mark makes a reader on one of our servers repeat its request. A delivery
+    /// is marked by a leading zero in the delivery count of its reply subject, which all other
+    /// readers ignore. A header is not suitable, because a Go server would store the header with
+    /// the message.
     pub fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
         let config = self.config();
         let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
@@ -43,12 +45,14 @@ impl Consumer {
         }
     }
 
-    /// Whether this direct consumer only holds messages for the durable that will replace it.
+    /// Whether this is a direct consumer that delivers nothing, and only retains messages for the
+    /// durable consumer that will replace it.
     pub(super) fn awaits_durable(&self) -> bool {
         self.retention != RetentionPolicy::Limits && self.config().is_source_direct()
     }
 
-    /// The name of the durable for which this direct consumer holds messages, if it does.
+    /// Returns the name of the durable consumer for which this direct consumer retains messages, if
+    /// any.
     pub fn awaited_durable(&self) -> Option<&str> {
         let (durable, _) = self.name().rsplit_once('-')?;
         self.awaits_durable().then_some(durable)
@@ -93,7 +97,8 @@ pub(super) fn threshold_of_source(
     } else if retention == RetentionPolicy::Limits {
         Some(OUTDATED_THRESHOLD)
     } else {
-        // A Go server or version 0.1 may have given it the threshold of its stream.
+        // A Go server or version 0.1 may have given the consumer the threshold of its stream. The
+        // consumer must not expire.
         Some(Duration::ZERO)
     }
 }

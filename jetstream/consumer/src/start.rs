@@ -16,7 +16,8 @@ use jetstream_util::time::Timestamp;
 use std::time::Duration;
 use sublist::subject::subject_has_wildcard;
 
-/// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
+/// A search with a wildcard filter fits into one turn only if the stream has at most this many
+/// subjects.
 const MAX_SUBJECTS: u64 = 2_048;
 /// The maximum margin by which a consumer that has lost its state starts before its creation time.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
@@ -90,8 +91,8 @@ impl Consumer {
             return Ok(None);
         }
 
-        // An interest stream would lose the skipped messages, so it does not rely on the known
-        // skew. The messages that `last_per_subject` skips are superseded anyway.
+        // An interest stream would lose any skipped message, so the maximum margin is used instead
+        // of the known skew. The messages that `last_per_subject` skips are superseded anyway.
         let may_lose = is_interest && config.deliver_policy != DeliverPolicy::LastPerSubject;
         let margin = if may_lose { MAX_CLOCK_SKEW } else { clock_skew.min(MAX_CLOCK_SKEW) };
         let missed = store.sequence_from_time(created.saturating_sub(margin))?.max(seen.next());
@@ -149,7 +150,8 @@ impl Consumer {
     }
 }
 
-/// The sequence that the deliver policy names. `last_per_subject` may also set `skip_list`.
+/// Returns the start sequence that the deliver policy selects. For `last_per_subject`, this
+/// function may also fill `skip_list`.
 fn chosen_start(
     config: &ConsumerConfig,
     filter: &SubjectFilter,

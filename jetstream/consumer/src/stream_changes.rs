@@ -18,7 +18,7 @@ use sublist::subject::Tokenized;
 
 /// How the purged subjects overlap with the consumer's filters.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purged {
+enum PurgeOverlap {
     /// No purged subject matches the consumer's filters.
     Nothing,
     /// All matching messages were purged, up to the new first message.
@@ -27,12 +27,12 @@ enum Purged {
     Some,
 }
 
-impl Purged {
+impl PurgeOverlap {
     /// Returns how much of the consumer's filters the filter `purged` covers.
-    fn of(purged: &str, config: &ConsumerConfig) -> Purged {
+    fn of(purged: &str, config: &ConsumerConfig) -> PurgeOverlap {
         let mut filters = config.filters().map(str::as_bytes).peekable();
         if filters.peek().is_none() {
-            return Purged::Some;
+            return PurgeOverlap::Some;
         }
         let purged = Tokenized::new(purged.as_bytes());
         let mut all = true;
@@ -43,9 +43,9 @@ impl Purged {
             some |= is_part || purged.overlaps(filter);
         }
         match (all, some) {
-            (true, _) => Purged::All,
-            (false, true) => Purged::Some,
-            (false, false) => Purged::Nothing,
+            (true, _) => PurgeOverlap::All,
+            (false, true) => PurgeOverlap::Some,
+            (false, false) => PurgeOverlap::Nothing,
         }
     }
 }
@@ -70,7 +70,7 @@ impl Consumer {
         }
     }
 
-    /// Whether messages of that subject are for this consumer.
+    /// Whether `subject` matches the consumer's filters.
     pub fn takes(&self, subject: &[u8]) -> bool {
         self.filter.matches(subject)
     }
@@ -132,7 +132,7 @@ impl Consumer {
     /// [`Consumer::purged`] has received the list of the messages.
     pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
         if self.is_silent() {
-            self.removal_cursor = StreamSequence::ZERO;
+            self.passes.take_removal_cursor();
             return true;
         }
         if self.is_replica() && !self.propose_removed_redeliveries(turn) {
@@ -148,7 +148,7 @@ impl Consumer {
         is_done
     }
 
-    /// A part of [`Pass::DropGoneInterior`].
+    /// Runs one step of [`Pass::DropGoneInterior`].
     pub(super) fn drop_gone_interior(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         let (part, next) =
             next_part(self.progress.pending().range(from..).map(|(stream, _)| *stream));
@@ -162,7 +162,7 @@ impl Consumer {
         }
     }
 
-    /// A part of [`Pass::DropGoneExhausted`].
+    /// Runs one step of [`Pass::DropGoneExhausted`].
     pub(super) fn drop_gone_exhausted(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         let (part, next) =
             next_part(self.progress.redelivered().range(from..).map(|(stream, _)| *stream));
@@ -212,25 +212,27 @@ impl Consumer {
         first: StreamSequence,
         listed: Option<&ListedMessages>,
     ) -> bool {
-        let from = std::mem::take(&mut self.removal_cursor);
+        let from = self.passes.take_removal_cursor();
         if self.is_silent() {
             return true;
         }
 
         let state = turn.store.fast_state();
         let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
-            None => (Purged::All, state.first_seq),
-            Some(purged) => match Purged::of(purged, self.config()) {
-                Purged::All => (Purged::All, first),
+            None => (PurgeOverlap::All, state.first_seq),
+            Some(purged) => match PurgeOverlap::of(purged, self.config()) {
+                PurgeOverlap::All => (PurgeOverlap::All, first),
                 other => (other, state.first_seq),
             },
         };
 
-        // A quick count may have seen this purge already, while handling an earlier removal.
+        // The list is used only if a recount would be slow. If counting is fast, the count for an
+        // earlier removal may already reflect this purge, and the listed messages would be
+        // subtracted twice.
         let uses_list = listed.is_some()
             && self.config().deliver_policy != DeliverPolicy::LastPerSubject
             && self.count_from(self.progress.next_stream()).takes_long(&turn.store);
-        if uses_list && from.is_zero() && kind != Purged::Nothing {
+        if uses_list && from.is_zero() && kind != PurgeOverlap::Nothing {
             // The consumer may skip messages whose removal has not been reported to it yet.
             if self.progress.next_stream() < first {
                 self.num_pending.mark_stale();
@@ -240,7 +242,8 @@ impl Consumer {
             }
         }
 
-        // With a list, most purges need no search of the deliveries.
+        // If the purged messages are listed and none of them was delivered, the pending messages
+        // need not be searched.
         let is_delivered = |(sequence, _): &(StreamSequence, _)| {
             self.progress.pending().contains_key(sequence)
                 || self.progress.redelivered().contains_key(sequence)
@@ -248,7 +251,7 @@ impl Consumer {
         let may_take_deliveries =
             !from.is_zero() || listed.is_none_or(|listed| listed.iter().any(is_delivered));
 
-        if kind == Purged::Nothing {
+        if kind == PurgeOverlap::Nothing {
             // The purge may have taken messages that were delivered under a former filter.
             if self.is_replica() && !self.propose_removed_redeliveries(turn) {
                 return false;
@@ -268,9 +271,9 @@ impl Consumer {
             {
                 return false;
             }
-            let look = kind == Purged::Some && may_take_deliveries;
+            let look = kind == PurgeOverlap::Some && may_take_deliveries;
             if let Some(next) = self.drop_purged(turn, from, first, look) {
-                self.removal_cursor = next;
+                self.passes.set_removal_cursor(next);
                 return false;
             }
             self.progress.raise_floor_to_pending();
@@ -286,9 +289,9 @@ impl Consumer {
         true
     }
 
-    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With
-    /// `look`, also checks whether messages after `first` still exist. Returns where the next part
-    /// begins.
+    /// Advances past the purged messages, and forgets a bounded part of the purged deliveries,
+    /// beginning at `from`. With `look`, also checks whether messages after `first` still exist.
+    /// Returns where the next part begins.
     fn drop_purged(
         &mut self,
         turn: &mut Turn<'_>,
@@ -344,7 +347,8 @@ impl Consumer {
         }
         self.recorder.record_dropped(&gone, &self.progress, &mut self.outbox);
         for stream in exhausted {
-            // With the other policies an acknowledgement would release earlier messages.
+            // Unless the policy is `explicit`, an acknowledgement would also release earlier
+            // messages.
             let is_first = self.progress.pending().range(..stream).next().is_none()
                 && self.progress.redelivered().range(..stream).next().is_none();
             let releases_no_other = is_first || self.config().ack_policy == AckPolicy::Explicit;

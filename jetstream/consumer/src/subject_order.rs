@@ -1,12 +1,12 @@
-//! Order per key: at most N messages of one subject are unacknowledged, while other subjects go on
-//! (docs/extensions.md).
+//! Order per key: at most N messages of one subject are unacknowledged, while the delivery of other
+//! subjects continues (docs/extensions.md).
 //!
 //! A message whose subject is at the limit is *held*. The Go server's state format cannot represent
 //! a skipped message, so a held message is recorded as pending with the delivery time
-//! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it
-//! and stays in a work queue; a Go server treats it as expired. [`SubjectOrder`] is an index over
-//! the pending messages and is rebuilt from them. Its size depends only on them, not on how many
-//! subjects the stream has.
+//! [`NEVER_DELIVERED`]. A held message therefore survives restarts, is replicated, holds back the
+//! ack floor, and stays in a work queue. A Go server treats a held message as expired.
+//! [`SubjectOrder`] is an index over the pending messages, and is rebuilt from the pending
+//! messages. The size of the index does not depend on the number of subjects in the stream.
 
 use super::passes::MAX_CHECKED_PER_TURN;
 use super::progress::Progress;
@@ -28,17 +28,19 @@ type Key = u64;
 ///
 /// Invariant: a key has blocked messages only while all its slots are taken.
 pub(super) struct SubjectOrder {
-    /// Slots of each key; `None` while held messages drain after the setting was removed.
+    /// The number of slots for each key, which is `max_ack_pending_per_subject`. `None` if the
+    /// setting was removed and held messages remain to be delivered.
     limit: Option<u32>,
     max_held: usize,
     hasher: RandomState,
     /// The key of every pending message.
     keys: PagedMap<StreamSequence, Key>,
-    /// Slots taken by delivered and released messages; never 0.
+    /// For each key, the number of slots that delivered and released messages occupy. No entry is
+    /// 0.
     taken: PagedMap<Key, u32>,
     /// Held messages without a slot.
     blocked: PagedMap<(Key, StreamSequence), ()>,
-    /// Held messages that have got a slot, and are delivered before new ones.
+    /// Held messages that have got a slot, and are delivered before new messages.
     released: PagedMap<StreamSequence, ()>,
 }
 
@@ -135,7 +137,7 @@ impl SubjectOrder {
         self.taken.insert(key, self.taken.get(&key).map_or(1, |taken| taken + 1));
     }
 
-    /// Records a held message; those of one key must come in the stream's order.
+    /// Records a held message. The messages of one key must be recorded in stream order.
     pub(super) fn hold(&mut self, sequence: StreamSequence, key: Key) {
         self.keys.insert(sequence, key);
         if self.is_at_limit(key) {
@@ -155,7 +157,7 @@ impl SubjectOrder {
         }
         self.released.remove(&sequence);
         let Some(&taken) = self.taken.get(&key) else { return };
-        // After the limit was lowered, more slots may be taken than there are.
+        // After the limit was lowered, the number of occupied slots may exceed the limit.
         let is_free = self.limit.is_none_or(|limit| taken <= limit);
         let of_key = (key, StreamSequence::ZERO)..=(key, StreamSequence::MAX);
         let next = self.blocked.range(of_key).next().map(|(next, ())| *next);
@@ -173,32 +175,37 @@ impl SubjectOrder {
 /// A consumer's [`SubjectOrder`], and the progress of rebuilding that index.
 ///
 /// Invariant: an index that is [current](IndexState::Current) contains every pending message.
-pub(super) struct SubjectIndex {
-    /// `None` if the consumer has neither `max_ack_pending_per_subject` nor held messages.
-    order: Option<Box<SubjectOrder>>,
+#[derive(Default)]
+pub(super) struct SubjectIndex(Option<Box<IndexInUse>>);
+
+/// Exists only while the consumer has an index or waits for an index, so that other consumers stay
+/// small.
+struct IndexInUse {
+    /// `None` if the consumer has no index yet. During a rebuild, this is the previous index.
+    order: Option<SubjectOrder>,
     state: IndexState,
 }
 
 impl SubjectIndex {
-    pub(super) fn new() -> SubjectIndex {
-        SubjectIndex { order: None, state: IndexState::Current }
+    pub(super) fn state(&self) -> IndexState {
+        self.0.as_ref().map_or(IndexState::Current, |index| index.state)
     }
 
-    pub(super) fn state(&self) -> IndexState {
-        self.state
+    fn set_state(&mut self, state: IndexState) {
+        self.0.get_or_insert_with(|| Box::new(IndexInUse { order: None, state })).state = state;
     }
 
     pub(super) fn order(&self) -> Option<&SubjectOrder> {
-        self.order.as_deref()
+        self.0.as_ref()?.order.as_ref()
     }
 
     pub(super) fn order_mut(&mut self) -> Option<&mut SubjectOrder> {
-        self.order.as_deref_mut()
+        self.0.as_mut()?.order.as_mut()
     }
 
     /// Whether the consumer has an index, or is waiting for an index to be built.
     pub(super) fn is_in_use(&self) -> bool {
-        self.order.is_some() || self.state != IndexState::Current
+        self.0.is_some()
     }
 
     /// Drops the index if the consumer certainly needs no index, and otherwise requests a rebuild.
@@ -206,7 +213,7 @@ impl SubjectIndex {
     pub(super) fn invalidate(&mut self, config: &ConsumerConfig, pending: &PendingMap) -> bool {
         let is_few = pending.len() <= MAX_CHECKED_PER_TURN;
         if is_few && config.max_ack_pending_per_subject().is_none() && !has_held(pending) {
-            *self = SubjectIndex::new();
+            self.0 = None;
             return false;
         }
         self.request_build();
@@ -214,7 +221,7 @@ impl SubjectIndex {
     }
 
     pub(super) fn request_build(&mut self) {
-        self.state = IndexState::Wanted;
+        self.set_state(IndexState::Wanted);
     }
 
     /// Starts the requested rebuild, if there is a request.
@@ -224,10 +231,10 @@ impl SubjectIndex {
         pending: &PendingMap,
         random: &mut Random,
     ) -> Option<Indexing> {
-        if self.state != IndexState::Wanted {
+        if self.state() != IndexState::Wanted {
             return None;
         }
-        self.state = IndexState::Building;
+        self.set_state(IndexState::Building);
         let [a, b, c, d] = [(); 4].map(|()| random.below(u64::MAX));
         let order = SubjectOrder {
             limit: config.max_ack_pending_per_subject(),
@@ -243,20 +250,21 @@ impl SubjectIndex {
 
     /// Adopts a built index, unless a newer rebuild has been requested since.
     pub(super) fn end_build(&mut self, built: Index) -> StoreResult<()> {
-        if self.state != IndexState::Building {
+        if self.state() != IndexState::Building {
             return Ok(());
         }
-        self.state = if built.0.is_ok() { IndexState::Current } else { IndexState::Failed };
-        self.order = built.0?;
+        let order = built.0.inspect_err(|_| self.set_state(IndexState::Failed))?;
+        self.0 = order
+            .map(|order| Box::new(IndexInUse { order: Some(*order), state: IndexState::Current }));
         Ok(())
     }
 
     /// Returns the number of pending messages that no client has received yet.
     pub(super) fn num_held(&self) -> usize {
-        self.order.as_ref().map_or(0, |order| order.held())
+        self.order().map_or(0, |order| order.held())
     }
 
-    /// Whether a message is pending although no client has got it yet.
+    /// Whether a message is held: the message is pending, but no client has received it yet.
     pub(super) fn is_held(&self, sequence: StreamSequence, progress: &Progress) -> bool {
         self.is_in_use()
             && progress.pending().get(&sequence).is_some_and(|p| p.timestamp == NEVER_DELIVERED)
@@ -265,20 +273,23 @@ impl SubjectIndex {
     /// Frees the slot of a message that is no longer pending. Returns whether the consumer may now
     /// have something to deliver.
     pub(super) fn remove(&mut self, sequence: StreamSequence) -> bool {
-        let Some(order) = &mut self.order else { return false };
+        let Some(index) = &mut self.0 else { return false };
+        let Some(order) = &mut index.order else { return false };
         let was_full = !order.can_hold_more();
         order.remove(sequence);
         let may_deliver = was_full || order.next_released().is_some();
         if order.limit.is_none() && order.held() == 0 {
-            self.order = None;
+            index.order = None;
+            self.0.take_if(|index| index.state == IndexState::Current);
         }
         may_deliver
     }
 
     /// Panics if an invariant is broken.
     pub(super) fn check_invariants(&self, progress: &Progress) {
-        if let Some(order) = &self.order
-            && self.state == IndexState::Current
+        assert_eq!(self.is_in_use(), self.order().is_some() || self.state() != IndexState::Current);
+        if let Some(order) = self.order()
+            && self.state() == IndexState::Current
         {
             assert_eq!(order.keys.len(), progress.pending().len());
         }

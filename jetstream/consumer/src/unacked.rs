@@ -10,7 +10,8 @@ use jetstream_api::types::StreamSequence;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// The most messages of a page. Each repeats the names of the stream and the consumer.
+/// The maximum number of messages on a page. Each entry repeats the names of the stream and the
+/// consumer.
 const MAX_LISTED: usize = 256;
 
 /// A page of unacknowledged messages.

@@ -1,8 +1,8 @@
 //! Acknowledgements and pull requests that wait for a consumer's next leader.
 //!
 //! The next leader gets a waiting message unchanged, unless the message is a pull request with an
-//! [owner](jetstream_api::consumer::pull_owner::PullOwner). Only the owner repeats such a request, so the owner is told with
-//! `409 Leadership Change` when there is a leader again.
+//! [owner](jetstream_api::consumer::pull_owner::PullOwner). Only the owner repeats such a request,
+//! so the owner is told with `409 Leadership Change` when there is a leader again.
 
 use bytes::Bytes;
 use jetstream_api::admission::Cause;
@@ -31,7 +31,7 @@ pub struct OpenPull {
 }
 
 impl OpenPull {
-    /// A pull request of which only the reply subject is known.
+    /// Creates a pull request for which only the reply subject is known.
     pub fn to(reply: Bytes) -> OpenPull {
         OpenPull { reply, tag: None, left: None }
     }
@@ -53,7 +53,7 @@ impl OpenPull {
 
 /// A pull request or an acknowledgement that no leader has served.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unserved {
+pub struct UnservedRequest {
     reply: Bytes,
     content: Content,
 }
@@ -78,7 +78,7 @@ struct Message {
     payload: Bytes,
 }
 
-/// The reason why an [`Unserved`] request reaches no leader.
+/// The reason why an [`UnservedRequest`] request reaches no leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// No leader has been elected.
@@ -91,9 +91,9 @@ pub enum Failure {
     Deleted,
 }
 
-impl Unserved {
+impl UnservedRequest {
     /// Copies a client's message, which may be part of a much larger buffer.
-    pub fn of(message: &Incoming) -> Unserved {
+    pub fn of(message: &Incoming) -> UnservedRequest {
         let copy = || Message {
             subject: Bytes::copy_from_slice(&message.subject),
             header: Bytes::copy_from_slice(&message.header),
@@ -110,18 +110,21 @@ impl Unserved {
         } else {
             Content::Acknowledgement(copy())
         };
-        Unserved { reply: Bytes::copy_from_slice(&message.reply), content }
+        UnservedRequest { reply: Bytes::copy_from_slice(&message.reply), content }
     }
 
     /// A former leader's pull request, which must be repeated. `pin_fields` are header lines that
     /// the request's owner passes to the next leader.
-    pub fn interrupted_pull(request: OpenPull, pin_fields: &str) -> Unserved {
+    pub fn interrupted_pull(request: OpenPull, pin_fields: &str) -> UnservedRequest {
         let mut status = leadership_change(request.left, request.tag);
         if request.tag.is_some() {
             status.insert_str(status.len() - "\r\n".len(), pin_fields);
         }
         let is_awaited = request.tag.is_some() && request.left.is_some();
-        Unserved { reply: request.reply, content: Content::Interrupted { status, is_awaited } }
+        UnservedRequest {
+            reply: request.reply,
+            content: Content::Interrupted { status, is_awaited },
+        }
     }
 
     /// Returns the approximate memory size of the request, in bytes.
@@ -133,10 +136,10 @@ impl Unserved {
             Content::OwnedPull(..) => 0,
             Content::Interrupted { status, .. } => status.len(),
         };
-        size_of::<Unserved>() + self.reply.len() + content
+        size_of::<UnservedRequest>() + self.reply.len() + content
     }
 
-    /// How long the client waits, if it has said so.
+    /// Returns how long the client waits, if the request has an expiry.
     pub fn expires(&self) -> Option<Duration> {
         let (Content::Pull(_, request) | Content::OwnedPull(_, request)) = &self.content else {
             return None;
@@ -161,7 +164,8 @@ impl Unserved {
         }
     }
 
-    /// Sends the request to the consumer's new leader, or has its owner or client repeat it.
+    /// Sends the request to the consumer's new leader, or sends a status that makes the owner or
+    /// the client repeat the request.
     pub fn forward(self, send: impl FnOnce(Outgoing<'_>)) {
         match &self.content {
             Content::Acknowledgement(message) | Content::Pull(message, _) => {
@@ -181,7 +185,8 @@ impl Unserved {
     pub fn fail(self, failure: Failure, waited: Duration, send: impl FnOnce(Outgoing<'_>)) {
         let expires = self.expires();
         let status = match &self.content {
-            // A client may take any reply to an acknowledgement for its confirmation.
+            // No status is sent, because a client may mistake any reply to an acknowledgement for
+            // the confirmation.
             Content::Acknowledgement(_) => return,
             _ if failure == Failure::Deleted => CONSUMER_DELETED.to_owned(),
             Content::Interrupted { .. } => return self.forward(send),
@@ -205,8 +210,9 @@ impl Unserved {
     }
 }
 
-/// The status for an interrupted request. It reaches the client if the request has no owner, or has
-/// outlived the owner's connection. Some libraries pull again only if they are told what was `left`.
+/// Returns the status for an interrupted request. The status reaches the client if the request has
+/// no owner, or has outlived the owner's connection. Some libraries pull again only if the status
+/// has the remaining counts from `left`.
 fn leadership_change(left: Option<(i64, i64)>, tag: Option<PullTag>) -> String {
     let status = match left {
         Some((messages, bytes)) => status_with_counts("409 Leadership Change", messages, bytes),

@@ -20,8 +20,8 @@ const CHANGED_WAIT_DELAY: Duration = Duration::from_millis(100);
 impl Consumer {
     /// Applies a validated configuration that includes its defaults.
     ///
-    /// When the deliver subject or group changes, the driver watches the new one for interest and
-    /// reports it with [`Consumer::interest_changed`].
+    /// When the deliver subject or group changes, the driver watches the new subject for interest,
+    /// and reports the interest with [`Consumer::interest_changed`].
     ///
     /// # Errors
     /// `10012`, `10013` or `10116` for a field that cannot be changed; `10012` after a failed read
@@ -49,8 +49,8 @@ impl Consumer {
     }
 
     /// Applies a configuration that the meta group has committed. The meta leader has checked the
-    /// change. If a replica refused it now, because a client has since subscribed to the old
-    /// deliver subject, the replica would differ from the others permanently.
+    /// change. If a replica refused the change now, because a client has since subscribed to the
+    /// old deliver subject, the replica would differ from the others permanently.
     ///
     /// # Errors
     /// `10012` with the text of a failed write.
@@ -60,7 +60,8 @@ impl Consumer {
         mut config: ConsumerConfig,
     ) -> Result<(), ApiError> {
         config.pause_until = config.pause_until.map(DateTime::to_utc);
-        // `reset_for_source` repeats a failed search before the reply, and refuses the request.
+        // An error is ignored here. `reset_for_source` repeats the search before the reply is sent,
+        // and refuses the request if the search fails again.
         let earlier = self.requested_start(&config, turn).ok().flatten();
         self.apply_config(turn, config, earlier)
             .map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
@@ -171,7 +172,8 @@ impl Consumer {
         }
         if changes_filters {
             if self.retention == RetentionPolicy::Interest {
-                // A reset beyond the stream's end has released nothing below the floor.
+                // If a reset has moved the floor beyond the stream's end, the messages below the
+                // floor were never released, so the whole stream must be checked.
                 let (floor, state) = (self.progress.floor().stream, turn.store.fast_state());
                 let from = if floor > state.last_seq {
                     state.first_seq

@@ -22,17 +22,18 @@ use std::time::Duration;
 const MAX_WAITING: usize = 65_536;
 /// The size of a request without its strings, in bytes.
 const REQUEST_BYTES: usize = 256;
-/// Sizes are counted in this unit, so that their sum fits into the 32 bits that a consumer can spare.
+/// Sizes are counted in this unit, so that their sum fits into 32 bits, which keeps an idle
+/// consumer small.
 const UNIT_BYTES: usize = 64;
 
 /// A request that waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct WaitingRequest {
-    /// Where messages go.
+    /// The reply subject, to which the messages are sent.
     pub(super) reply: Bytes,
     /// The client's original inbox, if the request has come through an import.
     pub(super) inbox: Option<Box<ImportedInbox>>,
-    /// The tag that its owner has given it, if it has an owner.
+    /// The tag that the request's owner has assigned, if the request has an owner.
     pub(super) tag: Option<PullTag>,
     /// Messages still wanted.
     pub(super) remaining: i64,
@@ -48,14 +49,15 @@ pub(super) struct WaitingRequest {
     pub(super) heartbeat: Duration,
     /// When the next heartbeat is due.
     pub(super) next_heartbeat: Option<Timestamp>,
-    /// Whether it ends when there is nothing to deliver.
+    /// Whether the request ends when there is nothing to deliver.
     pub(super) no_wait: bool,
     /// The request's parameters for its priority group.
     pub(super) priority: Option<Box<PriorityRequest>>,
 }
 
 impl WaitingRequest {
-    /// The memory that the request takes, in [`UNIT_BYTES`]. Pinning the request does not change it.
+    /// The memory that the request takes, in [`UNIT_BYTES`]. Pinning the request does not change
+    /// the size.
     fn size(&self) -> u32 {
         let texts = |it: &PriorityRequest| it.group.len() + it.id.len().max(PIN_ID_LEN);
         let group = self.priority.as_deref().map_or(0, texts);
@@ -64,7 +66,7 @@ impl WaitingRequest {
         u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
     }
 
-    /// Whether its client still subscribes.
+    /// Whether the client still subscribes to the reply subject.
     pub(super) fn has_interest(&self, interest: &dyn ReplyInterest) -> bool {
         interest.has_interest(&self.reply)
             && !self.inbox.as_ref().is_some_and(|inbox| inbox.is_closed(interest))
@@ -99,7 +101,8 @@ impl WaitingRequest {
         self.expires.is_some_and(|expires| expires <= now)
     }
 
-    /// The first moment at which something is due.
+    /// Returns the earliest time at which the request expires, needs a heartbeat, or needs a check
+    /// of its inbox.
     fn deadline(&self) -> Option<Timestamp> {
         let recheck = self.inbox.as_ref().and_then(|inbox| inbox.deadline(self.received));
         self.expires.into_iter().chain(self.next_heartbeat).chain(recheck).min()
@@ -117,9 +120,9 @@ pub(super) struct WaitingQueue {
     requests: VecDeque<WaitingRequest>,
     /// The maximum number of waiting requests.
     max: u32,
-    /// Whether they are ordered by rank.
+    /// Whether the requests are ordered by rank.
     ranked: bool,
-    /// Requests that end when there is nothing to deliver.
+    /// The number of requests that end when there is nothing to deliver.
     no_wait: u32,
     /// The sum of [`WaitingRequest::size`].
     size: u32,
@@ -127,10 +130,10 @@ pub(super) struct WaitingQueue {
     deadline: Option<Timestamp>,
 }
 
-/// What is left of a request that got a message.
+/// The remaining counts of a request that has just received a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Served {
-    /// Where messages go.
+pub(super) struct RemainingBatch {
+    /// The reply subject, to which the messages are sent.
     pub(super) reply: Bytes,
     /// Messages still wanted; below 1 when the request is done.
     pub(super) remaining: i64,
@@ -138,7 +141,7 @@ pub(super) struct Served {
     pub(super) bytes: i64,
 }
 
-impl Served {
+impl RemainingBatch {
     /// Sends `409 Batch Completed` if the request has received its last message and still has bytes
     /// left.
     pub(super) fn send_completion(self, outbox: &mut Outbox) {
@@ -151,7 +154,7 @@ impl Served {
 
 /// The error for a full queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Full;
+pub(super) struct QueueFull;
 
 impl WaitingQueue {
     pub(super) fn new(max: usize, ranked: bool) -> Self {
@@ -159,7 +162,7 @@ impl WaitingQueue {
         WaitingQueue { max, ranked, ..WaitingQueue::default() }
     }
 
-    /// Sets whether requests are ordered by rank, including those that wait already.
+    /// Sets whether requests are ordered by rank, including the requests that are already waiting.
     pub(super) fn set_ranked(&mut self, ranked: bool) {
         self.ranked = ranked;
         if ranked {
@@ -207,9 +210,9 @@ impl WaitingQueue {
         step.shift(&mut self.deadline);
     }
 
-    pub(super) fn add(&mut self, request: WaitingRequest) -> Result<(), Full> {
+    pub(super) fn add(&mut self, request: WaitingRequest) -> Result<(), QueueFull> {
         if self.is_full() {
-            return Err(Full);
+            return Err(QueueFull);
         }
         self.no_wait += u32::from(request.no_wait);
         self.size = self.size.saturating_add(request.size());
@@ -271,7 +274,7 @@ impl WaitingQueue {
 
     /// Counts a message of `size` bytes for the front request, and then requeues or removes the
     /// request.
-    pub(super) fn serve_front(&mut self, size: i64, now: Timestamp) -> Option<Served> {
+    pub(super) fn serve_front(&mut self, size: i64, now: Timestamp) -> Option<RemainingBatch> {
         let request = self.requests.front_mut()?;
         if request.bytes > 0 {
             request.bytes = request.bytes.saturating_sub(size).max(0);
@@ -282,7 +285,7 @@ impl WaitingQueue {
         }
         request.delivered += 1;
         request.remaining = request.remaining.saturating_sub(1);
-        let served = Served {
+        let served = RemainingBatch {
             reply: request.reply.clone(),
             remaining: request.remaining,
             bytes: request.bytes,
@@ -403,7 +406,7 @@ mod tests {
     fn queue_has_a_bound() {
         let mut queue = WaitingQueue::new(1, false);
         assert_eq!(queue.add(request("a", 1, None)), Ok(()));
-        assert_eq!(queue.add(request("b", 1, None)), Err(Full));
+        assert_eq!(queue.add(request("b", 1, None)), Err(QueueFull));
     }
 
     #[test]

@@ -16,8 +16,8 @@ impl Consumer {
         let committed = self.committed_store().map_or(0, |it| it.last_state().pending.len());
         let records =
             self.progress.pending().len() + self.recorder.store().last_state().pending.len();
-        // An index that a job is still building is charged too, or other users could take its
-        // memory.
+        // An index that a job is still building is charged too. Otherwise, other parts of the
+        // account could use up the memory that the index needs.
 
         let ordered = if self.subjects.is_in_use() { self.progress.pending().len() } else { 0 };
         self.charges.update(pulls, records + committed, ordered, &self.outbox.context().memory);

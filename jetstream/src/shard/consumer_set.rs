@@ -10,7 +10,7 @@ use jetstream_api::responses::ClusterInfo;
 use jetstream_api::types::StreamSequence;
 use jetstream_consumer::index::filters as filters_of;
 use jetstream_consumer::store::files::ConsumerDirectory;
-use jetstream_consumer::{Consumer, Count, Counted, FilterIndex, Index};
+use jetstream_consumer::{Consumer, Count, CountResult, FilterIndex, Index};
 use jetstream_store::Store;
 use jetstream_stream::{Demand, Stream};
 use jetstream_util::clock::ClockStep;
@@ -138,7 +138,7 @@ pub struct ConsumerSet {
 }
 
 /// The results of [`ConsumerSet::take_counting`].
-pub(crate) struct Counts(Vec<(ConsumerId, Counted)>, Vec<(ConsumerId, Index)>);
+pub(crate) struct Counts(Vec<(ConsumerId, CountResult)>, Vec<(ConsumerId, Index)>);
 
 impl ConsumerSet {
     pub(crate) fn insert(&mut self, entry: ConsumerEntry) {
@@ -481,7 +481,7 @@ pub(super) mod tests {
     use jetstream_api::config::{StorageType, StreamConfig};
     use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
     use jetstream_consumer::store::ConsumerStore;
-    use jetstream_consumer::{AlwaysInterested, NewConsumer, Turn};
+    use jetstream_consumer::{NewConsumer, Turn, UniversalInterest};
     use jetstream_store::lease::StoreRef;
     use jetstream_store::memory::MemoryStore;
 
@@ -515,7 +515,7 @@ pub(super) mod tests {
         };
         let mut turn = Turn {
             store: StoreRef::Free(store),
-            interest: &AlwaysInterested,
+            interest: &UniversalInterest,
             visible: StreamSequence::ZERO,
             now,
         };

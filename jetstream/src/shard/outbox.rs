@@ -2,7 +2,7 @@
 
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use jetstream_api::error::ApiError;
-use jetstream_consumer::Unserved;
+use jetstream_consumer::UnservedRequest;
 use jetstream_store::Scrubbed;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_stream::{NotApplied, Outbound};
@@ -19,7 +19,7 @@ pub enum ShardEvent {
     /// A mirror asks to start over. The meta group replaces it.
     StartOver(StreamId),
     /// A request must wait for the next leader of the stream's consumer of that name.
-    Unserved(StreamKey, String, Box<Unserved>),
+    Unserved(StreamKey, String, Box<UnservedRequest>),
     /// A mark of [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream), and whether
     /// the stream's files have everything up to it.
     Reached(GroupId, bool),

@@ -3,7 +3,7 @@
 //! Invariant: a trace is reported exactly once, even if its stream is removed first.
 
 use jetstream_api::message::Incoming;
-use jetstream_api::message::Traced;
+use jetstream_api::message::TraceOutcome;
 use jetstream_stream::{Inbound, Stream};
 use jetstream_util::time::Timestamp;
 
@@ -11,7 +11,7 @@ use jetstream_util::time::Timestamp;
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
 const TRACE_DISABLED: &[u8] = b"trace disabled";
 
-type Report = Box<dyn FnOnce(&str, &Traced) + Send>;
+type Report = Box<dyn FnOnce(&str, &TraceOutcome) + Send>;
 
 /// The trace of a message. It is reported exactly once: with an empty outcome if the message is
 /// dropped.
@@ -23,7 +23,10 @@ pub struct Trace {
 impl Trace {
     /// With `only`, the message is traced but not stored. `report` gets the stream's name and the
     /// outcome.
-    pub fn new(only: bool, report: impl FnOnce(&str, &Traced) + Send + 'static) -> Box<Trace> {
+    pub fn new(
+        only: bool,
+        report: impl FnOnce(&str, &TraceOutcome) + Send + 'static,
+    ) -> Box<Trace> {
         Box::new(Trace { only, report: Some(Box::new(report)) })
     }
 
@@ -40,7 +43,7 @@ impl Trace {
         }
     }
 
-    fn report(&mut self, stream: &str, traced: &Traced) {
+    fn report(&mut self, stream: &str, traced: &TraceOutcome) {
         if let Some(report) = self.report.take() {
             report(stream, traced);
         }
@@ -49,7 +52,7 @@ impl Trace {
 
 impl Drop for Trace {
     fn drop(&mut self) {
-        self.report("", &Traced::default());
+        self.report("", &TraceOutcome::default());
     }
 }
 
@@ -90,7 +93,7 @@ mod tests {
         let (sender, reports) = std::sync::mpsc::channel();
         let [mut handled, dropped] = [sender.clone(), sender]
             .map(|to| Trace::new(false, move |stream, _| drop(to.send(stream.to_owned()))));
-        handled.report("S", &Traced::default());
+        handled.report("S", &TraceOutcome::default());
         drop((handled, dropped));
         assert!(reports.iter().eq(["S", ""]));
     }

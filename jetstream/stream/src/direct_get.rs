@@ -9,7 +9,7 @@ use super::republish::{open_block, put, put_bytes};
 use bytes::Bytes;
 use jetstream_api::headers;
 use jetstream_api::level;
-use jetstream_api::stream::get_request::{CONFLICTING, EMPTY, GetRequest};
+use jetstream_api::stream::get_request::{GetRequest, GetRequestError};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
@@ -188,9 +188,11 @@ impl Stream {
         let request = if level::exceeds_level(header) {
             Err(LEVEL_TOO_HIGH)
         } else if body.is_empty() {
-            Err(EMPTY)
+            Err(GetRequestError::Empty.status())
         } else {
-            GetRequest::parse(body).and_then(|request| request.check().map(|()| request))
+            GetRequest::parse(body)
+                .and_then(|request| request.check().map(|()| request))
+                .map_err(GetRequestError::status)
         };
         Some(match request {
             Ok(request) => self.start_direct(request, reply),
@@ -216,10 +218,14 @@ impl Stream {
         } else if body.is_empty() {
             Ok(GetRequest::default())
         } else {
-            GetRequest::parse(body)
+            GetRequest::parse(body).map_err(GetRequestError::status)
         };
         let request = request.and_then(|request| {
-            if subject.is_empty() || !request.is_blank() { Err(CONFLICTING) } else { Ok(request) }
+            if subject.is_empty() || !request.is_blank() {
+                Err(GetRequestError::Conflicting.status())
+            } else {
+                Ok(request)
+            }
         });
 
         Some(match request {

@@ -10,7 +10,7 @@ use super::{BatchMember, StorePosition, batch_id};
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::headers;
-use jetstream_api::message::Traced;
+use jetstream_api::message::TraceOutcome;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_util::time::Timestamp;
 use parser::compat::quote::quote;
@@ -27,7 +27,7 @@ pub(super) enum Tracing {
     },
     /// The message is published like any other message, on this subject.
     Publishing(Bytes),
-    Done(Traced),
+    Done(TraceOutcome),
 }
 
 impl Stream {
@@ -59,11 +59,11 @@ impl Stream {
 
     /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the
     /// stream has dropped the message.
-    pub fn take_traced(&mut self) -> Option<Traced> {
+    pub fn take_traced(&mut self) -> Option<TraceOutcome> {
         let is_over = !self.is_publishing();
         match *self.tracing.take_if(|tracing| is_over || matches!(**tracing, Tracing::Done(_)))? {
             Tracing::Done(traced) => Some(traced),
-            _ => Some(Traced::default()),
+            _ => Some(TraceOutcome::default()),
         }
     }
 
@@ -89,7 +89,7 @@ impl Stream {
         self.tracing = Some(Box::new(Tracing::Done(traced)));
     }
 
-    fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {
+    fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> TraceOutcome {
         let header = message.header.clone();
         let reply = message.reply.clone();
         let subject = message.subject.clone();
@@ -101,7 +101,11 @@ impl Stream {
                 } else if only {
                     match self.try_out(&proposal) {
                         Ok(no_interest) => {
-                            return Traced { subject, no_interest, ..Traced::default() };
+                            return TraceOutcome {
+                                subject,
+                                no_interest,
+                                ..TraceOutcome::default()
+                            };
                         }
                         Err(error) => self.refuse(&reply, error),
                     }
@@ -116,7 +120,7 @@ impl Stream {
                     Refusal::Error(error) => self.broken_rule(error, &header, subject),
                 };
                 self.reply_with_refusal(&reply, refusal);
-                Traced { error, ..Traced::default() }
+                TraceOutcome { error, ..TraceOutcome::default() }
             }
         }
     }
@@ -177,18 +181,21 @@ fn text(error: &ApiError) -> String {
     }
 }
 
-fn outcome(subject: Bytes, published: Published) -> Traced {
-    let told = |error: String| Traced { subject: subject.clone(), error, ..Traced::default() };
+fn outcome(subject: Bytes, published: Published) -> TraceOutcome {
+    let told =
+        |error: String| TraceOutcome { subject: subject.clone(), error, ..TraceOutcome::default() };
     match published {
-        Published::NoInterest(_) => Traced { subject, no_interest: true, ..Traced::default() },
+        Published::NoInterest(_) => {
+            TraceOutcome { subject, no_interest: true, ..TraceOutcome::default() }
+        }
         Published::Stored(_) | Published::Staged | Published::Handled => told(String::new()),
         Published::Duplicate(_) => {
-            Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
+            TraceOutcome { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
         }
         // This check fails before the stream has determined the message's subject, so the trace
         // shows none.
         Published::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
-            Traced { error: text(&error), ..Traced::default() }
+            TraceOutcome { error: text(&error), ..TraceOutcome::default() }
         }
         Published::Refused(error) => told(text(&error)),
         Published::OutOfSequence => told("last sequence mismatch".to_owned()),

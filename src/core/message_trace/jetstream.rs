@@ -80,7 +80,7 @@ impl Storage {
     pub fn notify(
         &self,
         stream: &str,
-        traced: &jetstream_api::message::Traced,
+        traced: &jetstream_api::message::TraceOutcome,
     ) -> Option<Box<Tracer>> {
         let event = Event::now(Detail::JetStream {
             stream: stream.to_owned(),

@@ -20,7 +20,7 @@ use cluster_raft::types::PeerId;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::requests::{MoveRequest, PeerRequest, RescueRequest};
-use jetstream_api::responses::{EmptyBody, Initiated, Success};
+use jetstream_api::responses::{EmptyBody, InitiationResponse, Success};
 use jetstream_api::subjects::PREFIX;
 use jetstream_api::{level, shapes};
 use serde::Serialize;
@@ -131,7 +131,7 @@ impl Admin {
                     return purge_account(account, request, reconciler, cx);
                 };
                 let kind = response_type(ACCOUNT_PURGE_RESPONSE);
-                let body = Initiated { initiated: false };
+                let body = InitiationResponse { initiated: false };
                 return request.respond(kind, Some(error), body, cx);
             }
             _ => return,
@@ -286,7 +286,7 @@ fn purge_account(
         ACCOUNT_PURGE_RESPONSE,
         request,
         reconciler,
-        Initiated { initiated: true },
+        InitiationResponse { initiated: true },
     );
 }
 

@@ -19,7 +19,7 @@ use jetstream_api::config::ConsumerConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::level;
 use jetstream_api::requests::{CreateConsumerRequest, PauseRequest};
-use jetstream_api::responses::Paused;
+use jetstream_api::responses::PauseResponse;
 use jetstream_api::stream::source_names;
 use jetstream_api::subjects::{Call, ConsumerCall};
 use jetstream_util::time::DateTime;
@@ -100,7 +100,7 @@ impl<'a> ConsumerApi<'a> {
         consumer: &str,
         body: &PauseRequest,
         cx: &mut ClusterContext<'_>,
-    ) -> Result<Paused, ApiError> {
+    ) -> Result<PauseResponse, ApiError> {
         let ConsumerApi { request, stream } = *self;
         let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         if let Some(reason) = old.consumer.unsupported() {
@@ -112,7 +112,7 @@ impl<'a> ConsumerApi<'a> {
             body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);
-        let paused = Paused::new(&config, cx.now);
+        let paused = PauseResponse::new(&config, cx.now);
 
         let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
         cx.propose(Op::AssignConsumer(new));

@@ -3,8 +3,8 @@
 //! Only a consumer's leader subscribes to these messages. During a leader change, the server on
 //! which a message finds no subscription holds the message until a new leader has subscribed, even
 //! if that server has no replica. A former leader also holds the status messages that end its pull
-//! requests, because a Go server rejects a repeated request while there is no leader. [`Unserved`]
-//! defines what is sent when the wait ends.
+//! requests, because a Go server rejects a repeated request while there is no leader.
+//! [`UnservedRequest`] defines what is sent when the wait ends.
 //!
 //! A starting server does not know its consumers yet. Until it does, the meta shard holds the
 //! requests for all consumers ([`StartFallback`]).
@@ -25,7 +25,7 @@ use jetstream_api::consumer::subjects::{
     next_subscription,
 };
 use jetstream_api::message::{Incoming, Outgoing};
-use jetstream_consumer::{Failure, Unserved};
+use jetstream_consumer::{Failure, UnservedRequest};
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,10 +45,11 @@ const RECONNECT_GRACE: Time = Time::from_millis(500);
 const AWAY_INTERVAL: Time = Time::from_millis(100);
 
 struct Held {
-    request: Unserved,
+    request: UnservedRequest,
     since: Time,
     until: Time,
-    /// When the inbox of an [awaited](Unserved::awaited_reply) status last had no subscription.
+    /// When the inbox of an [awaited](UnservedRequest::awaited_reply) status last had no
+    /// subscription.
     away_at: Option<Time>,
 }
 
@@ -195,12 +196,17 @@ impl HeldRequests {
             let wake = Outgoing::to_peer(WAKE_SUBJECT.as_bytes(), assigned.group.name.as_bytes());
             cx.out.send(&cx.settings.system_account, ClientId::API, wake);
         }
-        self.hold(consumer, Unserved::of(message), cx);
+        self.hold(consumer, UnservedRequest::of(message), cx);
     }
 
     /// Holds a request until its consumer has a leader. Fails the request if its account has
     /// reached the size limit.
-    pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn hold(
+        &mut self,
+        consumer: Asset,
+        request: UnservedRequest,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let account = &consumer.account;
         let bytes = self.bytes_by_account.get(account).unwrap_or(&0) + request.size();
         let wait = request.expires().map_or(MAX_WAIT, |expires| expires.min(MAX_WAIT));

@@ -1,11 +1,11 @@
-//! The owner of pull requests: the connection of the client that has sent them.
+//! The *owner* of a pull request is the connection of the client that has sent the request.
 //!
 //! A consumer's leader keeps waiting requests only in memory, and a link can lose a request in
 //! transit. Only the client's connection ends together with the client, so the connection records
 //! each request and counts the deliveries. When a request may be lost, the owner sends the rest of
 //! the request again, and the client notices nothing. A request may be lost if:
 //!
-//! * a server says so, with `409 Leadership Change` or `409 Server Shutdown`;
+//! * a server reports the loss with `409 Leadership Change` or `409 Server Shutdown`;
 //! * the subscriptions that receive the request have changed;
 //! * a heartbeat is missing, or the status that ends an expired request is missing.
 //!
@@ -23,6 +23,9 @@
 //! Invariant: the client gets at most one final status for a request. The owner withholds a status
 //! only for a request that it tracks, and delivers the withheld status if the repetition fails.
 
+mod phase;
+mod transmissions;
+
 use super::pull_request::PullRequest;
 use super::pull_tag::{PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
 use super::subjects::is_pull_by_ack;
@@ -31,24 +34,26 @@ use crate::consumer::pull_status::status_with_counts;
 use crate::consumer::pull_status::{PIN_TIME_LEFT, pin_time_left};
 use crate::headers;
 use bytes::Bytes;
+use phase::Phase;
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::time::Duration;
+use transmissions::Transmissions;
 use xxhash_rust::xxh64::xxh64;
 
 /// How often the driver checks who receives the open requests, unless an account has very many.
 pub const RECEIVERS_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before requests are resent. The statuses and deliveries of one event arrive within it.
+/// The delay before requests are resent. The statuses and deliveries that one event causes arrive
+/// within this delay.
 const RESEND_DELAY: Duration = Duration::from_millis(10);
 /// The delay before resending after a new receiver has appeared. The former leader's status arrives
 /// within this delay, and may name a pinned client.
 const NEW_RECEIVER_DELAY: Duration = Duration::from_millis(50);
 /// The minimum time by which a heartbeat must be late to count as missing.
 const MIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
-/// How long the owner waits in silence for the status of an expired request.
+/// How long the owner waits for the status of an expired request while no message arrives.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the owner waits for the answer to a probe. Our servers answer within five seconds even if
-/// the consumer has no leader. A Go server drops the probe in that case.
+/// How long the owner waits for the answer to a probe. Our servers answer within five seconds even
+/// if the consumer has no leader. A Go server drops the probe in that case.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The statuses with which a consumer reports that it has dropped a request that its next leader
 /// could serve.
@@ -76,7 +81,7 @@ pub struct PublishedPull<'a> {
     pub body: &'a [u8],
 }
 
-/// What the driver does with a request that the client has published.
+/// The action that the driver must take for a request that the client has published.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PullAction {
     /// Publish the request unchanged. The owner does not track the request.
@@ -88,7 +93,7 @@ pub enum PullAction {
     Defer,
 }
 
-/// What the driver does with a status for the client.
+/// The action that the driver must take for a status that is addressed to the client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StatusAction {
     /// Deliver the status unchanged.
@@ -158,8 +163,8 @@ struct Counts {
 struct OpenRequest {
     /// The number in the request's [`PullTag`].
     number: u64,
-    /// The number of the transmission that a consumer may hold; `None` if the request is known to be
-    /// lost, or has not been sent. No consumer holds a probe.
+    /// The number of the transmission that a consumer may hold; `None` if the request is known to
+    /// be lost, or has not been sent. No consumer holds a probe.
     held: Option<u64>,
     /// The last of the [`INTERRUPTIONS`] that was withheld for the request.
     withheld: Option<&'static str>,
@@ -172,27 +177,14 @@ struct OpenRequest {
 
 /// The open requests with one reply subject.
 ///
-/// A delivery does not say which of these requests it serves. So the owner counts as client
-/// libraries do, for all requests together.
+/// A delivery does not say which of these requests it serves. The owner therefore keeps one count
+/// for all these requests together, as client libraries do.
 struct OpenReply {
     subject: Bytes,
     expected: Counts,
     has_byte_limit: bool,
     /// The oldest request comes first.
     requests: VecDeque<OpenRequest>,
-}
-
-/// The progress of a repetition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Repetition {
-    /// A consumer may hold or have served requests, so the counts may be too high.
-    NotBegun,
-    /// The last transmission was the probe.
-    Probing,
-    /// The consumer has answered the probe, and has received no request since.
-    Counted,
-    /// The consumer has refused the probe, and keeps the requests that it holds.
-    Refused,
 }
 
 /// The pinned client that a former leader has named.
@@ -211,39 +203,22 @@ struct Pin {
 ///    [`RECEIVERS_INTERVAL`] while requests are open;
 /// 3. calls [`PullOwner::tick`] at [`PullOwner::deadline`].
 pub struct PullOwner {
-    /// See [`PullTag::inbox`].
-    inbox: u64,
+    phase: Phase,
     subject: Bytes,
     replies: Vec<OpenReply>,
-    /// The numbers of the transmissions that no later transmission has replaced.
-    numbers: Range<u64>,
-    /// The consumer may hold requests of this subscription that the client no longer expects to be
-    /// served.
-    must_replace: bool,
-    /// Since when the client has waited without getting anything.
+    transmissions: Transmissions,
+    /// When the client last received a message or a status, or began to wait.
     silent_since: Duration,
     /// When the consumer last sent a message or a heartbeat.
     served_at: Option<Duration>,
+    /// When the next step of a repetition is due. New requests are deferred until then.
     resend_at: Option<Duration>,
-    repetition: Repetition,
     /// When the open requests were last resent.
     resent_at: Option<Duration>,
-    /// The first number of the last transmission.
-    last_sent: u64,
-    /// Whether a status 412 is the answer to a probe rather than to a request of the client.
-    has_probed: bool,
-    /// When the probes that are still unanswered were sent.
-    unanswered_since: Option<Duration>,
-    /// A transmission has replaced the requests of the client's former connections.
-    has_replaced: bool,
-    /// Whether a receiver has accepted the last transmission.
-    is_taken: bool,
     /// The expiry times of the copies that a Go server before 2.12 may hold in addition to the
     /// original requests.
     copies: Vec<Duration>,
     pin: Option<Pin>,
-    /// The subscription has had a request that the owner cannot track, so all counts are unknown.
-    is_disabled: bool,
 }
 
 impl PullOwner {
@@ -259,24 +234,16 @@ impl PullOwner {
                 .any(|it| it.len() >= MIN_RANDOM_TOKEN_BYTES);
         let scope = if is_private { xxh64(account.as_bytes(), 0) } else { random };
         PullOwner {
-            inbox: xxh64(subscription, scope),
+            phase: Phase::Open,
             subject: Bytes::new(),
             replies: Vec::new(),
-            numbers: first..first,
-            must_replace: true,
+            transmissions: Transmissions::new(xxh64(subscription, scope), first),
             silent_since: Duration::ZERO,
             served_at: None,
             resend_at: None,
-            repetition: Repetition::NotBegun,
             resent_at: None,
-            last_sent: first,
-            has_probed: false,
-            unanswered_since: None,
-            has_replaced: false,
-            is_taken: true,
             copies: Vec::new(),
             pin: None,
-            is_disabled: false,
         }
     }
 
@@ -328,13 +295,12 @@ impl PullOwner {
         // A client that pulls without heartbeats does not repeat its request after a reconnect, so
         // the request from its former connection is still wanted.
         let replaces = self.resend_at.is_none()
-            && std::mem::take(&mut self.must_replace)
+            && self.transmissions.take_must_replace()
             && !request.heartbeat.is_zero();
         if replaces {
-            self.has_replaced = true;
-            self.numbers.start = self.numbers.end;
+            self.transmissions.record_replacement();
         }
-        let tag = next_tag(self.inbox, &mut self.numbers);
+        let tag = self.transmissions.next_tag();
         let lifetime =
             request.expires.map(|nanos| Duration::from_nanos(nanos.max(0).unsigned_abs()));
         let open = OpenRequest {
@@ -354,8 +320,8 @@ impl PullOwner {
             self.resend_by(now + RESEND_DELAY);
             return PullAction::Defer;
         }
-        self.repetition = Repetition::NotBegun;
-        self.last_sent = tag.number;
+        self.phase = self.phase.after_request();
+        self.transmissions.begin_at(tag.number);
         let mut header = pull.header.to_vec();
         let value = if replaces { format!("{tag} {REPLACES}") } else { tag.to_string() };
         headers::append(&mut header, PULL_OWNER, &value);
@@ -367,21 +333,21 @@ impl PullOwner {
     pub fn disable(&mut self, effects: &mut Vec<OwnerEffect>) {
         if self.end_interrupted(|_| true, effects) {
             // The answers to their probes must not end the requests again.
-            self.numbers.start = self.numbers.end;
+            self.transmissions.retire_all();
         }
-        self.is_disabled = true;
+        self.phase = Phase::Disabled;
         self.forget_requests();
     }
 
     /// Records the outcome of a transmission. Ends the requests that cannot wait for their
     /// consumer.
     pub fn sent(&mut self, outcome: PullOutcome, now: Duration, effects: &mut Vec<OwnerEffect>) {
-        self.is_taken = outcome == PullOutcome::Taken;
-        if self.is_taken {
+        self.transmissions.set_taken(outcome == PullOutcome::Taken);
+        if self.transmissions.is_taken() {
             return;
         }
-        self.unanswered_since = None;
-        let last_sent = self.last_sent;
+        self.phase = self.phase.after_failure();
+        let last_sent = self.transmissions.last_sent();
         self.record_lost(|held| held >= last_sent);
 
         // After "no responders", a client that pulls continuously waits for missed heartbeats.
@@ -426,13 +392,13 @@ impl PullOwner {
         let Some(status) = parser::headers::status(header) else { return StatusAction::Deliver };
         let tag = PullTag::of(header);
         let deliver = if tag.is_some() { StatusAction::RemoveTag } else { StatusAction::Deliver };
-        if status.code == 412 && self.has_probed {
+        if status.code == 412 && self.transmissions.has_probed() {
             self.probe_refused(now);
             return StatusAction::Withhold;
         }
         let is_withdrawn = status.description == WITHDRAWN.as_bytes();
         let is_stale = tag.is_some_and(|tag| !self.is_current(tag));
-        if self.is_disabled {
+        if self.phase == Phase::Disabled {
             return if is_withdrawn && is_stale { StatusAction::Withhold } else { deliver };
         }
 
@@ -445,17 +411,18 @@ impl PullOwner {
         if is_stale {
             // The status for a former connection's request is left to the client, unless that
             // request was replaced.
-            return if self.has_replaced { StatusAction::Withhold } else { deliver };
+            return if self.transmissions.has_replaced() {
+                StatusAction::Withhold
+            } else {
+                deliver
+            };
         }
         let position = self.position(reply);
         if let Some(tag) = tag
             && is_withdrawn
         {
-            self.unanswered_since = None;
+            self.phase = self.phase.after_answer();
             self.record_lost(|held| held < tag.number);
-            if self.repetition == Repetition::Probing {
-                self.repetition = Repetition::Counted;
-            }
             self.resend_by(now);
             return StatusAction::Withhold;
         }
@@ -486,8 +453,13 @@ impl PullOwner {
             return StatusAction::Withhold;
         }
 
-        if interruption.is_some() && tag.is_none() && position.is_none() && self.has_replaced {
-            // The status for an uncommitted delivery has no tag, and can follow the owner's timeout.
+        if interruption.is_some()
+            && tag.is_none()
+            && position.is_none()
+            && self.transmissions.has_replaced()
+        {
+            // The status for an uncommitted delivery has no tag, and can arrive after the owner has
+            // ended the request with a timeout.
             return StatusAction::Withhold;
         }
 
@@ -518,8 +490,8 @@ impl PullOwner {
         if change == ReceiverChange::Moved {
             self.record_lost(|_| true);
         }
-        if self.repetition == Repetition::Refused {
-            self.repetition = Repetition::NotBegun;
+        if self.phase == Phase::Refused {
+            self.phase = Phase::Open;
         }
         self.resend_by(match change {
             ReceiverChange::Appeared | ReceiverChange::Moved => now + NEW_RECEIVER_DELAY,
@@ -536,13 +508,14 @@ impl PullOwner {
 
         let expiry = self.replies.iter().filter_map(OpenReply::expires_at).min();
         let missing_status = match expiry {
-            Some(at) if self.is_taken => {
+            Some(at) if self.transmissions.is_taken() => {
                 Some(at.max(self.silent_since).saturating_add(STATUS_TIMEOUT))
             }
             unanswered => unanswered,
         };
 
-        // One repetition is enough: soon afterwards the client itself misses the heartbeats.
+        // A missing heartbeat causes only one repetition, because the client itself notices the
+        // missing heartbeats soon afterwards.
         let shortest = self.heartbeats().filter(|interval| !interval.is_zero()).min();
         let late_at = shortest.map(|interval| {
             let delay = (interval / 2).max(MIN_HEARTBEAT_DELAY);
@@ -550,7 +523,7 @@ impl PullOwner {
         });
         let missing_heartbeat = late_at.filter(|late| self.resent_at.is_none_or(|at| at < *late));
 
-        // A client can send statuses to itself, so each status must not cause much work.
+        // A client can send statuses to itself, so the rate of repetitions is limited.
         let pause = RESEND_DELAY * self.open_requests() as u32;
         let earliest = self.resent_at.map_or(Duration::ZERO, |at| at + pause);
         let interrupted = self.resend_at.map(|due| due.max(earliest));
@@ -561,7 +534,7 @@ impl PullOwner {
             .min()
     }
 
-    /// Resends the requests that may be lost, and ends those among them that have expired.
+    /// Resends the requests that may be lost, and ends the requests that have expired.
     pub fn tick(&mut self, now: Duration, effects: &mut Vec<OwnerEffect>) {
         if self.probe_deadline().is_some_and(|due| due <= now) {
             self.end_interrupted(|open| open.request.heartbeat.is_zero(), effects);
@@ -569,24 +542,18 @@ impl PullOwner {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
-        let keeps_held = self.repetition == Repetition::Refused;
+        let keeps_held = self.phase == Phase::Refused;
         if !keeps_held {
-            self.numbers.start = self.numbers.end;
-            self.must_replace = true;
-            self.has_replaced = true;
+            self.transmissions.record_replacement();
+            self.transmissions.require_replacement();
         }
-        self.last_sent = self.numbers.end;
+        self.transmissions.begin_at(self.transmissions.next_number());
         self.resend_at = None;
         self.resent_at = Some(now);
-        self.repetition = match self.repetition {
-            Repetition::Counted | Repetition::Refused => Repetition::NotBegun,
-            Repetition::NotBegun | Repetition::Probing => Repetition::Probing,
-        };
+        self.phase = self.phase.after_resend(now);
 
-        self.unanswered_since = (self.repetition == Repetition::Probing).then_some(now);
-
-        // A client that is about to miss its heartbeats pulls again for that reason. A status
-        // would make it pull twice.
+        // A client whose heartbeats are overdue is about to pull again by itself. A status would
+        // make the client pull twice.
         let tells_client = !self.has_missed_heartbeats(now);
         let mut replies = std::mem::take(&mut self.replies);
         for reply in &mut replies {
@@ -612,7 +579,7 @@ impl PullOwner {
     /// connection. Other requests may be served after the client has reconnected.
     pub fn shut_down(&mut self, effects: &mut Vec<OwnerEffect>) {
         let is_interrupted = self.requests().any(OpenRequest::is_interrupted);
-        if is_interrupted || self.resend_at.is_some() || !self.is_taken {
+        if is_interrupted || self.resend_at.is_some() || !self.transmissions.is_taken() {
             for OpenReply { subject, expected, .. } in self.replies.drain(..) {
                 let header = expected.status(SERVER_SHUTDOWN);
                 effects.push(OwnerEffect::Status { reply: subject, header });
@@ -627,10 +594,10 @@ impl PullOwner {
         self.replies.iter_mut().for_each(OpenReply::forget_served_requests);
         if headers::value(header, headers::REQUIRED_API_LEVEL).is_some() {
             // The refusal of this request would look like the refusal of a probe.
-            self.has_probed = false;
+            self.transmissions.set_probed(false);
             return None;
         }
-        if self.is_disabled
+        if self.phase == Phase::Disabled
             || is_pull_by_ack(subject, body)
             || subject.len() + reply.len() + header.len() + body.len() > MAX_REQUEST_BYTES
             || self.open_requests() >= MAX_REQUESTS
@@ -657,9 +624,10 @@ impl PullOwner {
         self.replies.iter().flat_map(|reply| &reply.requests)
     }
 
-    /// Whether no consumer has dropped the transmission with `tag` in favour of a later transmission.
+    /// Whether no consumer has dropped the transmission with `tag` in favour of a later
+    /// transmission.
     fn is_current(&self, tag: PullTag) -> bool {
-        self.numbers.contains(&tag.number)
+        self.transmissions.is_current(tag)
             || self.requests().any(|open| open.held == Some(tag.number))
     }
 
@@ -673,10 +641,10 @@ impl PullOwner {
     /// Schedules the lost requests for a consumer that does not understand probes.
     fn probe_refused(&mut self, now: Duration) {
         self.copies.clear();
-        self.unanswered_since = None;
+        self.phase = self.phase.after_failure();
         // A repetition that is already due probes again, and may reach another leader.
         if self.resend_at.is_none() && self.requests().any(|open| open.held.is_none()) {
-            self.repetition = Repetition::Refused;
+            self.phase = Phase::Refused;
             self.resend_by(now);
         }
     }
@@ -687,14 +655,14 @@ impl PullOwner {
         if self.resend_at.is_some() {
             return None;
         }
-        let since = self.unanswered_since?;
+        let since = self.phase.unanswered_since()?;
         let is_limited =
             |open: &OpenRequest| open.is_interrupted() && open.request.heartbeat.is_zero();
         self.requests().any(is_limited).then(|| since + PROBE_TIMEOUT)
     }
 
-    /// Ends the interrupted requests that `is_chosen` accepts, with the statuses that were withheld.
-    /// Returns whether any request has ended.
+    /// Ends the interrupted requests that `is_chosen` accepts, with the statuses that were
+    /// withheld. Returns whether any request has ended.
     fn end_interrupted(
         &mut self,
         is_chosen: impl Fn(&OpenRequest) -> bool,
@@ -712,7 +680,7 @@ impl PullOwner {
 
     fn forget_requests(&mut self) {
         self.replies = Vec::new();
-        self.must_replace = true;
+        self.transmissions.require_replacement();
     }
 
     /// The heartbeat intervals of the open requests; zero for a request without heartbeats.
@@ -720,7 +688,7 @@ impl PullOwner {
         self.requests().map(|open| open.request.heartbeat)
     }
 
-    /// Whether nearly two heartbeat intervals of each open request have passed in silence.
+    /// Whether no message has arrived for nearly two heartbeat intervals of every open request.
     fn has_missed_heartbeats(&self, now: Duration) -> bool {
         let silence = now.saturating_sub(self.silent_since);
         let is_missed =
@@ -759,13 +727,13 @@ impl PullOwner {
     }
 
     fn resend(&mut self, reply: &Bytes, open: &mut OpenRequest, now: Duration) -> OwnerEffect {
-        let tag = next_tag(self.inbox, &mut self.numbers);
+        let tag = self.transmissions.next_tag();
         open.number = tag.number;
         self.forget_old_copies(now);
 
         let mut header = open.header.to_vec();
-        let step = if self.repetition == Repetition::Probing {
-            self.has_probed = true;
+        let step = if matches!(self.phase, Phase::Probing { .. }) {
+            self.transmissions.set_probed(true);
             if self.copies.len() < MAX_REQUESTS {
                 self.copies.extend(open.expires_at);
             }
@@ -775,7 +743,7 @@ impl PullOwner {
             open.held = Some(tag.number);
             RESENT
         };
-        let value = if std::mem::take(&mut self.must_replace) {
+        let value = if self.transmissions.take_must_replace() {
             format!("{tag} {REPLACES} {step}")
         } else {
             format!("{tag} {step}")
@@ -790,12 +758,6 @@ impl PullOwner {
         open.request.expires = open.expires_at.map(nanos_left);
         OwnerEffect::Resend { reply: reply.clone(), header, body: open.request.encode() }
     }
-}
-
-fn next_tag(inbox: u64, numbers: &mut Range<u64>) -> PullTag {
-    let number = numbers.end;
-    numbers.end += 1;
-    PullTag { inbox, number }
 }
 
 impl Counts {
@@ -907,8 +869,8 @@ impl OpenReply {
     }
 
     /// Handles a status that reports the end of a leadership. One status applies to all requests
-    /// with the same reply subject. A server that had no leader for a probe knows nothing about the
-    /// requests.
+    /// with the same reply subject. A status for a probe is ignored, because the server that sent
+    /// the status had no leader and knows nothing about the requests.
     fn interrupt(&mut self, tag: Option<PullTag>, why: &'static str) {
         let is_probe = |tag: PullTag| {
             let mut requests = self.requests.iter();
@@ -923,7 +885,8 @@ impl OpenReply {
         }
     }
 
-    /// Removes the interrupted requests that `is_chosen` accepts. Returns one status for all of them.
+    /// Removes the interrupted requests that `is_chosen` accepts. Returns one status for all of
+    /// them.
     fn end_interrupted(&mut self, is_chosen: impl Fn(&OpenRequest) -> bool) -> Option<String> {
         let ends = |open: &OpenRequest| open.is_interrupted() && is_chosen(open);
         let why = self.requests.iter().find(|open| ends(open))?.withheld?;
@@ -955,8 +918,9 @@ impl OpenReply {
         ended
     }
 
-    /// Makes the requests that have not expired ask for exactly what the client expects, as far as
-    /// their limits allow. Returns the counts that are left for expired requests, if any.
+    /// Adjusts the unexpired requests so that together they ask for exactly the messages and bytes
+    /// that the client still expects. No request grows beyond its original limits. Returns the
+    /// counts that are left for expired requests, if any.
     fn divide_among_requests(&mut self, now: Duration) -> Option<Counts> {
         let has_expired = self.requests.iter().any(|open| open.has_expired(now));
         self.requests.retain(|open| !open.has_expired(now));

@@ -143,8 +143,8 @@ impl PullRequest {
     }
 
     /// Writes a body that [`PullRequest::parse`] accepts. Heartbeats become more frequent if the
-    /// request expires too soon for them. The request lasts for at least two heartbeats, because only
-    /// a request with heartbeats waits for a server that is down.
+    /// request expires too soon for them. The request lasts for at least two heartbeats, because
+    /// only a request with heartbeats waits for a server that is down.
     pub(crate) fn encode(&self) -> String {
         let Some(priority) = &self.priority else { return self.batch.to_string() };
         let mut expires = self.expires.unwrap_or(0);

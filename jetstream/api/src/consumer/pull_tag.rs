@@ -1,12 +1,13 @@
-//! The header by which the [owner](crate::consumer::pull_owner::PullOwner) of a pull request and the consumer identify
-//! the request.
+//! The header by which the [owner](crate::consumer::pull_owner::PullOwner) of a pull request and
+//! the consumer identify the request.
 //!
 //! ```text
 //! request:  Nats-Pull-Owner: <inbox>.<number> [replaces] [probes | resent]
 //! status:   Nats-Pull-Owner: <inbox>.<number>
 //! ```
 //!
-//! Both numbers are hexadecimal. A Go server ignores the header, and does not repeat it in a status.
+//! Both numbers are hexadecimal. A Go server ignores the header, and does not repeat it in a
+//! status.
 
 use crate::headers;
 use std::fmt;
@@ -16,10 +17,11 @@ pub const PULL_OWNER: &str = "Nats-Pull-Owner";
 /// The consumer drops all waiting requests of the same inbox.
 pub const REPLACES: &str = "replaces";
 /// The consumer does not serve the request, but answers with [`WITHDRAWN`]. That status follows all
-/// earlier deliveries, so the owner then knows exactly what is left.
+/// earlier deliveries, so the owner then knows exactly how many messages and bytes remain.
 pub const PROBES: &str = "probes";
-/// The API level that a probe requires. A consumer that knows [`PROBES`] ignores the level. Go servers
-/// from 2.12 on, and our version 0.3, refuse the probe with the status 412, and change nothing.
+/// The API level that a probe claims to require. A consumer that knows [`PROBES`] ignores the
+/// level. Go servers from 2.12 on, and our version 0.3, refuse the probe with the status 412, and
+/// change nothing.
 pub const PROBE_LEVEL: &str = "2147483647";
 /// The description in the status 409 that answers [`PROBES`].
 pub const WITHDRAWN: &str = "Request Withdrawn";

@@ -67,7 +67,8 @@ impl ConsumerContext {
         format!("{ACK_PREFIX}{}{stream}.{consumer}.", self.written_scope())
     }
 
-    /// A consumer's names, as they stand in the subjects of its acknowledgements.
+    /// Returns the names of a consumer and its stream, stored within the prefix of the consumer's
+    /// ack subjects.
     pub fn names(&self, stream: &str, consumer: &str) -> Names {
         let ack_prefix = self.ack_prefix(stream, consumer).into_boxed_str();
         let consumer_at = ack_prefix.len() - 1 - consumer.len();
@@ -259,7 +260,7 @@ pub fn acked_names(subject: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((tokens.next()?, tokens.next()?))
 }
 
-/// The numbers of an ack subject, in the order of [`AckInfo`]. Each is parsed when it is asked for.
+/// The numbers of an ack subject, in the order of [`AckInfo`]. The numbers are parsed lazily.
 pub fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
     Some(ack_tokens(subject, 2)?.map(number))
 }
@@ -278,7 +279,8 @@ fn ack_tokens(subject: &[u8], skipped: usize) -> Option<impl Iterator<Item = &[u
     Some(names.split(|byte| *byte == b'.').skip(before_stream + skipped))
 }
 
-/// Appends a number. Every delivery has five, so this writes eight digits at a time.
+/// Appends a number. Every delivery has five numbers, so for speed this function writes eight
+/// digits at a time.
 #[inline]
 fn put_number(number: u64, out: &mut BytesMut) {
     const EIGHT: u64 = 100_000_000;
@@ -309,11 +311,14 @@ fn eight_digits(number: u64) -> u64 {
 }
 
 fn number(token: &[u8]) -> u64 {
+    if token.is_empty() {
+        return u64::MAX;
+    }
     let value = token.iter().try_fold(0_u64, |value, digit| {
         let digit = digit.checked_sub(b'0').filter(|digit| *digit <= 9)?;
         value.checked_mul(10)?.checked_add(u64::from(digit))
     });
-    value.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
+    value.unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -17,11 +17,12 @@ const BEGINS_AT_SHARE: f64 = 0.75;
 /// A problem ends when the share is lower at the end of a period.
 const ENDS_BELOW_SHARE: f64 = 0.5;
 const PERIOD: Duration = Duration::from_secs(30);
-/// All earlier periods together weigh as much as this number of attempts. So the share follows a busy
-/// consumer within a period, and still has a sample of a consumer that gets one job a minute.
+/// All earlier periods together have the weight of this number of attempts. The share of failures
+/// therefore adapts to a busy consumer within one period, and still rests on several attempts for a
+/// consumer that gets one job a minute.
 const WEIGHT_OF_HISTORY: f64 = 8.0;
-/// Failures count as lasting if they span this time and this number of checks. An election is
-/// shorter, and one burst can straddle two checks.
+/// Failures count as lasting if they span this time and this number of checks. A leader election is
+/// shorter than this time, and a single burst of failures can span two checks.
 const LASTING_TIME: Duration = Duration::from_secs(10);
 const LASTING_CHECKS: u32 = 3;
 /// How long a problem outlasts its last failure after [`Counters::relieve`].
@@ -47,7 +48,8 @@ struct Counter {
     period_start: Option<Timestamp>,
     /// The last check that found new failures.
     last_failure: Timestamp,
-    /// The first of the checks that found new failures while the share stayed high, and their number.
+    /// The current series of checks that found new failures while the share stayed high: the time
+    /// of the first check, and the number of checks.
     streak: Option<(Timestamp, u32)>,
     is_relieved: bool,
     is_problem: bool,
@@ -74,7 +76,8 @@ impl Counters {
         self.record(failure, 1, error.kind());
     }
 
-    /// Counts attempts that have not ended in `failure`. They matter only after such a failure.
+    /// Counts attempts that have not ended in `failure`. Successes are counted only if such a
+    /// failure has happened recently.
     #[inline]
     pub fn add_successes(&mut self, failure: Failure, count: u64) {
         if let Some(counter) = self.get_mut(failure) {

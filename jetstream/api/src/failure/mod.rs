@@ -33,7 +33,8 @@ const LOSS: Rule = Rule { kept: Duration::from_secs(3 * 24 * 3600), ..ANY };
 const SEVERAL: Rule = Rule { min_count: 3, ..ANY };
 /// Attempts keep failing, possibly with a long backoff between them.
 const REPEATED: Rule = Rule { must_last: true, ..SEVERAL };
-/// Errors that any deployment has now and then have become a steady rate.
+/// The rule for errors that occur occasionally in any deployment. These errors are a problem only
+/// at a sustained rate.
 const SUSTAINED: Rule = Rule { kept: Duration::from_secs(60), ..REPEATED };
 
 macro_rules! failures {

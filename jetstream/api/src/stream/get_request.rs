@@ -9,12 +9,31 @@ use jetstream_util::time::DateTime;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-/// The status of a direct get that names no message.
-pub const EMPTY: &str = "408 Empty Request";
-const MALFORMED: &str = "408 Malformed Request";
-/// The status of a direct get whose fields contradict each other.
-pub const CONFLICTING: &str = "408 Bad Request";
-const TOO_LARGE: &str = "408 Request Too Large";
+/// The reason why a direct get is refused. The text of the error is the status of the reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{}", self.status())]
+pub enum GetRequestError {
+    /// The request selects no message.
+    Empty,
+    /// The body is not a valid JSON request.
+    Malformed,
+    /// The fields of the request contradict each other.
+    Conflicting,
+    /// The body or its filters exceed a limit.
+    TooLarge,
+}
+
+impl GetRequestError {
+    /// Returns the status code and description of the reply.
+    pub fn status(self) -> &'static str {
+        match self {
+            GetRequestError::Empty => "408 Empty Request",
+            GetRequestError::Malformed => "408 Malformed Request",
+            GetRequestError::Conflicting => "408 Bad Request",
+            GetRequestError::TooLarge => "408 Request Too Large",
+        }
+    }
+}
 
 /// The body of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
@@ -35,7 +54,7 @@ pub struct GetRequest {
     /// Bytes after which the reply ends; 0 for the server's bound.
     #[serde(deserialize_with = "or_default")]
     pub max_bytes: i64,
-    /// The time from which on messages are wanted.
+    /// Selects only messages that were stored at or after this time.
     pub start_time: Option<DateTime>,
     /// The last message of each of these subjects.
     #[serde(rename = "multi_last", deserialize_with = "or_default")]
@@ -79,9 +98,9 @@ impl GetRequest {
     }
 
     /// Parses a body that consists of one JSON value. Unknown fields are ignored.
-    pub fn parse(body: &[u8]) -> Result<Self, &'static str> {
+    pub fn parse(body: &[u8]) -> Result<Self, GetRequestError> {
         if body.len() > MAX_REQUEST_BYTES {
-            return Err(TOO_LARGE);
+            return Err(GetRequestError::TooLarge);
         }
         // An object with exact and unique names, as clients send it, needs only one pass.
         if body.starts_with(b"{")
@@ -91,19 +110,19 @@ impl GetRequest {
         }
 
         // `decode` would accept several values in a row.
-        serde_json::from_slice::<IgnoredAny>(body).map_err(|_| MALFORMED)?;
-        decode(body, &shapes::MSG_GET_REQUEST, false).map_err(|_| MALFORMED)
+        serde_json::from_slice::<IgnoredAny>(body).map_err(|_| GetRequestError::Malformed)?;
+        decode(body, &shapes::MSG_GET_REQUEST, false).map_err(|_| GetRequestError::Malformed)
     }
 
-    /// Validates a direct get. The error is the status of the reply.
-    pub fn check(&self) -> Result<(), &'static str> {
+    /// Validates a direct get.
+    pub fn check(&self) -> Result<(), GetRequestError> {
         let seq = self.seq > 0;
         let start = self.start_time.is_some();
         let last = !self.last_for.is_empty();
         let next = !self.next_for.is_empty();
         let multi = !self.multi_last_for.is_empty();
         if !(seq || last || next || multi || start) {
-            return Err(EMPTY);
+            return Err(GetRequestError::Empty);
         }
 
         let batch = self.batch > 0;
@@ -119,15 +138,16 @@ impl GetRequest {
         ]
         .contains(&(true, true));
         if conflicting || ceilings {
-            return Err(CONFLICTING);
+            return Err(GetRequestError::Conflicting);
         }
 
         let filters = self.multi_last_for.iter().chain([&self.last_for, &self.next_for]);
         let filters = filters.map(String::as_str).filter(|filter| !filter.is_empty());
-        check_filters(filters).map_err(|_| TOO_LARGE)
+        check_filters(filters).map_err(|_| GetRequestError::TooLarge)
     }
 
-    /// Whether the request says nothing but how the reply should look.
+    /// Whether the request selects no message, and has only options for the format and size of the
+    /// reply.
     pub fn is_blank(&self) -> bool {
         let no_headers = self.no_headers;
         let max_bytes = self.max_bytes;

@@ -1,4 +1,4 @@
-//! The header fields that mean something when a message is published.
+//! The header fields that a stream interprets when a message is published.
 
 use crate::headers;
 use parser::compat::quote::quote;
@@ -89,7 +89,8 @@ pub fn expected_sequence(value: Option<&[u8]>) -> Option<u64> {
     })
 }
 
-/// A number without sign; `None` when it is something else or too large.
+/// Parses an unsigned number. Returns `None` if the text is not a number, or the number is too
+/// large.
 pub fn number(digits: &[u8]) -> Option<u64> {
     if !digits.iter().all(u8::is_ascii_digit) {
         return None;

@@ -6,7 +6,8 @@
 //! `Nats-Request-Info`, which every import replaces and no stream stores, and the stream decides. A
 //! publisher that forges such a list only restricts itself.
 //!
-//! A consumer's delivery has no such reach at all; see [`Reach::remove_from_delivery`].
+//! The headers of a consumer's delivery must never act on other subjects; see
+//! [`Reach::remove_from_delivery`].
 
 use super::publish_headers::{PublishHeaders, given};
 use crate::config::StreamConfig;
@@ -53,11 +54,11 @@ impl<'a> Reach<'a> {
         (whole_stream || !subjects.is_empty()).then_some(Reach { whole_stream, subjects })
     }
 
-    /// Returns the header of a delivery without the fields that act on other subjects than `subject`,
-    /// or `None` if the header has no such field.
+    /// Returns the header of a delivery without the fields that act on other subjects than
+    /// `subject`, or `None` if the header has no such field.
     ///
-    /// Those fields were permitted for the consumer's stream. Whoever creates a consumer chooses the
-    /// next stream, and needs no right to publish to that stream.
+    /// Those fields were permitted for the consumer's stream. Whoever creates a consumer chooses
+    /// the next stream, and needs no right to publish to that stream.
     pub fn remove_from_delivery(header: &[u8], subject: &[u8]) -> Option<Vec<u8>> {
         let fields = PublishHeaders::parse(header);
         let reach = Reach::of_fields(&fields);

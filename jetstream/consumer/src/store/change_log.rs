@@ -8,8 +8,8 @@
 //! 0xFF 'C' 'H' 1 | u32 length | uvarint from | uvarint version | changes, sealed like `o.dat` | u64 checksum
 //! ```
 //!
-//! The length covers the three fields after it, and the checksum all preceding bytes. The checksum's
-//! last byte is never zero, which distinguishes a torn record from a corrupt record.
+//! The length covers the three fields after it, and the checksum all preceding bytes. The
+//! checksum's last byte is never zero, which distinguishes a torn record from a corrupt record.
 //!
 //! Invariants:
 //! * No record is applied after a missing record, because the consumer would skip the messages that
@@ -37,14 +37,18 @@ pub const FILES: [&str; 2] = ["changes.0", "changes.1"];
 const MAGIC: [u8; 4] = [0xFF, b'C', b'H', 1];
 const HEADER_LEN: usize = MAGIC.len() + 4;
 const CHECKSUM_LEN: usize = 8;
-/// The number of bad records after which a file is not searched further. Each costs a checksum.
+/// The number of bad records after which a file is not searched further. Each bad record costs a
+/// checksum computation.
 const MAX_BAD_RECORDS: usize = 16;
-/// A write of `o.dat` keeps a shorter file, because removing the file takes several syncs.
+/// A log file below this size is kept when `o.dat` is written, because removing the file takes
+/// several syncs.
 const MIN_REMOVED_BYTES: u64 = 64 << 10;
-/// A file of this length makes `o.dat` due, unless `o.dat` is even longer.
+/// When a log file reaches this length, `o.dat` is written, unless `o.dat` is even longer than the
+/// log.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// With less free space than this, the log takes no further block of the disk. A log keeps its
-/// blocks, whereas a write of `o.dat` only borrows space, which all consumers can then share.
+/// If the disk has less free space than this, the log does not grow by another block. A log
+/// occupies its blocks for a long time, whereas a write of `o.dat` needs extra space only briefly,
+/// so all consumers can share the remaining space.
 const NEEDED_ROOM: u64 = 4 << 20;
 /// The usual unit in which a file system allocates space.
 const DISK_BLOCK_BYTES: u64 = 4 << 10;
@@ -56,20 +60,20 @@ pub(super) struct ChangeLog {
     version: u64,
     /// The changes since that version. `None` if only a write of `o.dat` can record them.
     unwritten: Option<Changes>,
-    saving: Saving,
-    /// When `o.dat` is to be written, if it lacks records.
+    saving: InFlightChanges,
+    /// When `o.dat` must be written next, if the log has changes that `o.dat` lacks.
     pub(super) state_due: Option<Timestamp>,
     /// The position in [`FILES`] of the file that takes records.
     current: usize,
-    /// That file, if it exists.
+    /// The file that takes records, if the file exists.
     file: Option<Box<LogFile>>,
-    /// The files may hold anything, so the next write of `o.dat` removes both.
+    /// The contents of the log files are unknown, so the next write of `o.dat` removes both.
     is_spoiled: bool,
 }
 
-/// The changes that only a write of `o.dat` in progress has.
+/// The changes that are in a write of `o.dat` in progress, but not in the log.
 #[derive(Debug, Default)]
-enum Saving {
+enum InFlightChanges {
     #[default]
     Nothing,
     /// The next record repeats these changes, so that the record does not depend on that write.
@@ -81,7 +85,8 @@ enum Saving {
 #[derive(Debug, Default)]
 struct LogFile {
     len: u64,
-    /// The length that a job has made durable. Zero if not even the name is known to be durable.
+    /// The length that a job has made durable. Zero if the directory entry of the file is not known
+    /// to be durable either.
     synced: u64,
     /// Open until the next write of `o.dat`, so that an idle consumer has no descriptor.
     handle: Option<Arc<dyn DiskFile>>,
@@ -89,7 +94,7 @@ struct LogFile {
 
 /// The outcome of [`ChangeLog::replay`].
 #[derive(Default)]
-pub(super) struct Replayed {
+pub(super) struct ReplayOutcome {
     /// The latest [time](super::codec::encoded_at) in the applied records.
     pub(super) encoded_at: Option<Timestamp>,
     /// Whether changes may be missing, other than a last record that was cut short.
@@ -105,16 +110,16 @@ impl ChangeLog {
 
     /// Applies the records in `files`, the contents of [`FILES`], to the state from `o.dat`.
     ///
-    /// Without an `o.dat`, `version` is 0. It is `None` if a Go server or version 0.3 has written
-    /// `o.dat`. That server has continued without the records, so they are void.
+    /// Without an `o.dat`, `version` is 0. `version` is `None` if a Go server or version 0.3 has
+    /// written `o.dat`. That server has continued without the records, so the records are ignored.
     pub(super) fn replay(
         state: &mut Option<ConsumerState>,
         mut version: Option<u64>,
         files: &[Option<Vec<u8>>; 2],
         key: Option<&AssetKey>,
-    ) -> (ChangeLog, Replayed) {
+    ) -> (ChangeLog, ReplayOutcome) {
         let mut log = ChangeLog::default();
-        let mut replayed = Replayed::default();
+        let mut replayed = ReplayOutcome::default();
         let mut records = Vec::new();
         for (index, content) in files.iter().enumerate() {
             let Some(content) = content else { continue };
@@ -133,7 +138,8 @@ impl ChangeLog {
             if record.version <= *current {
                 continue;
             }
-            let Some(changes) = record.decode(key).filter(|_| record.from <= *current) else {
+            let changes = if record.from <= *current { record.decode(key) } else { None };
+            let Some(changes) = changes else {
                 replayed.has_lost = true;
                 break;
             };
@@ -168,25 +174,25 @@ impl ChangeLog {
         self.unwritten = None;
     }
 
-    /// Whether a record can have all changes.
+    /// Whether one record can express all unwritten changes.
     pub(super) fn can_append(&self) -> bool {
-        self.unwritten.is_some() && !matches!(self.saving, Saving::Unknown)
+        self.unwritten.is_some() && !matches!(self.saving, InFlightChanges::Unknown)
     }
 
     /// Whether some changes are only in a write of `o.dat` that is in progress.
     pub(super) fn is_saving(&self) -> bool {
-        !matches!(self.saving, Saving::Nothing)
+        !matches!(self.saving, InFlightChanges::Nothing)
     }
 
     /// Takes all changes for [`ChangeLog::append`], with the earliest version that they apply to.
-    /// Without that call, only a write of `o.dat` can record them.
+    /// If the caller does not append the changes, only a write of `o.dat` can record them.
     pub(super) fn take_changes(&mut self) -> Option<(u64, Changes)> {
         if !self.can_append() {
             return None;
         }
         let mut changes = self.unwritten.take()?;
         let mut from = self.version;
-        if let Saving::Known(earlier) = std::mem::take(&mut self.saving) {
+        if let InFlightChanges::Known(earlier) = std::mem::take(&mut self.saving) {
             changes.prepend(*earlier);
             from = from.saturating_sub(1);
         }
@@ -241,7 +247,8 @@ impl ChangeLog {
     /// [`ChangeLog::end_write`] must follow.
     pub(super) fn begin_state(&mut self, state: &ConsumerState) -> u64 {
         let changes = self.unwritten.replace(Changes::since(state));
-        self.saving = changes.map_or(Saving::Unknown, |changes| Saving::Known(Box::new(changes)));
+        self.saving = changes
+            .map_or(InFlightChanges::Unknown, |changes| InFlightChanges::Known(Box::new(changes)));
         self.state_due = None;
         if let Some(file) = &mut self.file {
             file.handle = None;
@@ -250,8 +257,9 @@ impl ChangeLog {
         self.version
     }
 
-    /// Gives up the files that are worth removing, or else all files if `is_final`. Returns their
-    /// names. The caller must remove them after `o.dat` has all their records.
+    /// Stops using the log files that are worth removing, or all log files if `is_final` is set.
+    /// Returns the names of these files. The caller must remove them after `o.dat` has all their
+    /// records.
     pub(super) fn take_obsolete(&mut self, is_final: bool) -> &'static [&'static str] {
         if std::mem::take(&mut self.is_spoiled) {
             self.file = None;
@@ -267,7 +275,7 @@ impl ChangeLog {
 
     /// Notes the end of a job. After a failure, it is unknown what the files hold.
     pub(super) fn end_write(&mut self, has_succeeded: bool) {
-        self.saving = Saving::Nothing;
+        self.saving = InFlightChanges::Nothing;
         if !has_succeeded {
             self.unwritten = None;
             self.is_spoiled = true;
@@ -341,14 +349,14 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     sum
 }
 
-/// The intact records of a file. Those after a bad record count too, because `o.dat` may have the
-/// changes of the bad record.
+/// The intact records of a file. Records after a bad record are included, because `o.dat` may have
+/// the changes of the bad record.
 #[derive(Default)]
 struct Scan<'a> {
     records: Vec<Record<'a>>,
     /// A record ends early or in zeros, as after a power loss.
     is_torn: bool,
-    /// Any other record is bad.
+    /// A record is invalid for another reason than a torn write.
     is_corrupt: bool,
     /// No intact record follows a corrupt record.
     ends_corrupt: bool,

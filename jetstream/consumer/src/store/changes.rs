@@ -1,8 +1,9 @@
 //! The difference between two versions of a consumer's state, as the [log](super::change_log)
 //! records it.
 //!
-//! A record has the current values of everything that has changed, and not the operations. So its
-//! meaning does not depend on the configuration, and it also applies to any version between the two.
+//! A record has the current values of everything that has changed, and not the operations. The
+//! meaning of a record therefore does not depend on the configuration, and the record can also be
+//! applied to any version between the two versions.
 //!
 //! ```text
 //! uvarint known through | uvarint pending cut | uvarint redelivered cut
@@ -31,8 +32,9 @@ pub(super) struct Changes {
     pending_cut: StreamSequence,
     /// The earlier version's redelivery counts below this sequence are gone.
     redelivered_cut: StreamSequence,
-    /// The changed messages up to `known_through`, in any order and with repetitions. The cuts
-    /// cover messages that are acknowledged in order, so those are not listed.
+    /// The changed messages up to `known_through`, in any order and with repetitions. Messages that
+    /// are acknowledged in order are not listed, because `pending_cut` and `redelivered_cut` cover
+    /// them.
     messages: Vec<StreamSequence>,
 }
 

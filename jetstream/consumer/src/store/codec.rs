@@ -11,8 +11,9 @@
 //! if there is a run (our extension): u8 2 | uvarint first | uvarint digest of the filters
 //! only in `o.dat` (our extension): u8 3 | uvarint version in the log of changes
 //! ```
-//! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
-//! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
+//! Differences use wrapping arithmetic, so that an entry below the floor can be encoded. Times are
+//! stored in whole seconds. In version 1, a pending entry had no consumer sequence, its time was
+//! added to the base, and the delivered sequences were relative to the floor.
 
 use super::run::DeliveryRun;
 use super::state::{ConsumerState, PendingDelivery};
@@ -50,7 +51,7 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
         for (stream, pending) in state.pending.iter() {
             put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
             put_uvarint(&mut out, pending.sequence.get().wrapping_sub(floor.consumer.get()));
-            // Rounded up, or an ack wait or the delay of a NAK would end early.
+            // The time is rounded up. Otherwise, an ack wait or the delay of a NAK would end early.
             let seconds = pending.timestamp.nanos().saturating_add(SECOND - 1).div_euclid(SECOND);
             put_varint(&mut out, base.saturating_sub(seconds));
         }

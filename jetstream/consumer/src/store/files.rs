@@ -38,8 +38,9 @@ const STATE: &str = "o.dat";
 const STATE_SIDE: &str = "o.dat.new";
 /// The approximate size of a pending or redelivered message in an encoded state.
 const BYTES_PER_MESSAGE: u64 = 8;
-/// While changes go to the log, `o.dat` follows them after a second for so many of its bytes, within
-/// these limits. Only a Go server that takes over after a crash notices the delay.
+/// While changes are appended to the log, the write of `o.dat` is delayed by one second for each
+/// `STATE_BYTES_PER_SECOND` of its size, within the limits below. Only a Go server that takes over
+/// after a crash notices the delay.
 const STATE_BYTES_PER_SECOND: u64 = 32 << 10;
 const MIN_STATE_DELAY: Duration = Duration::from_secs(1);
 const MAX_STATE_DELAY: Duration = Duration::from_secs(30);
@@ -91,9 +92,10 @@ pub struct ConsumerFiles {
     pub(super) written: Option<Timestamp>,
     /// The write that is in progress.
     pub(super) under_way: Option<Arc<DiskJob>>,
-    /// Whether the opening has replaced files that were torn before their first sync.
+    /// Whether files that were torn before their first sync were replaced when the directory was
+    /// opened.
     pub(super) was_torn: bool,
-    /// Whether the opening has found that records of the log are corrupt or missing.
+    /// Whether corrupt or missing log records were found when the directory was opened.
     pub(super) has_lost_changes: bool,
     pub(super) log: ChangeLog,
 }
@@ -142,7 +144,7 @@ impl ConsumerFiles {
             files.recover(config, is_new)
         };
         if opened.is_err() && is_empty {
-            // The error that matters is the first one.
+            // An error of the removal is ignored, so that the original error is reported.
             let _ = files.remove();
         }
         opened.map(|state| (files, state))
@@ -535,7 +537,8 @@ impl ConsumerFiles {
             let obsolete = self.log.take_obsolete(is_final);
             obsolete.iter().for_each(|file| job.remove_file(disk.clone(), dir.join(file)));
             if !obsolete.is_empty() && !is_final {
-                // Otherwise the journal would sync this when the shard creates the file again.
+                // Sync the directory in the job. Otherwise, the file system's journal would do the
+                // sync when the shard creates the file again.
                 job.sync_dir(disk, dir);
             }
         }

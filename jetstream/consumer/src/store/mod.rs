@@ -1,14 +1,14 @@
 //! A consumer's persistent state: delivered sequences, ack floor and pending messages.
 //!
-//! [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots,
-//! [`change_log`] the changes that `o.dat` lacks, and [`files`] the consumer's directory.
-//! [`ConsumerStore`] ties them together for its driver, the consumer: it has no clock and no thread.
+//! [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots, [`change_log`] the
+//! changes that `o.dat` lacks, and [`files`] the consumer's directory. [`ConsumerStore`] ties them
+//! together for its driver, the consumer: it has no clock and no thread.
 //!
 //! With files, changes are written by [`ConsumerStore::start_write`], which is due at
-//! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
-//! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
-//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new
-//! durable consumer are due at once, and their API responses wait for
+//! [`ConsumerStore::next_deadline`]: immediately after the first change, and after that no sooner
+//! than a tenth of a second after the last write. An explicitly set position
+//! ([`ConsumerStore::set_starting`], [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a
+//! new configuration and a new durable consumer are due at once, and their API responses wait for
 //! [`ConsumerStore::is_written`].
 //!
 //! A write appends the changes to the log if a confirmation waits for it, or if the state is large.
@@ -116,8 +116,8 @@ impl ConsumerStore {
         if self.closed { Err(StoreError::Closed) } else { Ok(()) }
     }
 
-    /// Records a change of the state, if there `is_change`. Apart from the entries of `message`, the
-    /// change may only have removed the lowest pending or redelivered entries.
+    /// Records a change of the state if `is_change` is set. Apart from the entries of `message`,
+    /// the change may only have removed the lowest pending or redelivered entries.
     fn changed(&mut self, is_change: bool, message: Option<StreamSequence>) {
         if is_change && let Some(files) = &mut self.files {
             self.dirty = true;
@@ -157,13 +157,14 @@ impl ConsumerStore {
         self.was_set || self.state.has_delivered()
     }
 
-    /// Whether the opening has replaced files that were torn before their first sync.
+    /// Whether files that were torn before their first sync were replaced when the directory was
+    /// opened.
     pub fn was_torn(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.was_torn)
     }
 
-    /// Whether the opening has found that records of the log are corrupt or missing. The state is
-    /// then the state before those records.
+    /// Whether corrupt or missing log records were found when the directory was opened. The state
+    /// is then the state before those records.
     pub fn has_lost_changes(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.has_lost_changes)
     }
@@ -178,7 +179,8 @@ impl ConsumerStore {
         self.write(now)
     }
 
-    /// Moves the start forward; nothing happens when it is not ahead.
+    /// Moves the start forward to `sequence`. Does nothing if `sequence` is not ahead of the
+    /// current position.
     pub fn update_starting(&mut self, sequence: StreamSequence) {
         let changed = self.state.update_starting(self.config.ack_policy, sequence);
         self.changed(changed, None);
@@ -308,9 +310,9 @@ impl ConsumerStore {
         }
     }
 
-    /// If the clock is behind the clock that wrote the state that was just read, shifts the state's
-    /// times back by the difference. This causes no write, because the times in the file may be the
-    /// correct ones.
+    /// Converts the times of a state that was just read to the current clock. If the current clock
+    /// is behind the clock that wrote the state, the times are shifted back by the difference. The
+    /// shift causes no write, because the times in the file may be correct.
     pub fn convert_stored_times(&mut self, now: Timestamp) {
         let Some(files) = &mut self.files else { return };
         let offset = files.written.take().map_or(0, |written| offset_from(written, now));
@@ -438,8 +440,9 @@ impl ConsumerStore {
         self.write_from == Timestamp::ZERO
     }
 
-    /// Delays the write for an upcoming delivery slightly. An acknowledgement that follows
-    /// immediately then does not have to wait for that write before its own write.
+    /// Slightly delays the write that an upcoming delivery causes. If the acknowledgement follows
+    /// immediately, one write covers both changes, and the confirmation does not wait for two
+    /// writes.
     pub fn linger(&mut self, now: Timestamp) {
         if !self.dirty && !self.is_hurried() && !self.is_state_due(now) {
             self.postpone(now.saturating_add(LINGER));
@@ -460,7 +463,8 @@ impl ConsumerStore {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
             return None;
         }
-        // With a `sync_interval`, the log has no job, but the reply to an API request waits for one.
+        // With a `sync_interval`, an append to the log needs no job. However, the reply to an API
+        // request waits for a job to finish.
         let is_requested = self.is_hurried() && !self.files.as_ref()?.is_synced();
         self.write_from = now.saturating_add(WRITE_INTERVAL);
 
@@ -524,7 +528,7 @@ impl ConsumerStore {
         is_written
     }
 
-    /// Ends a write whose job was run. Nothing happens when none is under way.
+    /// Ends a write whose job was run. Does nothing if no write is in progress.
     ///
     /// # Errors
     /// The write failed; the state remains dirty.
@@ -544,7 +548,7 @@ impl ConsumerStore {
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
         self.write_from = Timestamp::ZERO;
-        // The state is no longer the one that was read.
+        // The state has changed since it was read, so its times must not be converted.
         files.written = None;
         files.log.require_state();
         let is_written = files.write_first_state(&self.state, now)?;

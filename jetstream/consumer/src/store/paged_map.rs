@@ -2,7 +2,7 @@
 //!
 //! A shard must copy, split and drop such a map within one turn, and a `BTreeMap` with a million
 //! entries needs tens of milliseconds for that. Here, these operations cost one step for each page,
-//! and copies share a page until one of them changes it.
+//! and copies share a page until one of the copies changes the page.
 //!
 //! Invariants: a page's bound is at most its first key, and above all keys of earlier pages; only
 //! the sole page may be empty; no page has more than [`PAGE`] entries.
@@ -145,8 +145,8 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
         Some(value)
     }
 
-    /// Drops an empty page, or merges a small one with a small neighbour, so that memory follows
-    /// the number of entries.
+    /// Drops an empty page, or merges a small page with a small neighbour, so that memory use stays
+    /// proportional to the number of entries.
     fn merge_small(&mut self, position: usize) {
         if let [sole] = self.pages.as_slice() {
             if self.len == 0 && sole.entries.capacity() > KEPT {

@@ -7,8 +7,8 @@ use jetstream_util::time::Timestamp;
 use std::fmt;
 use std::ops::RangeBounds;
 
-/// The delivery time of a message that order per key holds back. It is the Unix epoch, which
-/// survives the rounding to seconds in files, and it is never shifted.
+/// The delivery time that marks a message as held back for order per key. The value is the Unix
+/// epoch, which the rounding to seconds in files does not change. This time is never shifted.
 pub(crate) const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
 
 /// Returns a delivery time shifted by `nanos`.

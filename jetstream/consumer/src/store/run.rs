@@ -1,4 +1,5 @@
-//! The part of a work queue in which a consumer's position proves acknowledgements.
+//! Tracks the range of a work queue in which every message behind the consumer's position is known
+//! to be either pending or acknowledged.
 //!
 //! If a consumer is past a job and does not await its acknowledgement, the job was either
 //! acknowledged, or skipped by a reset or under another filter. The [`DeliveryRun`] in the
@@ -13,8 +14,9 @@ use jetstream_util::varint::{put_uvarint, take_uvarint};
 /// Begins an encoded run. Other extensions of `o.dat` use 1 and 3.
 const TAG: u8 = 2;
 
-/// From `first` up to its position, a consumer has delivered every job that its filters match, and
-/// has forgotten none without an acknowledgement.
+/// A range of a work queue without skipped messages. From `first` up to its position, the consumer
+/// has delivered every message that its filters match, and has forgotten no message without an
+/// acknowledgement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DeliveryRun {
     /// The first job of the run.

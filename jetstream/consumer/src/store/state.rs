@@ -23,7 +23,7 @@ pub struct PendingDelivery {
 pub struct ConsumerState {
     /// The last delivery.
     pub delivered: SequencePair,
-    /// Everything up to here is acknowledged.
+    /// The ack floor: all deliveries up to this position are acknowledged.
     pub ack_floor: SequencePair,
     /// The messages above the floor that are delivered and not acknowledged.
     pub pending: PendingMap,
@@ -43,16 +43,17 @@ impl ConsumerState {
         self.pending.values().filter(|pending| pending.timestamp == NEVER_DELIVERED).count()
     }
 
-    /// Whether the consumer is still where a reset beyond the end of the stream has put it. Its
-    /// position looks like that of a new consumer whose stream has lost its last messages.
+    /// Whether a reset has moved the consumer beyond the end of the stream, and the consumer has
+    /// not moved since. The position alone cannot distinguish this case from a new consumer whose
+    /// stream has lost its last messages.
     pub fn is_reset_ahead(&self) -> bool {
         self.delivered.consumer.is_zero()
             && !self.stream_end.is_zero()
             && self.stream_end <= self.delivered.stream
     }
 
-    /// The sequence up to which `last_per_subject` skips superseded messages, unless the consumer
-    /// has reached it.
+    /// The sequence up to which `last_per_subject` skips superseded messages, or `None` if the
+    /// consumer has reached that sequence.
     pub fn last_initial(&self) -> Option<StreamSequence> {
         Some(self.stream_end.previous()).filter(|last| self.delivered.stream < *last)
     }
@@ -111,9 +112,10 @@ impl ConsumerState {
         self.pending.take_below(&self.ack_floor.stream.next());
     }
 
-    /// Returns the last delivery and the floor to store, without the skips beyond the stream's
-    /// `durable` sequence. A filter or a purge moves a consumer past unsynced messages, and
-    /// recovery would report those messages as delivered and lost.
+    /// Returns the last delivery and the floor to store. Messages beyond the stream's `durable`
+    /// sequence that the consumer has only skipped are not included. A filter or a purge moves a
+    /// consumer past unsynced messages, and recovery would report those messages as delivered and
+    /// lost.
     pub(super) fn positions_through(
         &self,
         durable: Option<StreamSequence>,
@@ -135,7 +137,8 @@ impl ConsumerState {
         self.pending.len() + self.redelivered.len()
     }
 
-    /// Drops the pending entries that [`ConsumerState::check`] refuses. Stored states may have some.
+    /// Drops the pending entries that [`ConsumerState::check`] refuses. Stored states may have
+    /// some.
     pub fn drop_stray_pending(&mut self) {
         let possible = self.ack_floor.stream.next()..=self.delivered.stream;
         let kept = self.pending.iter().filter(|(stream, _)| possible.contains(*stream));
@@ -226,7 +229,8 @@ impl ConsumerState {
         stream: StreamSequence,
     ) -> StreamSequence {
         if consumer.is_zero() {
-            // This does not come from a client: the server is forgetting a removed message.
+            // This acknowledgement does not come from a client. The server is forgetting a removed
+            // message.
             return StreamSequence::ZERO;
         }
         let raises_floor = consumer > self.ack_floor.consumer && self.pending.contains_key(&stream);

@@ -49,7 +49,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 /// A message as the model knows it.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct ModelMessage {
     matches: bool,
     exists: bool,
     /// Deliveries that reached somebody.
@@ -64,7 +64,7 @@ struct Known {
 
 struct Model {
     fixture: Fixture,
-    messages: BTreeMap<u64, Known>,
+    messages: BTreeMap<u64, ModelMessage>,
     highest: u64,
     next_consumer: u64,
     max_deliver: i64,
@@ -94,7 +94,7 @@ impl Model {
         }
     }
 
-    fn is_past_last(&self, known: &Known) -> bool {
+    fn is_past_last(&self, known: &ModelMessage) -> bool {
         u64::try_from(self.max_deliver).is_ok_and(|max| known.delivered >= max)
     }
 
@@ -121,7 +121,7 @@ impl Model {
             known.again_from = Some(now.saturating_add(ACK_WAIT));
         }
         let info = self.fixture.info();
-        let unseen = |(sequence, known): &(&u64, &Known)| {
+        let unseen = |(sequence, known): &(&u64, &ModelMessage)| {
             known.matches && known.exists && **sequence > self.highest
         };
         let expected = self.messages.iter().filter(unseen).count();
@@ -140,7 +140,8 @@ impl Model {
 
     /// Messages that a client got and did not settle.
     fn with_client(&self) -> impl Iterator<Item = u64> {
-        let is_with_client = |known: &Known| known.exists && known.delivered > 0 && !known.done;
+        let is_with_client =
+            |known: &ModelMessage| known.exists && known.delivered > 0 && !known.done;
         self.messages
             .iter()
             .filter(move |(_, known)| is_with_client(known))
@@ -155,7 +156,7 @@ impl Model {
 
     /// Whether a message is still to be settled. A message that was given up cannot be settled if
     /// its acknowledgement would also cover other messages.
-    fn is_left(&self, known: &Known) -> bool {
+    fn is_left(&self, known: &ModelMessage) -> bool {
         let is_open = known.matches && known.exists && !known.done;
         is_open && !(self.takes_all && self.is_past_last(known))
     }
@@ -189,7 +190,7 @@ impl Model {
         }
     }
 
-    fn known(&mut self, sequence: u64) -> &mut Known {
+    fn known(&mut self, sequence: u64) -> &mut ModelMessage {
         self.messages.get_mut(&sequence).expect("a published message")
     }
 
@@ -205,7 +206,11 @@ impl Model {
             Operation::Publish(at) => {
                 let subject = SUBJECTS[at];
                 let sequence = self.fixture.publish(subject, "x");
-                let known = Known { matches: subject != "c", exists: true, ..Known::default() };
+                let known = ModelMessage {
+                    matches: subject != "c",
+                    exists: true,
+                    ..ModelMessage::default()
+                };
                 self.messages.insert(sequence, known);
             }
             Operation::Pull { batch, no_wait, expires } => {

@@ -181,7 +181,9 @@ fn check_proofs(is_replicated: bool) {
             match step {
                 0 | 1 => {
                     fixture.pull("r", r#"{"batch":1,"no_wait":true}"#);
-                    if let Some(got) = fixture.take_got().pop().filter(|_| step == 0) {
+                    if let Some(got) = fixture.take_got().pop()
+                        && step == 0
+                    {
                         fixture.answer_with_reply(&got.reply, "", "");
                         finished.push(got.sequence());
                     }

@@ -18,7 +18,9 @@ use crate::shard::{Host, Level, Shard, ShardContext, StreamKey};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::requests::PageRequest;
-use jetstream_api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
+use jetstream_api::responses::{
+    InitiationResponse, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames,
+};
 use jetstream_disk::{SCRATCH_DIR, hide_dir_in};
 use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
@@ -214,7 +216,8 @@ impl Shard {
         self.exchange.remove_waiting(requester.bytes());
         let cx = &mut self.context(now, out);
         let removed = outcome.and_then(|()| remove_account_directory(&account, cx));
-        requester.respond(removed.map(|awaited| (Initiated { initiated: true }, awaited)), cx);
+        requester
+            .respond(removed.map(|awaited| (InitiationResponse { initiated: true }, awaited)), cx);
     }
 }
 

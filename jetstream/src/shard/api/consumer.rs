@@ -25,10 +25,10 @@ use jetstream_api::requests::{
     CreateConsumerRequest, PageRequest, PauseRequest, UnackedRequest, UnpinRequest,
 };
 use jetstream_api::responses::{
-    ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
+    ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, PauseResponse, Success,
 };
 use jetstream_consumer::reset::sequence_of;
-use jetstream_consumer::{Consumer, ConsumerInfo, Counted};
+use jetstream_consumer::{Consumer, ConsumerInfo, CountResult};
 use jetstream_disk::{FileName, remove_dir_if_exists};
 use jetstream_store::Store;
 use jetstream_store::error::StoreError;
@@ -205,7 +205,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let id = named(entry, request)?;
         let paused = entry.with_consumer(id, cx, |it, turn| {
             it.consumer.pause(turn, body.pause_until)?;
-            ApiResult::Ok(Paused::new(it.consumer.config(), turn.now))
+            ApiResult::Ok(PauseResponse::new(it.consumer.config(), turn.now))
         });
         let paused = paused.ok_or(ErrorKind::ConsumerNotFound)??;
         Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))
@@ -327,7 +327,7 @@ fn end_reset(
     entry: &mut StreamEntry,
     id: ConsumerId,
     message: &Incoming,
-    counted: Option<Counted>,
+    counted: Option<CountResult>,
     cx: &mut ShardContext<'_>,
 ) {
     let Incoming { reply, header, payload, .. } = message;

@@ -18,7 +18,8 @@ use jetstream_api::requests::{
     MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
 };
 use jetstream_api::responses::{
-    MessageBatch, MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
+    MessageBatch, MessageGet, Page, PagedStreamInfo, PurgeResponse, Response, StoredMessageJson,
+    Success,
 };
 use jetstream_api::stream::get_request::GetRequest;
 use jetstream_api::types::{StreamSequence, StreamState};
@@ -124,7 +125,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         request.on_store(entry, cost, remove, cx, |entry, request, (purged, purge), cx| {
             let purged =
                 entry.write_stream(cx, |it, cx| it.stream.end_purge(purge, purged, cx.now));
-            removal_response(request, purged.map(|purged| Purged { success: true, purged }))
+            removal_response(request, purged.map(|purged| PurgeResponse { success: true, purged }))
         })
     }
 

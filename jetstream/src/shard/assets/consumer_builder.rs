@@ -12,7 +12,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_consumer::store::files::ConsumerDirectory;
 use jetstream_consumer::store::state::ConsumerState;
-use jetstream_consumer::{AlwaysInterested, Consumer, NewConsumer, ReplyInterest, Turn};
+use jetstream_consumer::{Consumer, NewConsumer, ReplyInterest, Turn, UniversalInterest};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreRef;
 use jetstream_stream::Stream;
@@ -97,7 +97,7 @@ impl ConsumerBuilder {
         {
             store.force_update(state, self.now)?;
         }
-        let mut consumer = self.build_with(messages, store, &AlwaysInterested)?;
+        let mut consumer = self.build_with(messages, store, &UniversalInterest)?;
         if let Some(state) = committed {
             consumer.restore_committed(state)?;
         }

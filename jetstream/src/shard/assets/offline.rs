@@ -10,7 +10,7 @@ use crate::shard::recovery::paths;
 use crate::shard::{StreamId, StreamKey};
 use jetstream_api::command::Command;
 use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig};
-use jetstream_api::decode::decode;
+use jetstream_api::decode::{DecodeError, decode};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::level::{API_LEVEL, REQUIRED_LEVEL};
 use jetstream_api::metadata::Metadata;
@@ -50,12 +50,13 @@ pub(crate) struct StoredConsumer {
 
 /// Returns the reason why a stored asset with this metadata is offline, if it is. `strict` is the
 /// result of decoding the asset with unknown fields refused.
-fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
+fn reason(metadata: &Metadata, strict: Result<(), DecodeError>) -> Option<String> {
     if level::supports(metadata) {
         return strict.err().map(|error| format!("decoding error: {error}"));
     }
     Some(match strict {
         Err(error) => {
+            let error = error.to_string();
             let text = error.strip_prefix("json: ").unwrap_or(&error);
             format!("unsupported - config error: {text}")
         }

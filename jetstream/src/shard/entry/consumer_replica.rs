@@ -23,7 +23,9 @@ use jetstream_api::types::{SequencePair, StreamSequence};
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_consumer::store::state::ConsumerState;
 use jetstream_consumer::store::{ConsumerStore, codec};
-use jetstream_consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
+use jetstream_consumer::{
+    Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, UnservedRequest,
+};
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreRef;
@@ -461,12 +463,17 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) {
         for request in requests {
-            self.pass_on(id, Unserved::interrupted_pull(request, pin_fields), cx);
+            self.pass_on(id, UnservedRequest::interrupted_pull(request, pin_fields), cx);
         }
     }
 
     /// Passes a request to the cluster, which keeps it until the consumer has a leader.
-    pub(super) fn pass_on(&self, id: ConsumerId, request: Unserved, cx: &mut ShardContext<'_>) {
+    pub(super) fn pass_on(
+        &self,
+        id: ConsumerId,
+        request: UnservedRequest,
+        cx: &mut ShardContext<'_>,
+    ) {
         let Some(entry) = self.consumers.get(id) else { return };
         let name = entry.name().to_owned();
         cx.for_cluster.push(ShardEvent::Unserved(self.key(), name, Box::new(request)));

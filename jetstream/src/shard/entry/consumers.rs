@@ -24,7 +24,7 @@ use jetstream_api::requests::{ConsumerAction, CreateConsumerRequest};
 use jetstream_api::types::StreamSequence;
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_consumer::store::state::ConsumerState;
-use jetstream_consumer::{Consumer, Counted, Turn};
+use jetstream_consumer::{Consumer, CountResult, Turn};
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreRef;
@@ -85,7 +85,7 @@ impl StreamEntry {
         id: ConsumerId,
         mut config: ConsumerConfig,
         action: ConsumerAction,
-        counted: Option<Counted>,
+        counted: Option<CountResult>,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), ApiError> {
         let Some(entry) = self.consumers.get(id) else {

@@ -39,7 +39,7 @@ use jetstream_api::message::Incoming;
 use jetstream_api::responses::StreamInfo;
 use jetstream_api::types::StreamSequence;
 use jetstream_consumer::store::files::ConsumerDirectory;
-use jetstream_consumer::{ConsumerInfo, Unserved};
+use jetstream_consumer::{ConsumerInfo, UnservedRequest};
 use jetstream_store::limits::LARGE;
 use jetstream_stream::sourcing::StreamSourceInfo;
 use jetstream_stream::{DirectGet, Inbound, Origin, Stream, SubscriptionId};
@@ -220,7 +220,7 @@ impl StreamEntry {
             Target::Ack(id) | Target::Next(id)
                 if self.consumers.get(id).is_some_and(|it| !it.serves_clients()) =>
             {
-                self.pass_on(id, Unserved::of(&message), cx);
+                self.pass_on(id, UnservedRequest::of(&message), cx);
             }
             Target::Ack(id) => {
                 if !reply.is_empty() {

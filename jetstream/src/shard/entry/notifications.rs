@@ -114,7 +114,7 @@ impl Notifications {
 mod tests {
     use super::*;
     use crate::shard::consumer_set::tests::{entry, store};
-    use jetstream_consumer::AlwaysInterested;
+    use jetstream_consumer::UniversalInterest;
     use jetstream_store::lease::StoreRef;
     use jetstream_util::time::Timestamp;
 
@@ -128,7 +128,7 @@ mod tests {
         set.remove(ConsumerId::new(2));
         let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
         let mut turn =
-            Turn { store: StoreRef::Free(store), interest: &AlwaysInterested, visible, now };
+            Turn { store: StoreRef::Free(store), interest: &UniversalInterest, visible, now };
         let mut notified = Vec::new();
         while notifications.has_removal() {
             notified.extend(notifications.notify_removal(&mut set, &mut turn).map(|it| it.0.get()));

@@ -12,7 +12,7 @@ use crate::shard::timers::Asset;
 use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::types::StreamSequence;
-use jetstream_consumer::Acknowledged;
+use jetstream_consumer::AckedMessages;
 use jetstream_consumer::index::filters as filters_of;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
@@ -38,7 +38,7 @@ pub(crate) enum Release {
     /// A range of sequences.
     Range(Range),
     /// The remainder of an acknowledgement of many messages.
-    Acknowledged(Box<Acknowledged>),
+    Acknowledged(Box<AckedMessages>),
     /// The messages whose subjects no consumer takes. A job finds them.
     Unwanted,
     /// Not messages to check, but a job that prepares the next removal.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::context::Resources;
-use jetstream_api::message::Traced;
+use jetstream_api::message::TraceOutcome;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,7 +12,7 @@ fn trace(
     fields: &[(&str, &str)],
     payload: &str,
     only: bool,
-) -> Traced {
+) -> TraceOutcome {
     let message = Inbound {
         subject: Bytes::copy_from_slice(subject.as_bytes()),
         reply: Bytes::from_static(b"reply"),
@@ -40,7 +40,7 @@ fn transformed() -> StreamConfig {
 #[test]
 fn traced_message_is_stored_and_reported_under_its_transformed_subject() {
     let mut bench = Bench::new(transformed());
-    let stored = Traced { subject: "bar".into(), ..Traced::default() };
+    let stored = TraceOutcome { subject: "bar".into(), ..TraceOutcome::default() };
     assert_eq!(trace(&mut bench, "foo", &[], "x", true), stored);
     assert_eq!(bench.stream.last_sequence(), sequence(0));
     assert_eq!(bench.sent(), []);
@@ -71,7 +71,7 @@ fn broken_rule_is_traced_and_answered_and_nothing_is_stored() {
     ] {
         for only in [true, false] {
             let traced = trace(&mut bench, "foo", &[(field, value)], payload, only);
-            let wanted = Traced { error: error.to_owned(), ..Traced::default() };
+            let wanted = TraceOutcome { error: error.to_owned(), ..TraceOutcome::default() };
             assert_eq!(traced, wanted, "{field} {only}");
             assert_eq!(bench.sent().len(), 1, "{field}: the publisher is told");
         }
@@ -89,7 +89,8 @@ fn trace_reports_that_no_consumer_wants_a_message() {
         ..config(&["foo"])
     };
     let mut bench = Bench::new(interest);
-    let wanted = Traced { subject: "foo".into(), no_interest: true, ..Traced::default() };
+    let wanted =
+        TraceOutcome { subject: "foo".into(), no_interest: true, ..TraceOutcome::default() };
     assert_eq!(trace(&mut bench, "foo", &[], "x", true), wanted);
     assert_eq!(bench.stream.last_sequence(), sequence(0));
     assert_eq!(trace(&mut bench, "foo", &[], "x", false), wanted);

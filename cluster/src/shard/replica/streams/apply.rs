@@ -21,7 +21,7 @@ use cluster_raft::State;
 use cluster_raft::types::{Entry, EntryKind, Index, Position, Record, Term};
 use jetstream::shard::{GroupId, Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::responses::{Purged, Response, Success};
+use jetstream_api::responses::{PurgeResponse, Response, Success};
 use jetstream_api::subjects::{Call, StreamCall};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::deletes::ReplicatedState;
@@ -592,7 +592,7 @@ impl StreamReplica {
         let error = removed.clone().err();
         let json = match (call, removed) {
             (StreamCall::Purge, Ok(purged)) => {
-                Response { kind, error, body: Purged { success, purged } }.to_json()
+                Response { kind, error, body: PurgeResponse { success, purged } }.to_json()
             }
             _ => Response { kind, error, body: Success { success } }.to_json(),
         };

@@ -11,14 +11,15 @@ use sublist::subject::num_tokens;
 const MAX_NAME_LEN: usize = 255;
 /// The length of the generated name of a consumer that has no name.
 const GENERATED_NAME_LEN: usize = 8;
-/// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
+/// The number of consumers of mirrors and sources that a stream may have even if the consumer limit
+/// of its account is lower.
 const MAX_INTERNAL: usize = 1_000;
 
 /// A consumer up to this [`weight`] does not count towards the total weight, because the limit on
-/// the number of consumers bounds it sufficiently.
+/// the number of consumers already bounds the memory of such consumers.
 const FREE_WEIGHT: usize = 4 << 10;
-/// The total weight that the heavier consumers of a stream may have is this value for each consumer
-/// that the account allows, and at least [`MIN_TOTAL_WEIGHT`].
+/// The limit for the total weight of a stream's heavier consumers is this value multiplied by the
+/// number of consumers that the account allows. The limit is at least [`MIN_TOTAL_WEIGHT`].
 const WEIGHT_PER_CONSUMER: usize = 64 << 10;
 const MIN_TOTAL_WEIGHT: usize = 32 << 20;
 /// The maximum total [`Patterns::steps`] of the heavier consumers' filters. Matching one message
@@ -101,7 +102,8 @@ pub fn check_internal<'a>(
     Ok(())
 }
 
-/// Checks a new consumer against the others of its stream, given by name and configuration.
+/// Checks a new consumer against the other consumers of its stream, which are given by name and
+/// configuration.
 ///
 /// # Errors
 /// `10026` when there are too many; on work queues `10098`, `10101`, `10099` and `10100`; `10102`
@@ -153,7 +155,8 @@ pub fn check_new<'a>(
     Ok(())
 }
 
-/// Checks that no other consumer of a work queue gets a message this one would get.
+/// Checks that no other consumer of a work queue receives a message that this consumer would
+/// receive.
 ///
 /// # Errors
 /// `10100`.

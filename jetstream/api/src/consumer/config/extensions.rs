@@ -23,7 +23,7 @@ pub const MAX_HELD_MESSAGES: &str = "max_held_messages";
 /// Metadata key: the delays of NAKs that name no delay, by delivery count, such as `1s,10s,1m`.
 pub const NAK_BACKOFF: &str = "nak_backoff";
 
-/// The most entries of [`NAK_BACKOFF`].
+/// The maximum number of entries in [`NAK_BACKOFF`].
 const MAX_NAK_DELAYS: usize = 64;
 /// The longest text of [`NAK_BACKOFF`], which is parsed for each NAK.
 const MAX_NAK_BACKOFF_BYTES: usize = 2_048;
@@ -57,8 +57,8 @@ impl ConsumerConfig {
         self.extension(MAX_HELD_MESSAGES).and_then(count).unwrap_or(DEFAULT_MAX_HELD)
     }
 
-    /// The delay in nanoseconds for a NAK without a delay, after that many `deliveries` of the
-    /// message. The last entry of the list repeats.
+    /// The delay in nanoseconds for a NAK without a delay, for a message with this number of
+    /// `deliveries`. The last entry of the list repeats.
     pub fn nak_backoff(&self, deliveries: u64) -> Option<i64> {
         let delays = nak_delays(self.extension(NAK_BACKOFF)?)?;
         let index = usize::try_from(deliveries.saturating_sub(1)).unwrap_or(usize::MAX);
@@ -74,7 +74,7 @@ impl ConsumerConfig {
     /// Returns the value of an extension key. Extensions apply only with explicit acknowledgements,
     /// because they all settle messages individually, which other ack policies cannot express.
     fn extension(&self, key: &str) -> Option<&str> {
-        self.metadata.get(key).filter(|_| self.ack_policy == AckPolicy::Explicit)
+        if self.ack_policy == AckPolicy::Explicit { self.metadata.get(key) } else { None }
     }
 }
 

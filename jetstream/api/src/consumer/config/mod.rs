@@ -131,7 +131,7 @@ impl ConsumerConfig {
         if self.is_exempt_from_limits() {
             StreamConsumerLimits::default()
         } else if self.is_source_durable() {
-            // Acknowledgements by flow control need a bound.
+            // The ack policy `flow_control` requires a limit on pending messages.
             let max_ack_pending = limits.max_ack_pending.max(0);
             StreamConsumerLimits { inactive_threshold: 0, max_ack_pending }
         } else {
@@ -158,7 +158,7 @@ impl ConsumerConfig {
     }
 }
 
-/// Reads a sampling frequency: a whole number, with or without `%`. The error is the one shown to
+/// Reads a sampling frequency: a whole number, with or without `%`. The error text is shown to
 /// clients.
 fn sampling(frequency: &str) -> Result<u64, String> {
     if frequency.is_empty() {

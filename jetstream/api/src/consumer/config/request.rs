@@ -140,7 +140,7 @@ pub fn set_earlier_start(config: &mut ConsumerConfig) {
     config.metadata.insert(EARLIER_START, &start);
 }
 
-/// Whether the requested start may lie before the one that the consumer was created with.
+/// Whether the requested start may be earlier than the start with which the consumer was created.
 fn starts_earlier(requested: &ConsumerConfig, current: &ConsumerConfig) -> bool {
     if requested.opt_start_seq > 0 {
         return requested.opt_start_seq < current.opt_start_seq;

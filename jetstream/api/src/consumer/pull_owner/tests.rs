@@ -185,7 +185,8 @@ fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
         ("_INBOX_of_all_workers.>", false),
         ("work", false),
     ] {
-        let [first, second] = [1, 2].map(|id| PullOwner::new("A", subscription.as_bytes(), id));
+        let owners = [1, 2].map(|id| PullOwner::new("A", subscription.as_bytes(), id));
+        let [first, second] = owners.map(|mut owner| owner.transmissions.next_tag());
         assert_eq!(first.inbox == second.inbox, is_shared, "{subscription}");
     }
 }

@@ -104,19 +104,19 @@ impl Default for ConfigContext<'_> {
     }
 }
 
-pub(super) type Checked = Result<(), ApiError>;
+pub(super) type CheckResult = Result<(), ApiError>;
 
 pub(super) fn invalid(text: impl Display) -> ApiError {
     ErrorKind::StreamInvalidConfig.with(text)
 }
 
-fn require(condition: bool, text: &str) -> Checked {
+fn require(condition: bool, text: &str) -> CheckResult {
     if condition { Ok(()) } else { Err(invalid(text)) }
 }
 
 impl ConfigContext<'_> {
     /// Fails in pedantic mode.
-    fn pedantic(&self, text: &str) -> Checked {
+    fn pedantic(&self, text: &str) -> CheckResult {
         if self.pedantic { Err(ErrorKind::Pedantic.with(text)) } else { Ok(()) }
     }
 }
@@ -170,7 +170,7 @@ pub fn validate(
     Ok(config)
 }
 
-fn check_texts(config: &StreamConfig) -> Checked {
+fn check_texts(config: &StreamConfig) -> CheckResult {
     require(
         is_valid_asset_name(&config.name),
         "stream name is required and can not contain '.', '*', '>', '\\', '/'",
@@ -205,7 +205,7 @@ fn check_texts(config: &StreamConfig) -> Checked {
 ///
 /// # Errors
 /// A list is too long.
-pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
+pub fn check_lengths(config: &StreamConfig, subjects: usize) -> CheckResult {
     let origins = || config.mirror.iter().chain(&config.sources);
     let transforms = origins().map(|origin| origin.subject_transforms.len()).sum::<usize>();
     let tags = config.placement.as_ref().map_or(0, |placement| placement.tags.len());
@@ -260,7 +260,7 @@ fn indexed_tokens(subjects: &[String]) -> usize {
 }
 
 /// Limits that mean "none" are stored as -1.
-fn normalize_limits(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn normalize_limits(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let normalize = |value: i64, field: &str| {
         if value < -1 {
             context.pedantic(&format!("{field} must be set to -1"))?;
@@ -276,7 +276,7 @@ fn normalize_limits(config: &mut StreamConfig, context: &ConfigContext<'_>) -> C
     Ok(())
 }
 
-fn check_age(config: &StreamConfig) -> Checked {
+fn check_age(config: &StreamConfig) -> CheckResult {
     require(config.max_age >= 0, "max age can not be negative")?;
     require(
         config.max_age == 0 || config.max_age >= 100 * MILLISECOND,
@@ -284,7 +284,7 @@ fn check_age(config: &StreamConfig) -> Checked {
     )
 }
 
-fn check_duplicate_window(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_duplicate_window(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let limit = context.max_duplicate_window;
     if config.duplicate_window == 0 && config.mirror.is_none() && config.sources.is_empty() {
         let mut window = DEFAULT_DUPLICATE_WINDOW;
@@ -314,7 +314,7 @@ fn check_duplicate_window(config: &mut StreamConfig, context: &ConfigContext<'_>
     require(window == 0 || window >= 100 * MILLISECOND, "duplicates window needs to be >= 100ms")
 }
 
-fn check_counter(config: &StreamConfig) -> Checked {
+fn check_counter(config: &StreamConfig) -> CheckResult {
     if !config.allow_msg_counter {
         return Ok(());
     }
@@ -327,7 +327,7 @@ fn check_counter(config: &StreamConfig) -> Checked {
     )
 }
 
-fn check_discard_per_subject(config: &StreamConfig) -> Checked {
+fn check_discard_per_subject(config: &StreamConfig) -> CheckResult {
     if !config.discard_new_per_subject {
         return Ok(());
     }
@@ -342,7 +342,11 @@ fn check_discard_per_subject(config: &StreamConfig) -> Checked {
 }
 
 /// Enables rollups for a feature that needs them.
-fn allow_rollup(config: &mut StreamConfig, context: &ConfigContext<'_>, refusal: &str) -> Checked {
+fn allow_rollup(
+    config: &mut StreamConfig,
+    context: &ConfigContext<'_>,
+    refusal: &str,
+) -> CheckResult {
     if !config.allow_rollup_hdrs {
         require(!context.pedantic, refusal)?;
         config.allow_rollup_hdrs = true;
@@ -351,7 +355,7 @@ fn allow_rollup(config: &mut StreamConfig, context: &ConfigContext<'_>, refusal:
     Ok(())
 }
 
-fn check_delete_markers(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_delete_markers(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let ttl = config.subject_delete_marker_ttl;
     require(ttl >= 0, "subject delete marker TTL must not be negative")?;
     if ttl == 0 {
@@ -368,7 +372,7 @@ fn check_delete_markers(config: &mut StreamConfig, context: &ConfigContext<'_>) 
     allow_rollup(config, context, "subject delete marker cannot be set if roll-ups are disabled")
 }
 
-fn check_schedules(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_schedules(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     if !config.allow_msg_schedules {
         return Ok(());
     }
@@ -376,7 +380,7 @@ fn check_schedules(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Ch
     allow_rollup(config, context, "message scheduling cannot be set if roll-ups are disabled")
 }
 
-fn check_persist_mode(config: &StreamConfig) -> Checked {
+fn check_persist_mode(config: &StreamConfig) -> CheckResult {
     if config.persist_mode != PersistMode::Async {
         return Ok(());
     }
@@ -388,7 +392,7 @@ fn check_persist_mode(config: &StreamConfig) -> Checked {
     require(!config.allow_atomic, "async persist mode is not supported with atomic batch publish")
 }
 
-fn check_first_sequence(config: &StreamConfig) -> Checked {
+fn check_first_sequence(config: &StreamConfig) -> CheckResult {
     if config.first_seq > MAX_SEQUENCE {
         return Err(invalid(format_args!("first sequence can not be larger than {MAX_SEQUENCE}")));
     }
@@ -399,7 +403,7 @@ pub(super) fn collide(a: &str, b: &str) -> bool {
     subjects_collide(a.as_bytes(), b.as_bytes())
 }
 
-fn check_subjects(config: &mut StreamConfig) -> Checked {
+fn check_subjects(config: &mut StreamConfig) -> CheckResult {
     if config.subjects.is_empty() {
         if config.mirror.is_none() && config.sources.is_empty() {
             config.subjects = [config.name.clone()].into();
@@ -413,7 +417,8 @@ fn check_subjects(config: &mut StreamConfig) -> Checked {
     let subjects = Subjects::new(config.subjects.iter().map(String::as_bytes));
     match (broken, subjects.first_collision().map_err(invalid)?) {
         (None, None) => Ok(()),
-        // An error in a subject takes precedence over its overlap with a later one.
+        // An error in a subject takes precedence over an overlap of that subject with a later
+        // subject.
         (Some((index, error)), collision) if collision.is_none_or(|(first, _)| index <= first) => {
             Err(error)
         }
@@ -426,7 +431,7 @@ fn check_subjects(config: &mut StreamConfig) -> Checked {
 }
 
 /// Checks the rules that concern a single subject.
-fn check_subject(subject: &str, config: &StreamConfig) -> Checked {
+fn check_subject(subject: &str, config: &StreamConfig) -> CheckResult {
     require(is_valid_subject(subject.as_bytes()), "invalid subject")?;
     if subject == ">" {
         require(config.no_ack, "capturing all subjects requires no-ack to be true")?;
@@ -437,7 +442,7 @@ fn check_subject(subject: &str, config: &StreamConfig) -> Checked {
 
 /// A stream that acknowledged messages on API subjects would send a second response to each
 /// request.
-fn check_reserved(subject: &str) -> Checked {
+fn check_reserved(subject: &str) -> CheckResult {
     let within = |space: &str| is_subset_match(subject.as_bytes(), space.as_bytes());
     require(
         !["$JS.>", "$JSC.>", "$NRG.>"].iter().any(|space| collide(subject, space))
@@ -450,7 +455,7 @@ fn check_reserved(subject: &str) -> Checked {
     )
 }
 
-fn check_max_bytes(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_max_bytes(config: &StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let limit = match config.storage {
         StorageType::Memory => context.memory_max_stream_bytes,
         StorageType::File => context.file_max_stream_bytes,
@@ -470,7 +475,7 @@ pub(super) fn check_mapping(
     destination: &str,
     bad_source: ErrorKind,
     bad_destination: ErrorKind,
-) -> Checked {
+) -> CheckResult {
     if !source.is_empty() && !is_valid_subject(source.as_bytes()) {
         return Err(bad_source.with(format_args!("invalid subject {source}")));
     }
@@ -478,7 +483,7 @@ pub(super) fn check_mapping(
         .map_err(|error| bad_destination.with(error))
 }
 
-fn check_transform(config: &StreamConfig) -> Checked {
+fn check_transform(config: &StreamConfig) -> CheckResult {
     let Some(transform) = &config.subject_transform else { return Ok(()) };
     check_mapping(
         &transform.source,
@@ -488,7 +493,7 @@ fn check_transform(config: &StreamConfig) -> Checked {
     )
 }
 
-fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let Some(republish) = &mut config.republish else { return Ok(()) };
     if republish.source.is_empty() {
         context.pedantic("republish source can not be empty")?;
@@ -520,7 +525,7 @@ fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Ch
     Ok(())
 }
 
-fn check_placement(config: &mut StreamConfig) -> Checked {
+fn check_placement(config: &mut StreamConfig) -> CheckResult {
     if config.placement.as_ref() == Some(&Placement::default()) {
         config.placement = None;
     }

@@ -1,6 +1,6 @@
 //! The mirror and sources of a configuration.
 
-use super::{Checked, ConfigContext, check_mapping, collide, invalid, is_valid_asset_name};
+use super::{CheckResult, ConfigContext, check_mapping, collide, invalid, is_valid_asset_name};
 use crate::config::{
     ExternalStream, StreamConfig, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
@@ -22,13 +22,13 @@ const MAX_PREFIXED: usize = 100_000;
 
 /// The facts about the mirror and the sources that the rules on external prefixes need.
 #[derive(Default)]
-struct Seen<'a> {
+struct OriginSummary<'a> {
     origin_subjects: Vec<&'a str>,
     deliver_prefixes: Vec<String>,
     api_prefixes: Vec<String>,
 }
 
-impl Seen<'_> {
+impl OriginSummary<'_> {
     fn external(&mut self, external: &ExternalStream) {
         let ExternalStream { api_prefix, deliver_prefix } = external;
         if !deliver_prefix.is_empty() {
@@ -40,8 +40,8 @@ impl Seen<'_> {
     }
 }
 
-pub(super) fn check(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Checked {
-    let mut seen = Seen::default();
+pub(super) fn check(config: &mut StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
+    let mut seen = OriginSummary::default();
     check_mirror(config, context, &mut seen)?;
     if !config.sources.is_empty() && config.allow_msg_schedules {
         return Err(ErrorKind::SourceWithMsgSchedules.into());
@@ -53,7 +53,7 @@ pub(super) fn check(config: &mut StreamConfig, context: &ConfigContext<'_>) -> C
 }
 
 /// Checks the strings that become part of the origin's request subject and deliver subject.
-fn check_request_subject(origin: &StreamSource) -> Checked {
+fn check_request_subject(origin: &StreamSource) -> CheckResult {
     let mut parts = vec![&origin.name, &origin.filter_subject];
     parts.extend(origin.subject_transforms.first().map(|transform| &transform.source));
     parts.extend(origin.external.iter().flat_map(|to| [&to.api_prefix, &to.deliver_prefix]));
@@ -91,8 +91,8 @@ fn is_too_small(config: &StreamConfig, origin: &StreamConfig) -> bool {
 fn check_mirror<'a>(
     config: &mut StreamConfig,
     context: &ConfigContext<'a>,
-    seen: &mut Seen<'a>,
-) -> Checked {
+    seen: &mut OriginSummary<'a>,
+) -> CheckResult {
     let Some(mirror) = &config.mirror else { return Ok(()) };
     for (refused, kind) in [
         (config.first_seq > 0, ErrorKind::MirrorWithFirstSeq),
@@ -157,8 +157,8 @@ fn check_mirror<'a>(
 fn check_sources<'a>(
     config: &StreamConfig,
     context: &ConfigContext<'a>,
-    seen: &mut Seen<'a>,
-) -> Checked {
+    seen: &mut OriginSummary<'a>,
+) -> CheckResult {
     let mut names = HashSet::new();
     let mut consumers = HashSet::new();
     let mut origins = HashSet::new();
@@ -209,7 +209,7 @@ fn check_sources<'a>(
     Ok(())
 }
 
-fn check_prefixes(seen: &Seen<'_>) -> Checked {
+fn check_prefixes(seen: &OriginSummary<'_>) -> CheckResult {
     // A prefix adds tokens, so only a subject that ends in `>` can also match its prefixed form.
     let open_ended: Vec<&str> =
         seen.origin_subjects.iter().copied().filter(|subject| subject.ends_with('>')).collect();
@@ -258,7 +258,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
 }
 
 /// Detects cycles by following the sources and mirrors that this server can see.
-fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
+fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> CheckResult {
     let mut visited = HashSet::new();
     let mut to_visit = VecDeque::from([config]);
     // Each stream is visited once, however many paths lead to it.

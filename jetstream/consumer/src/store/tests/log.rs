@@ -87,7 +87,8 @@ fn change(store: &mut ConsumerStore, random: &mut Random, now: Timestamp) {
 fn a_restart_finds_a_state_that_the_consumer_had_and_that_has_all_confirmed_changes() {
     for seed in 0..30 {
         let mut random = Random::new(seed);
-        let mut files = TestFiles::new(key("secret", Cipher::Aes).filter(|_| seed % 5 == 0));
+        let mut files =
+            TestFiles::new(if seed % 5 == 0 { key("secret", Cipher::Aes) } else { None });
         files.commit = if seed % 2 == 0 { LAZY } else { Commit::Durable };
         let config = config(if seed % 3 == 0 { AckPolicy::All } else { AckPolicy::Explicit });
         let mut store = files.open_with(config.clone()).expect("new");
