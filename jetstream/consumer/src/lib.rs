@@ -1,19 +1,82 @@
 //! The consumer engine: delivery, acknowledgement and redelivery.
 //!
-//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or
-//! connection: it takes events and returns [`ConsumerEffect`]s. Its driver
+//! ```
+//! use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
+//! use jetstream_api::consumer::config::{ConsumerLimits, defaults};
+//! use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
+//! use jetstream_api::types::MessageTtl;
+//! use jetstream_consumer::store::ConsumerStore;
+//! use jetstream_consumer::{Budget, Consumer, ConsumerEffect, NewConsumer, Turn, UniversalInterest};
+//! use jetstream_store::{NewMessage, Store, lease::StoreRef, memory::MemoryStore};
+//! use jetstream_util::time::Timestamp;
 //!
-//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a
-//!    [`ConsumerStore`], and reports every message its stream stores ([`Consumer::stored`], for
-//!    consumers whose filters match: [`FilterIndex`] finds them) and removes
-//!    ([`Consumer::removed`], [`Consumer::removed_many`], [`Consumer::purged`]);
+//! // A stream with one message.
+//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
+//! let stream = StreamConfig { name, storage, ..StreamConfig::default() };
+//! let mut messages = MemoryStore::new(stream.clone())?;
+//! let (subject, payload) = (b"ORDERS", b"one pizza");
+//! let order = NewMessage { subject, header: b"", payload, ttl: MessageTtl::Unset };
+//! messages.store_message(order, now)?;
+//!
+//! // A pull consumer with explicit acknowledgements.
+//! let mut config = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..Default::default() };
+//! defaults::apply(&mut config, &stream, &ConsumerLimits::default(), false).unwrap();
+//! let context = ConsumerContext {
+//!     account: "$G".into(),
+//!     domain: None,
+//!     ack_format: AckFormat::V1,
+//!     max_payload: 0,
+//!     memory: Default::default(),
+//! };
+//! let new = NewConsumer {
+//!     name: "WORKER".into(),
+//!     created: now.to_date_time(),
+//!     store: ConsumerStore::in_memory("WORKER", config)?,
+//!     context: context.into(),
+//!     seed: 1,
+//!     active: false,
+//!     recovering: false,
+//!     asleep: false,
+//!     stream_is_replicated: false,
+//! };
+//! let store = StoreRef::Free(&mut messages);
+//! let mut turn = Turn { store, interest: &UniversalInterest, visible: 1.into(), now };
+//! let mut consumer = Consumer::new(&mut turn, new)?;
+//!
+//! // A client pulls the message, and acknowledges it on the reply subject of the delivery.
+//! consumer.pull(&mut turn, b"inbox", b"", b"1");
+//! consumer.deliver(&mut turn, Budget::default());
+//! let mut effects = std::iter::from_fn(|| consumer.poll_effect());
+//! let delivery = effects.find_map(|effect| match effect {
+//!     ConsumerEffect::Deliver(delivery) => Some(delivery),
+//!     _ => None,
+//! });
+//! let delivery = delivery.unwrap();
+//! assert_eq!(delivery.payload(), b"one pizza");
+//!
+//! consumer.ack(&mut turn, &delivery.reply, b"", b"+ACK");
+//! assert_eq!(consumer.info(&mut turn).ack_floor.sequence.stream.get(), 1);
+//! # Ok::<(), jetstream_store::error::StoreError>(())
+//! ```
+//!
+//! A [`Consumer`] is a plain struct that works beside the [`Store`](jetstream_store::Store) of its
+//! stream. A consumer has no clock, thread or connection: its methods take events and produce
+//! [`ConsumerEffect`]s. The code that calls these methods is the *driver*. The driver:
+//!
+//! 1. creates the consumer with [`Consumer::new`] from a [validated
+//!    configuration](jetstream_api::consumer::config) and a [`ConsumerStore`], and reports every
+//!    message that the stream stores ([`Consumer::stored`], for consumers whose filters match:
+//!    [`FilterIndex`] finds them) and removes ([`Consumer::removed`], [`Consumer::removed_many`],
+//!    [`Consumer::purged`]);
 //! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`],
 //!    [`Consumer::flow_control_reply`], [`Consumer::reset`]) and configuration changes;
 //! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
 //!    budget in turn;
 //! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then
 //!    [`Consumer::start_write`], and [`Consumer::end_write`] once the write job has run; and calls
-//!    [`Consumer::start_write`] and [`Consumer::confirm_without_sync`] if [`Consumer::wants_write`];
+//!    [`Consumer::start_write`] and [`Consumer::confirm_without_sync`] if
+//!    [`Consumer::wants_write`];
 //! 5. drains [`Consumer::poll_effect`] after every one of these calls.
 //!
 //! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
@@ -21,8 +84,7 @@
 //! An idle consumer costs no time and little memory: optional state is allocated on demand, and
 //! empty queues free their buffers.
 //!
-//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`]
-//! and [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
+//! Every change that must be persisted or replicated goes through the `recorder` module.
 
 #![warn(unreachable_pub)]
 
@@ -37,27 +99,42 @@ mod unserved;
 mod absent_pulls;
 mod ack_all;
 mod ack_replies;
+mod ack_timer;
 mod acks;
 mod charges;
+mod dead_letter_queue;
 mod dead_letters;
 mod delivery;
+mod failure_counts;
 mod findings;
 mod flow_control;
 mod imported_inbox;
 mod inactivity;
+mod indexing;
 mod lifetime;
+mod mode;
 mod num_pending;
+mod outbox;
 mod pacing;
+mod passes;
+mod pause;
 mod pending;
+mod pending_count;
 mod pending_scan;
-mod priority;
+mod pinning;
 mod progress;
 mod pull;
+mod pull_state;
 mod push;
+mod push_state;
+mod readiness;
+mod recorder;
 mod redelivery;
 mod replicated;
+mod replication;
 pub mod reset;
 mod retention;
+mod skip_list;
 mod slow_read;
 mod sourcing;
 mod start;
@@ -66,60 +143,60 @@ mod subject_order;
 mod unacked;
 mod update;
 mod wait_queue;
+mod working_memory;
 
 #[cfg(test)]
 mod tests;
 
 use crate::store::ConsumerStore;
-use crate::store::run::filter_digest;
-use crate::store::state::ConsumerState;
 use ack_replies::Confirmations;
-use advisory::{Advisory, Event};
+use ack_timer::AckTimer;
+use advisory::Event;
 use bytes::Bytes;
-use dead_letters::DeadLetters;
-use flow_control::FlowControl;
-use jetstream_api::config::{
-    ConsumerConfig, PriorityPolicy, ReplayPolicy, RetentionPolicy, StreamConfig,
-};
-use jetstream_api::failure::Counters;
-use jetstream_api::types::{ConsumerSequence, StreamSequence};
+use charges::Charges;
+use dead_letter_queue::DeadLetters;
+use failure_counts::FailureCounts;
+use inactivity::InactivityTimer;
+use jetstream_api::config::{ConsumerConfig, ReplayPolicy, RetentionPolicy};
+use jetstream_api::consumer::subjects::ConsumerContext;
+use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreRef;
-use jetstream_store::limits::limit;
 use jetstream_util::random::Random;
 use jetstream_util::time::{DateTime, Timestamp};
-use num_pending::NumPending;
-use pacing::Pacing;
-use pending_scan::Pass;
+use mode::Mode;
+use outbox::Outbox;
+use pacing::Pacer;
+use passes::Passes;
+use pause::Pause;
+use pending_count::NumPending;
 use progress::Progress;
+use readiness::Readiness;
+use recorder::Recorder;
 use redelivery::RedeliveryQueue;
-use replicated::CommittedState;
+use replication::Replication;
+use skip_list::SkipListState;
 use slow_read::Reading;
-pub use slow_read::SlowRead;
-use start::SkipList;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use subject_order::{IndexState, SubjectOrder};
-use thin_vec::ThinVec;
-use wait_queue::WaitingQueue;
+use subject_order::SubjectIndex;
 
-pub use ack_all::Acknowledged;
-pub use dead_letters::DeadLetter;
-pub use delivery::{Budget, Delivered};
+pub use ack_all::AckedMessages;
+pub use dead_letter_queue::DeadLetter;
+pub use delivery::{Budget, DeliveryTotals};
 pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
-use jetstream_api::consumer::subjects::ConsumerContext;
-use jetstream_api::consumer::subjects::Names;
-pub use num_pending::{Count, Counted};
+pub use slow_read::SlowRead;
+
+pub use num_pending::{Count, CountResult};
 pub use replicated::ConsumerOp;
 pub use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 pub use unserved::NO_RESPONDERS;
-pub use unserved::{Failure, OpenPull, Unserved};
+pub use unserved::{Failure, OpenPull, UnservedRequest};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
@@ -138,8 +215,8 @@ pub trait ReplyInterest {
         None
     }
 
-    /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it
-    /// must wait.
+    /// Whether a subscriber of `subject` has so much queued output that further deliveries must
+    /// wait.
     fn is_backed_up(&self, _subject: &[u8]) -> bool {
         false
     }
@@ -147,9 +224,9 @@ pub trait ReplyInterest {
 
 /// Reports interest in every subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct AlwaysInterested;
+pub struct UniversalInterest;
 
-impl ReplyInterest for AlwaysInterested {
+impl ReplyInterest for UniversalInterest {
     fn has_interest(&self, _: &[u8]) -> bool {
         true
     }
@@ -161,7 +238,7 @@ pub struct Turn<'a> {
     pub store: StoreRef<'a>,
     /// Subscription interest in the account.
     pub interest: &'a dyn ReplyInterest,
-    /// The last sequence that may be delivered: later ones are not durable yet.
+    /// The last sequence that may be delivered. Later messages are not durable yet.
     pub visible: StreamSequence,
     /// The current time.
     pub now: Timestamp,
@@ -171,7 +248,7 @@ pub struct Turn<'a> {
 pub struct NewConsumer {
     /// The consumer's name.
     pub name: String,
-    /// When it was created.
+    /// When the consumer was created.
     pub created: DateTime,
     /// The consumer's store, with the validated configuration. Consumers of mirrors and sources
     /// have a store in memory.
@@ -180,11 +257,11 @@ pub struct NewConsumer {
     pub context: Arc<ConsumerContext>,
     /// A random seed, different for each consumer.
     pub seed: u64,
-    /// Whether its deliver subject has interest.
+    /// Whether the consumer's deliver subject has interest.
     pub active: bool,
-    /// Whether it existed before the server started.
+    /// Whether the consumer existed before the server started.
     pub recovering: bool,
-    /// Whether it starts as a follower.
+    /// Whether the consumer starts as a follower.
     pub asleep: bool,
     /// Whether the stream has replicas on other servers. A stream with `num_replicas` 1 has such
     /// replicas while it is being moved.
@@ -193,92 +270,46 @@ pub struct NewConsumer {
 
 /// A consumer of a stream.
 ///
-/// The module doc gives the order of calls.
+/// The crate documentation gives the order of calls. Each concern has its own type with private
+/// fields, and the methods of `Consumer` coordinate these types.
 pub struct Consumer {
-    names: Names,
     created: DateTime,
-    context: Arc<ConsumerContext>,
-    store: ConsumerStore,
     filter: SubjectFilter,
-    /// Identifies `filter` in a run of deliveries.
-    filter_digest: u64,
     retention: RetentionPolicy,
     random: Random,
+    phase: lifetime::Phase,
+    mode: Mode,
 
+    // Output, persistence and replication.
+    outbox: Outbox,
+    recorder: Recorder,
+    replication: Replication,
+    confirmations: Confirmations,
+
+    // Messages that await an acknowledgement.
     progress: Progress,
     redelivery: RedeliveryQueue,
-    /// The last messages of each subject that are still to be delivered.
-    skip_list: Option<Box<SkipList>>,
-    /// The pending messages by subject, with `max_ack_pending_per_subject`.
-    subject_order: Option<Box<SubjectOrder>>,
-    /// Whether a job must rebuild `subject_order`.
-    index_state: IndexState,
-    /// The pending messages that are being sent to the `dead_letter_subject`, if one is configured.
+    ack_timer: AckTimer,
+    subjects: SubjectIndex,
+    /// `None` unless a `dead_letter_subject` is configured.
     dead_letters: Option<Box<DeadLetters>>,
-    num_pending: NumPending,
-    /// The driver must recount the pending messages, which is too slow to do inline. This flag is
-    /// not in [`NumPending`], where it would take a whole word.
-    is_count_stale: bool,
-    last_delivery: Option<Timestamp>,
-    last_ack: Option<Timestamp>,
-    /// Absent unless deliveries have failed recently.
-    failures: Option<Box<Counters>>,
+    passes: Passes,
 
-    mode: Mode,
-    pacing: Option<Box<Pacing>>,
-    /// Whether there may be something to deliver.
-    ready: bool,
-    /// No stored message from the next sequence on matches. The next matching message to be stored
-    /// is then the next to deliver, without a search.
+    // Messages that have not been delivered yet.
+    readiness: Readiness,
+    /// No stored message at or after the next sequence matches the filter. The next matching
+    /// message that the stream stores can therefore be delivered without a search.
     caught_up: bool,
-    /// When to check pending messages for an expired ack wait.
-    pending_deadline: Option<Timestamp>,
-    /// The sequence at which the search for purged or bulk-removed messages continues; zero if no
-    /// search is in progress.
-    removal_cursor: StreamSequence,
-    /// Other unfinished work on all pending messages.
-    passes: ThinVec<Pass>,
-    inactivity: inactivity::InactivityTimer,
-    /// Whether deliveries wait for the configuration's `pause_until`.
-    is_paused: bool,
-    /// The next message is not durable yet.
-    awaits_commit: bool,
     reading: Reading,
-    confirmations: Confirmations,
-    effects: VecDeque<ConsumerEffect>,
-    phase: lifetime::Phase,
-    /// The committed state, if the consumer is replicated.
-    committed: Option<Box<CommittedState>>,
-    charges: Option<Box<charges::Charges>>,
-}
+    skip_list: SkipListState,
+    num_pending: NumPending,
+    pacer: Pacer,
+    pause: Pause,
 
-/// How messages reach clients.
-enum Mode {
-    Push(Push),
-    Pull(Pull),
-}
-
-/// The state of a push consumer.
-struct Push {
-    /// The deliver subject.
-    subject: Bytes,
-    /// Whether the deliver subject has interest.
-    active: bool,
-    /// When a heartbeat is due.
-    heartbeat: Option<Timestamp>,
-    flow: Option<Box<FlowControl>>,
-    epoch: sourcing::ToldEpoch,
-}
-
-/// The state of a pull consumer.
-struct Pull {
-    waiting: WaitingQueue,
-    /// When it was last used.
-    last_used: Timestamp,
-    /// When waiting requests were last checked for expiry.
-    last_checked: Timestamp,
-    pin: Option<Box<priority::Pin>>,
-    absent: Option<Box<absent_pulls::AbsentPulls>>,
+    // Supervision.
+    inactivity: InactivityTimer,
+    failures: FailureCounts,
+    charges: Charges,
 }
 
 impl Consumer {
@@ -290,71 +321,40 @@ impl Consumer {
         new.store.convert_stored_times(turn.now);
         let config = new.store.config();
         let stream = turn.store.config();
-        let mode = if config.is_push() {
-            let flow = config.flow_control.then(|| Box::new(FlowControl::new()));
-            let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
-            Mode::Push(Push {
-                subject,
-                active: false,
-                heartbeat: None,
-                flow,
-                epoch: Default::default(),
-            })
-        } else {
-            let max = usize::try_from(config.max_waiting).unwrap_or(0);
-            let ranked = config.priority_policy == PriorityPolicy::Prioritized;
-            let waiting = WaitingQueue::new(max, ranked);
-            Mode::Pull(Pull {
-                waiting,
-                last_used: turn.now,
-                last_checked: turn.now,
-                pin: None,
-                absent: None,
-            })
-        };
-
         let mut consumer = Consumer {
-            names: new.context.names(&stream.name, &new.name),
             created: new.created,
-            context: new.context,
             filter: SubjectFilter::any(config.filters()),
-            filter_digest: filter_digest(config),
             retention: stream.retention,
             random: Random::new(new.seed),
+            phase: lifetime::Phase::Running,
+            mode: Mode::new(config, turn.now),
+            outbox: Outbox::new(new.context.names(&stream.name, &new.name), new.context),
+            recorder: Recorder::new(new.store),
+            replication: Replication::default(),
+            confirmations: Confirmations::default(),
             progress: Progress::default(),
             redelivery: RedeliveryQueue::default(),
-            skip_list: None,
-            subject_order: None,
-            index_state: IndexState::Current,
+            ack_timer: AckTimer::default(),
+            subjects: SubjectIndex::default(),
             dead_letters: None,
-            num_pending: NumPending::default(),
-            is_count_stale: false,
-            last_delivery: None,
-            last_ack: None,
-            failures: None,
-            mode,
-            pacing: None,
-            ready: true,
+            passes: Passes::default(),
+
+            readiness: Readiness::Ready,
             caught_up: false,
-            pending_deadline: None,
-            removal_cursor: StreamSequence::ZERO,
-            passes: ThinVec::new(),
-            inactivity: Default::default(),
-            is_paused: false,
-            awaits_commit: false,
             reading: Reading::Quick,
-            confirmations: Confirmations::default(),
-            effects: VecDeque::new(),
-            phase: lifetime::Phase::Running,
-            committed: None,
-            charges: None,
-            store: new.store,
+            skip_list: SkipListState::default(),
+            num_pending: NumPending::default(),
+            pacer: Pacer::default(),
+            pause: Pause::default(),
+            inactivity: InactivityTimer::default(),
+            failures: FailureCounts::default(),
+            charges: Charges::default(),
         };
-        if consumer.store.has_lost_changes() {
-            consumer.warn(format!(
+        if consumer.recorder.store().has_lost_changes() {
+            consumer.outbox.warn(format!(
                 "JetStream consumer '{}' has corrupt or missing records of its latest changes, and \
                  may deliver acknowledged messages again",
-                consumer.label()
+                consumer.outbox.label()
             ));
         }
         if new.asleep {
@@ -362,12 +362,17 @@ impl Consumer {
             return Ok(consumer);
         }
 
-        // A stream replica fetches missing messages from its peers, so it needs no correction.
+        // A replica of a stream fetches missing messages from its peers, so the consumer's state
+        // need not be rolled back.
         consumer.restore_or_select_start(turn, new.recovering && !new.stream_is_replicated)?;
-        consumer.set_inactive_threshold();
-        // The next leader of a replicated consumer continues its consumer sequence. The source is
-        // still connected, and a Go server would skip messages until a restarted sequence has
-        // reached the old sequence.
+        consumer.inactivity = InactivityTimer::for_consumer(
+            consumer.recorder.store_mut(),
+            consumer.retention,
+            &mut consumer.random,
+        );
+        // A new leader of a replicated consumer must continue the consumer sequence instead of
+        // resetting the consumer. The source is still connected. If the sequence restarted, a
+        // source on a Go server would skip messages until the sequence had reached its old value.
         let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
@@ -375,7 +380,7 @@ impl Consumer {
 
         consumer.start(turn, new.active, new.recovering);
         if !new.recovering {
-            consumer.advise(Event::Created, turn.now);
+            consumer.outbox.advise(Event::Created, turn.now);
             consumer.advise_if_paused(turn.now);
         }
         consumer.check_invariants();
@@ -389,11 +394,11 @@ impl Consumer {
         turn: &mut Turn<'_>,
         may_have_lost: bool,
     ) -> StoreResult<()> {
-        if !self.store.has_state() {
+        if !self.recorder.store().has_state() {
             return self.select_start(turn);
         }
-        self.progress = Progress::restored(self.store.state()?);
-        self.end_run_of_other_filters();
+        self.progress = Progress::restored(self.recorder.store().state()?);
+        self.recorder.end_run_of_other_filters();
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
         let has_delivered = !self.progress.delivered().consumer.is_zero();
@@ -401,31 +406,33 @@ impl Consumer {
         // A consumer keeps waiting for a start or reset sequence that the stream has not reached.
         let before_start = StreamSequence::new(self.config().opt_start_seq.saturating_sub(1));
         let highest = if has_delivered { last } else { last.max(before_start) };
-        if may_have_lost && highest < delivered && !self.store.state()?.is_reset_ahead() {
-            self.warn(format!(
+        if may_have_lost && highest < delivered && !self.recorder.store().state()?.is_reset_ahead()
+        {
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' delivered sequence {delivered} past last stream \
                  sequence of {last}",
-                self.label()
+                self.outbox.label()
             ));
             // A start or reset sequence may be ahead of the stream, so it does not prove a loss.
             if has_delivered {
-                self.effect(ConsumerEffect::DeliveredLost { last: delivered });
+                self.outbox.push(ConsumerEffect::DeliveredLost { last: delivered });
             }
             self.progress.reconcile(highest);
-            self.store.force_update(self.current_state(), turn.now)?;
+            self.recorder.overwrite(&self.progress, turn.now)?;
         }
-        self.restore_skip_list(may_have_lost.then_some(last))
+        let next = self.progress.next_stream();
+        self.skip_list.restore(may_have_lost.then_some(last), next, self.recorder.store_mut())
     }
 
-    /// Sets up the indexes, counts and timers. A consumer that is `recovering` starts within one
-    /// turn, and defers slow work.
+    /// Sets up the indexes, counts and timers. A consumer that is `recovering` must start within
+    /// one turn, so slow work is deferred.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
-        self.look_for_gone_exhausted(turn);
+        self.passes.look_for_gone_exhausted(&self.progress, turn);
 
-        if recovering || self.skip_list.as_ref().is_some_and(|list| !list.is_built) {
+        if recovering || self.skip_list.get().is_some_and(|list| !list.is_built()) {
             // Lists and monitoring show this upper bound until a job has computed the exact count.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
@@ -434,20 +441,20 @@ impl Consumer {
         }
 
         self.drop_gone(turn);
-        self.look_for_gone_interior(turn);
-        if !self.progress.pending.is_empty() {
+        self.passes.look_for_gone_interior(&self.progress, turn);
+        if !self.progress.pending().is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
-            let delay = self.ack_wait().map_or(Duration::ZERO, |wait| wait.min(jitter));
-            self.pending_deadline = Some(turn.now.saturating_add(delay));
+            let delay = self.config().ack_timeout().map_or(Duration::ZERO, |wait| wait.min(jitter));
+            self.ack_timer.set(turn.now.saturating_add(delay));
         }
 
-        self.set_rate_limit(turn);
+        self.pacer.set_rate_limit(self.recorder.config(), self.outbox.context(), turn);
         if self.config().replay_policy == ReplayPolicy::Original {
             let last = turn.store.fast_state().last_seq;
-            self.pacing.get_or_insert_default().replay_until(last);
+            self.pacer.replay_until(last);
         }
-        self.apply_pause(turn.now);
+        self.readiness.wake_if(self.pause.apply(self.recorder.config(), turn.now));
         if self.config().is_push() {
             self.set_active(active, turn.now);
         } else {
@@ -457,45 +464,44 @@ impl Consumer {
 
     /// The current configuration.
     pub fn config(&self) -> &ConsumerConfig {
-        self.store.config()
+        self.recorder.config()
     }
 
     /// The consumer's name.
     pub fn name(&self) -> &str {
-        self.names.consumer()
+        self.outbox.names().consumer()
     }
 
-    /// The name of its stream.
+    /// The name of the consumer's stream.
     pub fn stream(&self) -> &str {
-        self.names.stream()
+        self.outbox.names().stream()
     }
 
-    /// When it was created.
+    /// When the consumer was created.
     pub fn created(&self) -> DateTime {
         self.created
     }
 
     /// The consumer's store, for snapshots of its stream.
     pub fn store(&self) -> &ConsumerStore {
-        &self.store
+        self.recorder.store()
     }
 
     /// Whether [`Consumer::deliver`] may have something to do.
     pub fn is_ready(&self) -> bool {
-        self.ready && !self.is_closed() && !self.is_asleep()
+        self.readiness != Readiness::Idle && !self.is_closed() && !self.is_asleep()
     }
 
-    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it
-    /// again only after the stream has synced more.
+    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call
+    /// `deliver` again only after the stream has synced more messages.
     pub fn awaits_commit(&self) -> bool {
-        self.awaits_commit
+        self.readiness == Readiness::AwaitsCommit
     }
 
     /// Takes the next effect, if any.
     pub fn poll_effect(&mut self) -> Option<ConsumerEffect> {
-        let effect = self.effects.pop_front();
+        let effect = self.outbox.pop();
         if effect.is_none() {
-            self.effects = VecDeque::new();
             self.update_charges();
         }
         effect
@@ -507,22 +513,20 @@ impl Consumer {
             return None;
         }
         let of_mode = match &self.mode {
-            Mode::Push(push) => [push.heartbeat, None, None],
-            Mode::Pull(pull) => [
-                pull.next_check(),
-                pull.absent.as_ref().map(|absent| absent.due),
-                pull.pin.as_ref().and_then(|pin| pin.deadline),
-            ],
+            Mode::Push(push) => [push.next_heartbeat(), None, None],
+            Mode::Pull(pull) => {
+                [pull.next_check(), pull.next_absent_check(), pull.pinning().deadline()]
+            }
         };
         [
-            self.pending_deadline,
+            self.ack_timer.deadline(),
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
             self.reading.deadline(),
-            self.pause_deadline(),
-            self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
+            self.pause.deadline(self.config()),
+            self.pacer.deadline(),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
-            self.store.next_deadline(),
+            self.recorder.store().next_deadline(),
         ]
         .into_iter()
         .chain(of_mode)
@@ -538,13 +542,12 @@ impl Consumer {
             return;
         }
 
-        if is_due(self.pause_deadline()) {
-            self.is_paused = false;
-            self.advise(Event::pause(self.config(), now), now);
-            self.ready = true;
+        if is_due(self.pause.deadline(self.config())) {
+            self.pause.expire(self.recorder.config(), now, &mut self.outbox);
+            self.readiness.wake();
         }
-        if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
-            self.ready = true;
+        if is_due(self.pacer.deadline()) {
+            self.readiness.wake();
         }
         if is_due(self.reading.deadline()) {
             self.retry_reading(turn);
@@ -552,23 +555,26 @@ impl Consumer {
 
         if self.has_passes() {
             self.continue_passes(turn);
-        } else if is_due(self.pending_deadline) {
-            self.pending_deadline = None;
+        } else if is_due(self.ack_timer.deadline()) {
+            self.ack_timer.stop();
             self.check_pending(turn, StreamSequence::ZERO);
         }
         self.publish_dead_letters(turn);
 
-        match &self.mode {
-            Mode::Push(push) if is_due(push.heartbeat) => self.send_push_heartbeat(now),
+        match &mut self.mode {
+            Mode::Push(push) if is_due(push.next_heartbeat()) => self.send_push_heartbeat(now),
             Mode::Push(_) => {}
             Mode::Pull(pull) => {
-                let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
+                let pin = pull.pinning().deadline();
                 let waiting = pull.next_check();
-                if is_due(pull.absent.as_ref().map(|absent| absent.due)) {
-                    self.check_absent(turn);
+                if is_due(pull.next_absent_check()) {
+                    self.readiness.wake_if(pull.check_absent(turn));
                 }
-                if is_due(pin) {
-                    self.pin_timed_out(now);
+                if is_due(pin)
+                    && let Some((pull, mut cx)) = self.pull_with_context()
+                {
+                    pull.pinning_mut().expire(now, &mut cx);
+                    self.readiness.wake();
                 }
                 if is_due(waiting) {
                     self.check_waiting(turn.interest, now, true);
@@ -577,7 +583,7 @@ impl Consumer {
         }
 
         if is_due(self.inactivity.deadline()) {
-            self.check_inactivity(turn);
+            self.check_inactivity(turn, StreamSequence::ZERO, Timestamp::ZERO);
         }
         self.check_invariants();
     }
@@ -592,7 +598,8 @@ impl Consumer {
         if self.is_closed() {
             return None;
         }
-        let job = self.store.start_write(durable, self.confirmations.is_waiting(), now)?;
+        let job =
+            self.recorder.store_mut().start_write(durable, self.confirmations.is_waiting(), now)?;
         self.confirmations.start_write();
         Some(job)
     }
@@ -600,43 +607,46 @@ impl Consumer {
     /// With a `sync_interval`, writes the latest changes to the log, and confirms the
     /// acknowledgements that have waited. For `durable`, see [`ConsumerStore::start_write`].
     pub fn confirm_without_sync(&mut self, durable: Option<StreamSequence>, now: Timestamp) {
-        if self.confirms_without_sync() && self.store.write_without_sync(durable, now) {
+        if self.confirms_without_sync()
+            && self.recorder.store_mut().write_without_sync(durable, now)
+        {
             for subject in self.take_confirmations() {
-                self.send_confirmation(subject);
+                self.outbox.send_confirmation(subject);
             }
         }
     }
 
     /// Whether [`Consumer::confirm_without_sync`] has something to do.
     pub fn confirms_without_sync(&self) -> bool {
-        !self.confirmations.is_empty() && self.store.can_write_without_sync()
+        !self.confirmations.is_empty() && self.recorder.store().can_write_without_sync()
     }
 
     /// Makes the next write of the state due at once.
     pub fn hurry(&mut self) {
-        self.store.hurry();
+        self.recorder.store_mut().hurry();
     }
 
-    /// Makes the next write of the state due no sooner than `until`, unless it is hurried later.
+    /// Postpones the next write of the state until `until`. A later call of [`Consumer::hurry`]
+    /// overrides the postponement.
     pub fn postpone_write(&mut self, until: Timestamp) {
-        self.store.postpone(until);
+        self.recorder.store_mut().postpone(until);
     }
 
     /// Replaces the directory settings after a change of the stream's `sync_interval`. The path
     /// must be the same.
     pub fn set_directory(&mut self, directory: &Arc<store::files::ConsumerDirectory>) {
-        self.store.set_directory(directory);
+        self.recorder.store_mut().set_directory(directory);
     }
 
-    /// Whether a client waits for the state to be written, and need not wait for a write that is
-    /// under way.
+    /// Whether a client waits for the state to be written, and a write can start now.
     pub fn wants_write(&self) -> bool {
-        let can_start = !self.store.is_writing() || self.store.can_write_without_sync();
+        let can_start =
+            !self.recorder.store().is_writing() || self.recorder.store().can_write_without_sync();
         self.confirmations.is_waiting() && can_start && !self.is_closed()
     }
 
-    /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must write
-    /// the current state before it confirms them.
+    /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must
+    /// write the current state before sending the confirmations.
     pub fn take_confirmations(&mut self) -> Vec<Bytes> {
         self.confirmations.start_write();
         self.confirmations.end_write(true)
@@ -645,216 +655,55 @@ impl Consumer {
     /// Completes a write whose job has run, and confirms the acknowledgements that waited for it.
     ///
     /// # Errors
-    /// The write failed; it is retried.
+    /// The write failed. The write is retried later.
     pub fn end_write(&mut self) -> StoreResult<()> {
-        let written = self.store.end_write();
-        if written.is_ok() && self.store.is_written() {
-            // The acknowledgements that arrived during the write changed nothing, so no further
-            // write will follow. Confirm them now.
-            self.confirmations.start_write();
-        }
-        for subject in self.confirmations.end_write(written.is_ok()) {
-            self.send_confirmation(subject);
-        }
-
-        // A failed write is retried at the usual time.
-        if self.confirmations.is_waiting() && written.is_ok() {
-            self.hurry_for_confirmation();
-        }
-
+        let written = self.recorder.store_mut().end_write();
+        self.confirmations.write_ended(
+            written.is_ok(),
+            self.recorder.store_mut(),
+            &mut self.outbox,
+        );
         if let Err(error) = &written {
-            self.warn(format!(
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' state could not be written: {error}",
-                self.label()
+                self.outbox.label()
             ));
         }
         written
     }
 
-    /// Persists and proposes the `count`th delivery of a message.
-    fn record_delivered(
-        &mut self,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-        count: u64,
-        timestamp: Timestamp,
-        now: Timestamp,
-    ) {
-        self.store.linger(now);
-        // The store only refuses updates that it does not need.
-        let _ = self.store.update_delivered(consumer, stream, count, timestamp);
-        self.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
-    }
-
-    /// Persists and proposes that a message has reached `max_deliver`.
-    fn record_exhausted(
-        &mut self,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-        count: u64,
-        timestamp: Timestamp,
-        now: Timestamp,
-    ) {
-        self.store.linger(now);
-        // The store only refuses updates that it does not need.
-        let _ = self.store.update_exhausted(consumer, stream, count, timestamp);
-        self.propose(ConsumerOp::Exhausted { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
-    }
-
-    /// Persists and proposes an acknowledgement.
-    fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
-        // It is not an error here if the message was not pending.
-        let _ = self.store.update_acks(consumer, stream);
-        self.propose(ConsumerOp::Acked { consumer, stream });
-        self.last_ack = Some(now);
-    }
-
-    fn current_state(&self) -> ConsumerState {
-        ConsumerState { run: self.store.run(), ..self.progress.to_state() }
-    }
-
-    /// Records the last delivery and the floor, after pending messages were dropped.
-    fn record_floor(&mut self) {
-        self.propose_dropped();
-        self.store.advance(self.progress.delivered(), self.progress.floor);
-    }
-
-    fn effect(&mut self, effect: ConsumerEffect) {
-        self.effects.push_back(effect);
-    }
-
-    fn warn(&mut self, text: String) {
-        self.effect(ConsumerEffect::Warn(text));
-    }
-
-    /// Returns the consumer's label for log messages.
-    fn label(&self) -> String {
-        format!("{} > {} > {}", self.context.account, self.stream(), self.name())
-    }
-
-    fn advise(&mut self, event: Event, now: Timestamp) {
-        if self.is_asleep() {
-            // Only the leader publishes advisories.
-            return;
-        }
-        let (stream, consumer) = (self.stream().to_owned(), self.name().to_owned());
-        let advisory = Advisory { time: now, stream, consumer, event };
-        self.effect(ConsumerEffect::Advisory(Box::new(advisory)));
-    }
-
-    /// Sends a status message, which has a header and no payload.
-    fn send_status(&mut self, subject: Bytes, header: String) {
-        let header = Bytes::from(header);
-        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
-    }
-
-    /// Confirms an acknowledgement if it has a reply subject. The confirmation waits for the state
-    /// to be written, also with a `sync_interval`: a killed process must lose nothing.
-    fn confirm(&mut self, reply: &[u8]) {
-        if reply.is_empty() {
-            return;
-        }
-        let subject = Bytes::copy_from_slice(reply);
-        if self.store.is_in_files() && !self.store.is_written() {
-            self.confirmations.hold(subject);
-            self.hurry_for_confirmation();
-        } else {
-            self.send_confirmation(subject);
-        }
-    }
-
-    /// Makes a write due at once, unless [`Consumer::confirm_without_sync`] needs no job.
-    fn hurry_for_confirmation(&mut self) {
-        if !self.store.can_write_without_sync() {
-            self.store.hurry();
-        }
-    }
-
-    /// Like [`Consumer::confirm`], for an ACK or a TERM, after which a work queue removes the `job`.
+    /// Confirms an ACK or a TERM. A replicated work queue must remove the `job` first.
     fn confirm_finished(&mut self, job: StreamSequence, reply: &[u8]) {
         if !reply.is_empty() && self.retention == RetentionPolicy::WorkQueue && self.is_replica() {
             let subject = Bytes::copy_from_slice(reply);
-            self.effect(ConsumerEffect::ConfirmRemoval { job, subject });
+            self.outbox.push(ConsumerEffect::ConfirmRemoval { job, subject });
         } else {
-            self.confirm(reply);
+            self.confirmations.confirm(reply, self.recorder.store_mut(), &mut self.outbox);
         }
-    }
-
-    fn send_confirmation(&mut self, subject: Bytes) {
-        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::new() });
-    }
-
-    /// Reports acknowledged messages to an interest or work-queue stream.
-    fn release(&mut self, first: StreamSequence, last: StreamSequence) {
-        // A replicated consumer releases messages when the acknowledgement is committed.
-        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.committed.is_none()
-        {
-            self.effect(ConsumerEffect::Acked { first, last });
-        }
-    }
-
-    /// Like [`Consumer::release`], for an acknowledgement of many messages.
-    fn release_all(&mut self, mut acknowledged: Acknowledged) {
-        if self.retention == RetentionPolicy::Limits || self.committed.is_some() {
-            return;
-        }
-        for (first, last) in acknowledged.take_part() {
-            self.release(first, last);
-        }
-        if !acknowledged.is_empty() {
-            self.effect(ConsumerEffect::AckedMany(Box::new(acknowledged)));
-        }
-    }
-
-    /// How long to wait for an acknowledgement; `None` means forever.
-    fn ack_wait(&self) -> Option<Duration> {
-        limit(self.config().ack_wait).map(Duration::from_nanos)
-    }
-
-    /// How many messages may be pending; `None` for any number.
-    fn max_ack_pending(&self) -> Option<usize> {
-        usize::try_from(self.config().max_ack_pending).ok().filter(|max| *max > 0)
     }
 
     fn is_at_max_ack_pending(&self) -> bool {
-        self.max_ack_pending().is_some_and(|max| self.num_ack_pending() >= max)
+        self.config().ack_pending_limit().is_some_and(|max| self.num_ack_pending() >= max)
     }
 
     /// Returns the number of messages that clients have received and not acknowledged.
     fn num_ack_pending(&self) -> usize {
-        self.progress.pending.len().saturating_sub(self.num_held())
+        self.progress.pending().len().saturating_sub(self.subjects.num_held())
     }
 
     /// Drops all references to a message that is no longer pending.
     fn forget_pending(&mut self, sequence: StreamSequence) {
-        self.progress.unreached.remove(&sequence);
-        self.free_subject(sequence);
+        self.progress.forget_unreached(sequence);
+        self.readiness.wake_if(self.subjects.remove(sequence));
         if let Some(letters) = &mut self.dead_letters {
             letters.forget(sequence);
         }
     }
 
-    /// Whether a pending message is held or is a dead letter. No client has such a message, so it
-    /// neither expires nor is redelivered.
+    /// Whether a pending message is held back for order per key, or is a dead letter. No client is
+    /// processing such a message, so the message neither expires nor is redelivered.
     fn is_parked(&self, sequence: StreamSequence) -> bool {
-        self.is_held(sequence) || self.is_dead_letter(sequence)
-    }
-
-    fn set_rate_limit(&mut self, turn: &Turn<'_>) {
-        let bits = self.config().rate_limit_bps;
-        if bits > 0 || self.pacing.is_some() {
-            let burst = burst(turn.store.config(), &self.context);
-            self.pacing.get_or_insert_default().set_rate(bits, burst, turn.now);
-        }
-        self.drop_idle_pacing();
-    }
-
-    fn drop_idle_pacing(&mut self) {
-        if self.pacing.as_ref().is_some_and(|pacing| pacing.is_done()) {
-            self.pacing = None;
-        }
+        self.subjects.is_held(sequence, &self.progress) || self.is_dead_letter(sequence)
     }
 
     /// Checks the consumer's invariants in debug builds. The shard calls this after every entry.
@@ -862,24 +711,14 @@ impl Consumer {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
             self.redelivery.check_invariants();
-            if let Some(order) = &self.subject_order
-                && self.index_state == IndexState::Current
-            {
-                assert_eq!(order.len(), self.progress.pending.len());
-            }
-            if let Mode::Pull(pull) = &self.mode {
-                pull.waiting.check_invariants();
+            self.subjects.check_invariants(&self.progress);
+            self.inactivity.check_invariants();
+            self.confirmations.check_invariants();
+            assert_eq!(self.is_replica(), self.replication.store().is_some());
+            match &self.mode {
+                Mode::Push(_) => {}
+                Mode::Pull(pull) => pull.check_invariants(),
             }
         }
-    }
-}
-
-/// Returns the burst size of a rate limit, in bytes.
-fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
-    const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
-    match u64::try_from(stream.max_msg_size) {
-        Ok(max) if max > 0 => max,
-        _ if context.max_payload > 0 => context.max_payload,
-        _ => DEFAULT_MAX_PAYLOAD,
     }
 }

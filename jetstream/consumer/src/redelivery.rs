@@ -3,7 +3,7 @@
 //! A late acknowledgement can remove a message from any position, so each message has a ticket that
 //! gives its position in the queue.
 
-use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::passes::MAX_CHECKED_PER_TURN;
 use crate::store::paged_map::PagedMap;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::work_counter;
@@ -17,7 +17,8 @@ struct Queue {
     by_ticket: PagedMap<u64, StreamSequence>,
     tickets: PagedMap<StreamSequence, u64>,
     next_ticket: u64,
-    /// Messages that have left `tickets` in bulk, and are still in `by_ticket`.
+    /// The messages that were removed from `tickets` in bulk, and must still be removed from
+    /// `by_ticket`.
     stale: Vec<PagedMap<StreamSequence, u64>>,
 }
 
@@ -81,8 +82,8 @@ impl RedeliveryQueue {
         }
     }
 
-    /// Whether [`RedeliveryQueue::keep_from`] has left work. [`RedeliveryQueue::front`] is slow
-    /// until that is done.
+    /// Whether [`RedeliveryQueue::keep_from`] has left entries to clean up.
+    /// [`RedeliveryQueue::front`] is slow until the cleanup is complete.
     pub(super) fn has_stale(&self) -> bool {
         self.0.as_ref().is_some_and(|queue| !queue.stale.is_empty())
     }

@@ -1,23 +1,21 @@
 //! Resetting a consumer to another sequence.
 
 use super::info::{RESET_TYPE, ResetResponse};
-use super::pending_scan::Pass;
 use super::progress::Progress;
 use super::replicated::ConsumerOp;
+use super::skip_list::SkipListState;
 use super::{Consumer, Turn};
-use crate::store::run::DeliveryRun;
-use bytes::Bytes;
 use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use jetstream_api::consumer::config::request::EARLIER_START;
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::gojson;
-use jetstream_api::level;
 use jetstream_api::responses::ClusterInfo;
 use jetstream_api::types::StreamSequence;
+use jetstream_api::{gojson, level};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::time::{DateTime, Timestamp};
 use parser::compat::json_read;
 use parser::compat::json_read::{Kind, Value};
+use std::fmt;
 
 const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))];
 
@@ -36,6 +34,27 @@ pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
         .map_err(|error| ErrorKind::InvalidJson.with(error))?;
     }
     Ok((sequence != 0).then_some(sequence.into()))
+}
+
+/// The reason why a consumer cannot be reset to a sequence. Clients see the text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ResetError {
+    BelowStartSequence,
+    BelowStartTime,
+    UnreadableStream,
+    /// The deliver policy allows no reset to a given sequence.
+    NotAllowed,
+}
+
+impl fmt::Display for ResetError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ResetError::BelowStartSequence => "below start seq",
+            ResetError::BelowStartTime => "below start time",
+            ResetError::UnreadableStream => "the stream cannot be read",
+            ResetError::NotAllowed => "not allowed",
+        })
+    }
 }
 
 impl Consumer {
@@ -93,9 +112,10 @@ impl Consumer {
         result.map_err(|reason| ErrorKind::ConsumerInvalidReset.with(reason))
     }
 
-    /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
-    /// leader that applied the request as a follower has not reset the consumer, and a Go server
-    /// assumes that it has stored all messages that the reply shows as delivered.
+    /// Resets the durable consumer of a mirror or source before the reply to the consumer request
+    /// is sent. The current leader may have applied the request while it was a follower, and a
+    /// follower does not reset the consumer. Without the reset, a source on a Go server would skip
+    /// all messages that the reply shows as delivered.
     ///
     /// # Errors
     /// `10012` if the stream cannot be searched for the requested start.
@@ -112,7 +132,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed it.
+    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed that
+    /// sequence.
     pub(super) fn earlier_start(
         &self,
         config: &ConsumerConfig,
@@ -124,20 +145,20 @@ impl Consumer {
         } else if let Ok(time) = DateTime::parse(start) {
             turn.store.with(|store| store.sequence_from_time(time.to_timestamp()))?
         } else {
-            // The value is malformed, so it does not come from a server.
+            // A server never sends a malformed value, so the value is ignored.
             return Ok(None);
         };
         let first = sequence.max(turn.store.fast_state().first_seq);
-        Ok((first <= self.progress.floor.stream).then_some(first))
+        Ok((first <= self.progress.floor().stream).then_some(first))
     }
 
     /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
     /// repeat its request. After a successful reply, the source would skip the messages below the
     /// ack floor.
     pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
-        self.warn(format!(
+        self.outbox.warn(format!(
             "JetStream consumer '{}' could not find its new start: {error}",
-            self.label()
+            self.outbox.label()
         ));
         ErrorKind::ConsumerCreate.with("the stream cannot be read")
     }
@@ -146,7 +167,7 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         sequence: Option<StreamSequence>,
-    ) -> Result<StreamSequence, &'static str> {
+    ) -> Result<StreamSequence, ResetError> {
         if let Some(sequence) = sequence {
             self.check_reset(turn, sequence)?;
         }
@@ -159,73 +180,62 @@ impl Consumer {
         turn: &mut Turn<'_>,
         sequence: Option<StreamSequence>,
     ) -> StreamSequence {
-        let first = self.restart(sequence);
-        let run = self.run_after_reset(first);
+        let first = self.progress.first_after_reset(sequence);
+        let run = self.recorder.run_after_reset(first, &self.progress);
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
-        self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
-        self.skip_list = None;
+        self.passes.cancel_for_reset();
+        self.skip_list = SkipListState::default();
         self.index_subjects(turn);
         if let Some(letters) = &mut self.dead_letters {
             letters.clear();
         }
         self.caught_up = false;
-        self.pending_deadline = None;
-        self.last_delivery = None;
-        self.last_ack = None;
+        self.ack_timer.stop();
+        self.recorder.clear_activity();
 
         let end = Some(turn.store.fast_state().last_seq.next()).filter(|end| *end < first);
-        if let Err(error) =
-            self.store.reset_in_stream(first.previous(), end.unwrap_or_default(), turn.now)
-        {
-            self.warn(format!(
+        if let Err(error) = self.recorder.store_mut().reset_in_stream(
+            first.previous(),
+            end.unwrap_or_default(),
+            turn.now,
+        ) {
+            self.outbox.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",
-                self.label()
+                self.outbox.label()
             ));
         }
-        self.propose_reset(first, run);
+        self.recorder.propose_reset(first, run, &mut self.outbox);
         if let Some(end) = end {
-            self.propose(ConsumerOp::StreamEnd(end));
+            self.outbox.propose(ConsumerOp::StreamEnd(end));
         }
         if self.retention == RetentionPolicy::Interest {
             // The stream checks the range in parts, and keeps what another consumer needs.
             let state = turn.store.fast_state();
             if state.first_seq < first && first.previous() <= state.last_seq {
-                self.release(state.first_seq, first.previous());
+                self.outbox.release(self.retention, state.first_seq, first.previous());
             }
         }
 
         self.recount(turn);
-        self.ready = true;
+        self.readiness.wake();
         first
     }
 
-    /// Proposes a reset to `first`. A reset ends any run of deliveries, so a run that continues is
-    /// recorded again.
-    pub(super) fn propose_reset(&mut self, first: StreamSequence, run: Option<DeliveryRun>) {
-        self.propose(ConsumerOp::Reset(first, Bytes::new()));
-        if let Some(run) = run {
-            self.record_run(run, first);
-        }
-    }
-
-    /// The time that a reset to a given sequence looks up in the stream, if any.
+    /// Returns the start time that must be looked up in the stream to validate a reset to a given
+    /// sequence, if there is such a time.
     pub fn time_of_reset_check(&self) -> Option<Timestamp> {
         let config = self.config();
         let time = config.opt_start_time.map(|time| time.to_timestamp()).unwrap_or_default();
         (config.deliver_policy == DeliverPolicy::ByStartTime).then_some(time)
     }
 
-    fn check_reset(
-        &self,
-        turn: &mut Turn<'_>,
-        sequence: StreamSequence,
-    ) -> Result<(), &'static str> {
+    fn check_reset(&self, turn: &mut Turn<'_>, sequence: StreamSequence) -> Result<(), ResetError> {
         let config = self.config();
         match config.deliver_policy {
             DeliverPolicy::All => Ok(()),
             DeliverPolicy::ByStartSequence if sequence.get() < config.opt_start_seq => {
-                Err("below start seq")
+                Err(ResetError::BelowStartSequence)
             }
             DeliverPolicy::ByStartSequence => Ok(()),
             DeliverPolicy::ByStartTime => {
@@ -233,10 +243,10 @@ impl Consumer {
                 let first = turn
                     .store
                     .with(|store| store.sequence_from_time(time))
-                    .map_err(|_| "the stream cannot be read")?;
-                if sequence < first { Err("below start time") } else { Ok(()) }
+                    .map_err(|_| ResetError::UnreadableStream)?;
+                if sequence < first { Err(ResetError::BelowStartTime) } else { Ok(()) }
             }
-            _ => Err("not allowed"),
+            _ => Err(ResetError::NotAllowed),
         }
     }
 }

@@ -1,18 +1,20 @@
 //! The consumer of a mirror or source, after a change of its stream's retention or epoch.
 //!
-//! A limits stream gives such a reader a direct consumer, and any other stream gives it a durable
-//! consumer. Only the reader knows what it has stored, so after a change of retention it must
-//! request the other kind itself:
+//! The mirror or source is called the *reader* here. A reader has a direct consumer on a stream
+//! with limits retention, and a durable consumer on any other stream. Only the reader knows which
+//! messages it has stored, so after a change of retention the reader itself must request the other
+//! kind of consumer:
 //!
 //! * A direct consumer stops delivering, retains its messages, and makes its reader repeat the
 //!   request.
 //! * A durable consumer serves its reader until the reader repeats its request for any reason.
 //!
-//! Both expire once their reader has left.
+//! Both kinds of consumer expire once their reader has left.
 
-use super::{Consumer, Mode};
-use jetstream_api::config::{AckPolicy, RetentionPolicy};
-use jetstream_api::headers;
+use super::Consumer;
+use super::inactivity::InactivityTimer;
+use super::mode::Mode;
+use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use jetstream_store::epochs::EpochId;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -21,57 +23,36 @@ use std::time::Duration;
 /// the reader's longest wait between requests.
 pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
-/// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
-/// consumer forgets this, so the reader asks once more.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ToldEpoch {
-    newest: EpochId,
-    is_outdated: bool,
-}
-
 impl Consumer {
-    /// Records that the reader is told the stream's epochs, up to `newest`.
+    /// Records that the stream's epochs up to `newest` are being reported to the mirror or source.
     pub fn tell_epoch(&mut self, newest: EpochId) {
         if let Mode::Push(push) = &mut self.mode {
-            push.epoch = ToldEpoch { newest, is_outdated: false };
+            push.tell_epoch(newest);
         }
     }
 
     /// Compares the stream's `newest` epoch with the epoch that a mirror or source was told. While
-    /// they differ, the consumer marks everything that it sends, which makes a reader on one of our
-    /// servers repeat its request. A single notice could be lost, and a Go server would store an
-    /// extra header with the message. A delivery is therefore marked by a leading zero in its
-    /// delivery count, which all other readers ignore.
+    /// the epochs differ, the consumer marks every message that it sends, because a single notice
+    /// could be lost. The mark makes a reader on one of our servers repeat its request. A delivery
+    /// is marked by a leading zero in the delivery count of its reply subject, which all other
+    /// readers ignore. A header is not suitable, because a Go server would store the header with
+    /// the message.
     pub fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
-        let (config, is_asleep) = (self.config(), self.is_asleep());
+        let config = self.config();
         let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
         if serves_copy && let Mode::Push(push) = &mut self.mode {
-            if is_asleep {
-                // Another leader may tell the reader of other epochs.
-                push.epoch.newest = EpochId::UNKNOWN;
-            }
-            push.epoch.is_outdated = push.epoch.newest != newest();
+            push.compare_epoch(newest(), self.outbox.role());
         }
     }
 
-    /// Whether deliveries are marked; see [`Consumer::follow_epoch`].
-    pub(super) fn has_new_epoch(&self) -> bool {
-        matches!(&self.mode, Mode::Push(push) if push.epoch.is_outdated)
-    }
-
-    /// Marks the header of a heartbeat or of flow control; see [`Consumer::follow_epoch`].
-    pub(super) fn mark_new_epoch(&self, header: &mut Vec<u8>) {
-        if self.has_new_epoch() {
-            headers::append(header, headers::NEW_EPOCH, "true");
-        }
-    }
-
-    /// Whether this direct consumer only holds messages for the durable that will replace it.
+    /// Whether this is a direct consumer that delivers nothing, and only retains messages for the
+    /// durable consumer that will replace it.
     pub(super) fn awaits_durable(&self) -> bool {
         self.retention != RetentionPolicy::Limits && self.config().is_source_direct()
     }
 
-    /// The name of the durable for which this direct consumer holds messages, if it does.
+    /// Returns the name of the durable consumer for which this direct consumer retains messages, if
+    /// any.
     pub fn awaited_durable(&self) -> Option<&str> {
         let (durable, _) = self.name().rsplit_once('-')?;
         self.awaits_durable().then_some(durable)
@@ -83,19 +64,6 @@ impl Consumer {
             && (self.awaits_durable() || !self.is_active())
     }
 
-    /// Returns the inactive threshold that overrides the configured threshold, if any. Zero means
-    /// never.
-    pub(super) fn threshold_of_source(&self) -> Option<Duration> {
-        if !self.config().is_source_durable() {
-            self.awaits_durable().then_some(OUTDATED_THRESHOLD)
-        } else if self.retention == RetentionPolicy::Limits {
-            Some(OUTDATED_THRESHOLD)
-        } else {
-            // A Go server or version 0.1 may have given it the threshold of its stream.
-            Some(Duration::ZERO)
-        }
-    }
-
     /// Adapts the consumer of a mirror or source to its stream's new retention policy.
     pub fn review_kind(&mut self, retention: RetentionPolicy, now: Timestamp) {
         self.follow_retention(retention);
@@ -103,12 +71,34 @@ impl Consumer {
             return;
         }
 
-        self.ready = true;
-        self.set_inactive_threshold();
+        self.readiness.wake();
+        self.inactivity = InactivityTimer::for_consumer(
+            self.recorder.store_mut(),
+            self.retention,
+            &mut self.random,
+        );
         if !self.is_active() {
             self.restart_inactivity(now);
         } else if self.awaits_durable() {
             self.send_push_heartbeat(now);
         }
+    }
+}
+
+/// Returns the inactive threshold that overrides the configured threshold, if any. Zero means
+/// never.
+pub(super) fn threshold_of_source(
+    config: &ConsumerConfig,
+    retention: RetentionPolicy,
+) -> Option<Duration> {
+    if !config.is_source_durable() {
+        (retention != RetentionPolicy::Limits && config.is_source_direct())
+            .then_some(OUTDATED_THRESHOLD)
+    } else if retention == RetentionPolicy::Limits {
+        Some(OUTDATED_THRESHOLD)
+    } else {
+        // A Go server or version 0.1 may have given the consumer the threshold of its stream. The
+        // consumer must not expire.
+        Some(Duration::ZERO)
     }
 }

@@ -10,7 +10,7 @@ use super::message::{InboundMessage, PublishOutcome};
 use super::{BatchMember, StorePosition, batch_id};
 use jetstream_api::error::ErrorKind;
 use jetstream_api::headers;
-use jetstream_api::message::Traced;
+use jetstream_api::message::TraceOutcome;
 use jetstream_api::stream::publish_headers::PublishHeaders;
 use jetstream_util::time::Timestamp;
 pub(super) use trace::Trace;
@@ -45,7 +45,7 @@ impl Stream {
 
     /// The outcome of [`start_traced`](Stream::start_traced), once it is known. The outcome is
     /// empty if the stream has dropped the message.
-    pub fn take_traced(&mut self) -> Option<Traced> {
+    pub fn take_traced(&mut self) -> Option<TraceOutcome> {
         self.trace.take(!self.is_publishing())
     }
 
@@ -70,7 +70,7 @@ impl Stream {
         message: InboundMessage,
         only: bool,
         now: Timestamp,
-    ) -> Traced {
+    ) -> TraceOutcome {
         let header = message.header.clone();
         let reply = message.reply.clone();
         let subject = message.subject.clone();
@@ -83,7 +83,7 @@ impl Stream {
                     // Run the checks that normally happen while the message is stored.
                     if self.storage_limits().server_admits(&proposal, 0) {
                         let no_interest = self.lacks_interest(&proposal.subject);
-                        return Traced { subject, no_interest, ..Traced::default() };
+                        return TraceOutcome { subject, no_interest, ..TraceOutcome::default() };
                     }
                     self.refuse(&reply, ErrorKind::InsufficientResources.into())
                 } else {
@@ -97,7 +97,7 @@ impl Stream {
                     Refusal::Error(error) => self.checker().broken_rule(error, &header, subject),
                 };
                 self.responder().reply_with_refusal(&reply, refusal);
-                Traced { error, ..Traced::default() }
+                TraceOutcome { error, ..TraceOutcome::default() }
             }
         }
     }

@@ -4,7 +4,7 @@ use crate::check::error_text;
 use crate::message::PublishOutcome;
 use bytes::Bytes;
 use jetstream_api::error::ErrorKind;
-use jetstream_api::message::Traced;
+use jetstream_api::message::TraceOutcome;
 
 /// The traced message of a stream, from its arrival until the driver takes the outcome.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ enum Phase {
     },
     /// The message is published like any other message, on this subject.
     Publishing(Bytes),
-    Done(Traced),
+    Done(TraceOutcome),
 }
 
 impl Trace {
@@ -51,35 +51,35 @@ impl Trace {
         }
     }
 
-    pub(crate) fn finish(&mut self, traced: Traced) {
+    pub(crate) fn finish(&mut self, traced: TraceOutcome) {
         self.0 = Some(Box::new(Phase::Done(traced)));
     }
 
     /// Takes the outcome if it is known. `is_over` means that the stream has no step left for the
     /// message; a message that has no outcome by then was dropped, and gets an empty outcome.
-    pub(super) fn take(&mut self, is_over: bool) -> Option<Traced> {
+    pub(super) fn take(&mut self, is_over: bool) -> Option<TraceOutcome> {
         match *self.0.take_if(|phase| is_over || matches!(**phase, Phase::Done(_)))? {
             Phase::Done(traced) => Some(traced),
-            _ => Some(Traced::default()),
+            _ => Some(TraceOutcome::default()),
         }
     }
 }
 
 /// Converts the result of a publish on `subject` into the outcome for its trace.
-pub(super) fn outcome(subject: Bytes, published: PublishOutcome) -> Traced {
-    let told = |error: String| Traced { subject: subject.clone(), error, ..Traced::default() };
+pub(super) fn outcome(subject: Bytes, published: PublishOutcome) -> TraceOutcome {
+    let told = |error: String| TraceOutcome { subject: subject.clone(), error, ..TraceOutcome::default() };
     match published {
-        PublishOutcome::NoInterest(_) => Traced { subject, no_interest: true, ..Traced::default() },
+        PublishOutcome::NoInterest(_) => TraceOutcome { subject, no_interest: true, ..TraceOutcome::default() },
         PublishOutcome::Stored(_) | PublishOutcome::Staged | PublishOutcome::Handled => {
             told(String::new())
         }
         PublishOutcome::Duplicate(_) => {
-            Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
+            TraceOutcome { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
         }
         // This check fails before the stream has determined the message's subject, so the trace
         // shows none.
         PublishOutcome::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
-            Traced { error: error_text(&error), ..Traced::default() }
+            TraceOutcome { error: error_text(&error), ..TraceOutcome::default() }
         }
         PublishOutcome::Refused(error) => told(error_text(&error)),
         PublishOutcome::OutOfSequence => told("last sequence mismatch".to_owned()),
