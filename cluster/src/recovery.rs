@@ -1,5 +1,5 @@
-//! The first step of every startup, including that of a single server: recovering the store
-//! directory.
+//! Recovery of the store directory. This is the first step of every startup, on standalone servers
+//! as well as in a cluster.
 
 use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR, remove_disk_reserve};
 use cluster_raft::storage::StoredLogs;
@@ -14,7 +14,8 @@ use std::path::Path;
 /// # Errors
 /// The directory cannot be read or written. The journal is then kept for another attempt.
 pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
-    // Recovery may need the space. An account whose link is broken fails when it is opened.
+    // Recovery may need the reserved disk space. An account with a broken symbolic link is skipped
+    // here, and fails when the account is opened.
     for dir in logs.dirs().map_err(io::Error::other)?.into_iter().flatten() {
         remove_disk_reserve(&*logs.disk, &dir);
     }

@@ -2,10 +2,11 @@
 //!
 //! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server ignores
 //! this delivery because it is below the ack floor, whereas an unknown code would stop the Go
-//! server. [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
-//! [`ConsumerOp::Exhausted`] is the delivery that the Go server writes in this case, followed by a
-//! flag. Our other extensions are written as the end of a pull request that cannot exist, because
-//! its subject contains spaces.
+//! server. [`ConsumerOp::Run`] is written as the same kind of delivery for message 0, followed by
+//! its own fields. [`ConsumerOp::Exhausted`] is written as the delivery that the Go server writes
+//! for an exhausted message, followed by a flag. Our other extensions are written as the operation
+//! that ends a pull request, with a reply subject that contains spaces and therefore matches no
+//! real request.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -25,7 +26,8 @@ const RESET: u8 = 18;
 /// A flag that allows the stream's leader to defer the removal of the message. This extension
 /// follows the sequences of an acknowledgement, where the Go server stops reading.
 const DEFERRABLE: u8 = 1;
-/// A flag that follows the time of a delivery, where the Go server stops reading. Our extension.
+/// A flag that marks a delivery as [`ConsumerOp::Exhausted`]. This extension follows the time of
+/// the delivery, where the Go server stops reading.
 const EXHAUSTED: u8 = 1;
 
 /// The "reply subject" of [`ConsumerOp::StreamEnd`], before the sequence.

@@ -6,9 +6,9 @@
 //!     [ · uvarint max messages · uvarint max bytes · uvarint max per subject · u16 length, stored subject ]
 //! ```
 //!
-//! In a log, `place` is the number of messages that were proposed earlier; in a catch-up it is the
-//! message's sequence. The part in brackets is our extension, and a flag announces it; the Go
-//! server reads nothing after the flags. A long message is compressed as an S2 block.
+//! In a log, `place` is the number of messages that were proposed earlier; in a catch-up, `place`
+//! is the message's sequence. The part in brackets is our extension, and a flag announces it; the
+//! Go server reads nothing after the flags. A long message is compressed as an S2 block.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -35,10 +35,10 @@ const VERDICT_NO_INTEREST: u64 = 1 << 6;
 const HAS_RULES: u64 = 1 << 12;
 const ALLOWS_ROLLUP: u64 = 1 << 13;
 
-/// Appends a message with its operation.
+/// Appends the operation code and the encoded message to `out`.
 ///
 /// # Errors
-/// When a part is too long for its length to be written.
+/// A part of the message is too long for its length field.
 pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malformed> {
     let ReplicatedMessage {
         after,

@@ -37,7 +37,7 @@ pub enum StreamOp {
     Delete(Delete),
     /// An operation that the Go server does not have.
     Marker(Marker),
-    /// Committed entries before this one may be lost on all replicas.
+    /// Committed entries before this entry may have been lost on all replicas.
     LossNotice,
     /// Messages have passed `max_age` or their time to live. Encoded as a field in the deletion of
     /// sequence 0. The Go server ignores the field, and expires messages by its own clock.
@@ -73,7 +73,8 @@ pub enum Marker {
         id: u64,
         /// The first sequence of the part.
         from: u64,
-        /// Only messages from this time on count, in nanoseconds since the Unix epoch.
+        /// The digest covers only messages stored at or after this time, in nanoseconds since the
+        /// Unix epoch.
         since: i64,
     },
     /// Every replica compares its digest with the leader's.
@@ -128,7 +129,7 @@ impl Purge {
     /// The messages that a replica removes for this entry.
     pub(crate) fn for_store(&self) -> jetstream_store::PurgeRequest {
         let PurgeRequest { sequence, filter, keep } = self.request.clone().unwrap_or_default();
-        // Messages that came after the request stay.
+        // Messages that were stored after the purge was requested are kept.
         let below = if sequence == 0 && keep == 0 { self.last.saturating_add(1) } else { sequence };
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
@@ -170,7 +171,7 @@ struct Range {
     count: u64,
 }
 
-/// Begins the deletion of sequence 0, which carries an operation of our own.
+/// Starts the JSON of a deletion of sequence 0. Our own operations are added to it as fields.
 fn empty_deletion() -> Object {
     // The Go server uses `client` when it logs that there is no such message.
     let mut object = Object::new();
@@ -223,7 +224,8 @@ fn take_batch_position(operation: u8, mut body: Bytes) -> Option<(BatchPosition,
         .then(|| (batch_position, *inner, body.slice_ref(rest)))
 }
 
-/// The length of an entry's compressed message once it is unpacked; `None` if it has none.
+/// Returns the decompressed length of an entry's message, or `None` if the entry has no compressed
+/// message.
 pub(crate) fn unpacked_len(entry: &Bytes) -> Option<usize> {
     let packed = match *entry.first()? {
         MESSAGE_COMPRESSED => entry.slice(1..),
@@ -239,7 +241,7 @@ pub(crate) fn unpacked_len(entry: &Bytes) -> Option<usize> {
 /// Encodes entries into slices of one buffer.
 ///
 /// # Errors
-/// When a part of a message is too long.
+/// A part of a message is too long for its length field.
 pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, Malformed> {
     let mut buffer = Vec::new();
     let mut ends = Vec::with_capacity(ops.size_hint().0);
@@ -338,7 +340,7 @@ impl StreamOp {
     /// Encodes the operation as a log entry.
     ///
     /// # Errors
-    /// When a part of a message is too long.
+    /// A part of a message is too long for its length field.
     pub fn encode(&self) -> Result<Bytes, Malformed> {
         let mut out = Vec::new();
         self.encode_into(&mut out)?;

@@ -1,7 +1,8 @@
 //! Checks the files that are not validated when a stream or a log is opened.
 //!
 //! Invariant: each file is checked here, is checked when its asset is opened and audited, or is
-//! listed as unchecked. A new kind of file is thus listed until it gets a check.
+//! listed as unchecked. A new kind of file is therefore listed as unchecked until a check is
+//! written for it.
 
 use super::{Findings, Inspector, StreamPlace};
 use cluster_raft::storage::{LOGS_DIR, check_file};
@@ -26,8 +27,8 @@ enum Owner<'a> {
 }
 
 impl Inspector {
-    /// Checks the files of `streams` and `logs`, and with `is_whole` all other files too. Reports
-    /// corrupt files, and returns the files that cannot be checked.
+    /// Checks the files of `streams` and `logs`, and also all other files if `is_whole` is set.
+    /// Reports corrupt files, and returns the files that cannot be checked.
     pub fn audit_files(
         &self,
         streams: &[&StreamPlace],
@@ -38,7 +39,7 @@ impl Inspector {
         let root = &self.stored.store_dir;
         let mut owners = BTreeMap::new();
         for place in streams {
-            // Opening the stream has reported an error.
+            // Errors are ignored here, because they were reported when the stream was opened.
             let usual = || Some(self.files(place).ok()?.dir().to_owned());
             let dir = place.set_aside.clone().or_else(usual);
             owners.extend(dir.map(|dir| (dir, Owner::Stream(&place.name))));
@@ -109,7 +110,7 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
     };
 
     Ok(match (owner, &parts[..]) {
-        // The log of a group in memory has only these files on the disk.
+        // An in-memory group keeps only these files on disk.
         (Owner::Nobody, [.., LOGS_DIR, group, _] | [.., LOGS_DIR, group, "snapshots", _]) => {
             let own =
                 path.ancestors().find(|it| it.parent().is_some_and(|it| it.ends_with(LOGS_DIR)));
@@ -117,7 +118,7 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
         }
         (Owner::Nobody, _) => UNKNOWN,
 
-        // Opening and auditing the asset checks these.
+        // These files are checked when the asset is opened and audited.
         (
             Owner::Stream(_),
             ["meta.inf" | "meta.sum"] | ["obs", _, "meta.inf" | "meta.sum" | "meta.key"],
@@ -159,7 +160,7 @@ fn check_side_file(disk: &dyn Disk, path: &Path, name: &str) -> io::Result<Verdi
     };
     let file = disk.read(path)?;
     Ok(match kind.decode(&file) {
-        // Version 0.2 wrote the bare content.
+        // Version 0.2 wrote the content without a checksum.
         Ok(content) if content == file => Verdict::NO_CHECKSUM,
         decoded => Verdict::of(decoded.is_ok()),
     })

@@ -65,7 +65,7 @@ impl Layout {
     }
 
     fn add_account(&mut self, disk: &dyn Disk, account: &str, dir: &Path, findings: &mut Findings) {
-        // Opening the asset reports an error.
+        // Errors are ignored here, because they are reported when the asset is opened.
         let has_key = |dir: &Path| matches!(disk.try_exists(&dir.join("meta.key")), Ok(true));
         for (name, dir) in subdirectories(disk, &dir.join("streams"), findings) {
             self.is_encrypted |= has_key(&dir);

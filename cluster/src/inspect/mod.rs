@@ -41,10 +41,11 @@ pub const JOURNAL: &str = "journal";
 /// The reason why a stream, consumer or log cannot be read. Used only for display.
 pub type Failure = Box<dyn std::error::Error>;
 
-/// Which entries of the RAFT logs count.
+/// Selects which entries of the RAFT logs are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entries {
-    /// All entries. The last ones may have been acknowledged, though no file says so.
+    /// All entries. The last entries may have been acknowledged to a client, even though no file
+    /// records them as committed.
     All,
     /// Only the entries that are known to be committed.
     Committed,
@@ -52,7 +53,7 @@ pub enum Entries {
 
 /// A store directory as a server would find it at startup.
 ///
-/// Invariant: nothing is written to the disk that it was opened on.
+/// Invariant: the inspector never writes to the inspected disk.
 pub struct Inspector {
     disk: Arc<OverlayDisk>,
     stored: StoredLogs,
@@ -87,7 +88,7 @@ impl Inspector {
             findings.ok(META_LOG, replayed);
         }
 
-        // A new replica may be in its log only.
+        // A new replica may have a log but no stream directory yet.
         for assigned in inspector.assignments.all().map(|stream| &stream.assignment) {
             if inspector.has_log(&assigned.group.name) {
                 let (account, name) = (assigned.account().to_owned(), assigned.name().to_owned());
@@ -142,7 +143,7 @@ impl Inspector {
         self.layout.logs.keys().map(String::as_str)
     }
 
-    /// The streams and consumers of the whole cluster; none on a single server.
+    /// The streams and consumers of the whole cluster; empty for a standalone server.
     pub fn assignments(&self) -> &Assignments {
         &self.assignments
     }
@@ -159,7 +160,7 @@ impl Inspector {
         StreamFiles::new(&self.disk, settings, secrets, (&place.account, &place.name), set_aside)
     }
 
-    /// Opens the log of a group, and reports its damage as that of `asset`.
+    /// Opens the log of a group. Corruption in the log is reported under the name `asset`.
     ///
     /// # Errors
     /// There is no such log, or it cannot be read or decrypted.
@@ -184,7 +185,8 @@ impl Inspector {
         Ok(log)
     }
 
-    /// Verifies the checksums in the blocks of a log, also of the entries before its snapshot.
+    /// Verifies the checksums in the blocks of a log, including the entries that precede the log's
+    /// snapshot.
     ///
     /// # Errors
     /// There is no such log, or it cannot be read.
@@ -263,7 +265,8 @@ impl Inspector {
     }
 
     /// Reports an operation that is not known to be committed, and returns whether to apply it. A
-    /// removal is not applied while the asset's log exists, because the log would then be ignored.
+    /// removal is not applied while the asset's log exists, because the inspection would then
+    /// ignore that log.
     fn admits(&self, op: &Op, findings: &mut Findings) -> bool {
         let (asset, group) = match op {
             Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {

@@ -18,7 +18,7 @@ const MAX_ATTEMPTS: usize = 16;
 /// What a replay has found.
 #[derive(Default)]
 pub(super) struct Replayed {
-    /// The runs of sequences that neither the store nor the log has.
+    /// The ranges of sequences that neither the store nor the log has.
     pub missing: Vec<(u64, u64)>,
     /// The first and the last sequence that the log has a message for.
     pub logged: Option<(u64, u64)>,
@@ -28,7 +28,7 @@ pub(super) struct Replayed {
     pub uncommitted_removals: u64,
 }
 
-/// A replay under way.
+/// A replay in progress.
 ///
 /// Invariant: between two entries, the stream has no work left.
 pub(super) struct Replay<'a> {
@@ -40,8 +40,8 @@ pub(super) struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Applies all of `log`. That may truncate the store, so after an error, or if the log ends
-    /// before the store did, the caller must open the store again.
+    /// Applies all of `log`. The replay may truncate the store. The caller must therefore reopen
+    /// the store after an error, or if the log ends before the store's original last sequence.
     pub(super) fn run(
         stream: &mut Stream,
         mut log: LogReader,
@@ -80,8 +80,8 @@ impl Replay<'_> {
         self.settle()
     }
 
-    /// Continues after `last`. A running replica would fetch the missing messages from its leader
-    /// instead.
+    /// Skips the missing sequences up to `last`. A running replica would fetch the missing messages
+    /// from its leader instead.
     fn skip_missing(&mut self, last: StreamSequence) -> Result<(), Failure> {
         let first = self.stream.last_sequence().next();
         if first > last {

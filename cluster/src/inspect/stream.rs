@@ -24,7 +24,8 @@ pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
 /// A recovered stream. Reading may find more damage, so [`InspectedStream::close`] reports losses.
 ///
-/// Invariant: the stream ends no earlier than its files do, whatever its log contains.
+/// Invariant: the stream's last sequence is never lower than the last sequence in its files,
+/// whatever its log contains.
 pub struct InspectedStream<'a> {
     inspector: &'a Inspector,
     place: &'a StreamPlace,
@@ -42,8 +43,8 @@ pub struct InspectedStream<'a> {
 }
 
 impl<'a> InspectedStream<'a> {
-    /// Recovers a stream, and with `verify` checks all its blocks. `None` for the leftovers of an
-    /// interrupted creation.
+    /// Recovers a stream, and checks all its blocks if `verify` is given. Returns `None` if the
+    /// directory is left over from an interrupted creation.
     ///
     /// # Errors
     /// The stream's files cannot be read or decrypted.
@@ -59,7 +60,7 @@ impl<'a> InspectedStream<'a> {
         let Some(stored) = stored_meta(inspector, place, &files, assigned, findings)? else {
             return Ok(None);
         };
-        // The assignment may be that of a later stream with the same name.
+        // The assignment may belong to a later stream with the same name.
         let created = stored.created.to_timestamp();
         let assigned = assigned.filter(|it| it.assignment.created.to_timestamp() == created);
         if assigned.is_none() && inspector.has_log(META_LOG) {
@@ -93,8 +94,8 @@ impl<'a> InspectedStream<'a> {
         self.place
     }
 
-    /// Returns the stream's configuration. The configuration of its store differs: it has no
-    /// time-based limits.
+    /// Returns the stream's configuration. The store is opened with a different configuration,
+    /// which has no time-based limits.
     pub fn config(&self) -> &StreamConfig {
         self.assigned.map_or(&self.stored.config, |it| &it.assignment.stream.config)
     }
@@ -104,7 +105,8 @@ impl<'a> InspectedStream<'a> {
         self.stream.created()
     }
 
-    /// The messages. Changes last only as long as this value.
+    /// Returns the stream's store. Changes to the store are discarded when the `InspectedStream` is
+    /// dropped.
     pub fn store(&mut self) -> &mut dyn Store {
         self.stream.store().free().expect("an inspection has no jobs")
     }
@@ -118,7 +120,8 @@ impl<'a> InspectedStream<'a> {
         self.store().freeze(&place)
     }
 
-    /// The name of the log that this server has of the stream, or of one of its consumers.
+    /// Returns the name of this server's log for the stream or, if `consumer` is given, for that
+    /// consumer.
     pub fn log(&self, consumer: Option<&str>) -> Option<&'a str> {
         let group = match consumer {
             Some(name) => &self.assigned?.consumers.get(name)?.group,
@@ -205,7 +208,8 @@ impl<'a> InspectedStream<'a> {
             }
         }
 
-        // The store checks each block right after the audit, while it is in the page cache.
+        // The store checks each block right after the audit, while the block is still in the page
+        // cache.
         let (total, _) = store.utilization()?;
         let mut audit = self.files.audit()?;
         let mut scrub = Scrub::default();
@@ -230,7 +234,7 @@ impl<'a> InspectedStream<'a> {
         Ok(())
     }
 
-    /// Adds the messages that are only in the log, or in the stage of an atomic batch.
+    /// Adds the messages that are only in the log, or staged for an atomic batch.
     fn complete(&mut self, is_verified: bool, findings: &mut Findings) -> Result<(), Failure> {
         let now = self.inspector.now;
         let Some(group) = self.log(None) else {

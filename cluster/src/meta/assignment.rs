@@ -140,8 +140,8 @@ impl<T: Config> Proposed<T> {
         Proposed { json: json_of(&config).into(), config, unsupported: None }
     }
 
-    /// Never fails: a configuration that cannot be read takes its asset offline, not the meta
-    /// group.
+    /// Decodes a configuration. This never fails, so an unreadable configuration takes only its own
+    /// asset offline and does not stop the meta group.
     pub(super) fn decode(json: &[u8]) -> Proposed<T> {
         // A Go leader that cannot encode a configuration proposes the assignment without it.
         if json == NULL {
@@ -176,7 +176,7 @@ impl<T: Config> Proposed<T> {
     fn readable_fields(json: &[u8]) -> T {
         let read = |json: &[u8]| decode::<T>(json, T::SHAPE, false);
         let fields = Fields::of(json).into_iter().flat_map(Fields::into_objects);
-        // The decoder merges objects that follow each other.
+        // The decoder merges consecutive JSON objects into one value.
         let valid: Vec<u8> = fields.filter(|field| read(field).is_ok()).flatten().collect();
         read(&valid).unwrap_or_default()
     }
@@ -268,7 +268,7 @@ impl StreamAssignment {
         }
     }
 
-    /// The same stream with another group, and no request to answer.
+    /// Returns a copy of the assignment with another group and without a reply subject.
     pub fn with_group(&self, group: Group) -> StreamAssignment {
         StreamAssignment { group, reply: String::new(), restore_state: None, ..self.clone() }
     }
@@ -281,8 +281,8 @@ impl StreamAssignment {
         self.created = now.max(earliest).to_date_time();
     }
 
-    /// Returns whether this is the stream of `earlier` after [`StreamAssignment::start_over`]. A
-    /// stream that was deleted and recreated has a different catch-up subject.
+    /// Returns whether this assignment is the result of applying [`StreamAssignment::start_over`]
+    /// to `earlier`. A stream that was deleted and recreated has a different catch-up subject.
     pub(crate) fn has_started_over_since(&self, earlier: &StreamAssignment) -> bool {
         self.created.to_timestamp() > earlier.created.to_timestamp()
             && self.sync == earlier.sync
@@ -416,8 +416,9 @@ impl ConsumerAssignment {
         self.write(Detail::Proposal)
     }
 
-    /// The state that the consumer begins with. Go servers send one when they restore a backup, and
-    /// when version 2.14 hands a consumer to other peers because its stream scales down.
+    /// The state that the consumer begins with. Go servers send an initial state when they restore
+    /// a backup, and when version 2.14 moves a consumer to other peers because its stream scales
+    /// down.
     ///
     /// # Errors
     /// The state is malformed.
@@ -425,7 +426,7 @@ impl ConsumerAssignment {
         let Some(json) = &self.state else { return Ok(None) };
         let mut state = read_consumer_state(json).map_err(|error| Malformed(error.to_string()))?;
         // Version 2.14 leaves out the pending messages, which would never be delivered again.
-        // Replicas must start with the same state as their Go peers.
+        // However, replicas must start with the same state as their Go peers.
         let lacks_pending = state.pending.is_empty()
             && state.redelivered.is_empty()
             && state.delivered.consumer > state.ack_floor.consumer;

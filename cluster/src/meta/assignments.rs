@@ -1,4 +1,4 @@
-//! The replicated state of the meta group: every stream and consumer there is.
+//! The replicated state of the meta group: the assignments of all streams and consumers.
 //!
 //! Each change is returned as a [`Change`], which the layer above applies to this server's assets.
 //! During log replay at startup no changes are returned, since most are obsolete; [`recovered`]
@@ -97,7 +97,7 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// No assignments, at the start of log replay.
+    /// Returns an empty set of assignments that is ready for log replay.
     pub fn recovering() -> Assignments {
         Assignments { accounts: BTreeMap::new(), recovering: Some(BTreeMap::new()) }
     }
@@ -108,8 +108,8 @@ impl Assignments {
     }
 
     /// Ends the recovery and returns the existing assignments as changes. Removals come first, in
-    /// case this server still has those streams. Requests are still answered only for assets that
-    /// were created after this server started.
+    /// case this server still has those streams. Only assets that were created after this server
+    /// started keep their reply subject.
     pub fn recovered(&mut self, is_before_start: impl Fn(Timestamp) -> bool) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
         let mut changes: Vec<Change> =
@@ -146,7 +146,7 @@ impl Assignments {
         self.stream(account, stream)?.consumers.get(name)
     }
 
-    /// Whether a stream scales down, and its leader has not chosen yet which peers stay.
+    /// Whether a stream is scaling down and its leader has not yet chosen the peers to keep.
     pub fn is_choosing_peers(&self, account: &str, stream: &str) -> bool {
         let desired =
             self.stream(account, stream).and_then(|it| it.assignment.group.desired.as_ref());
@@ -332,7 +332,7 @@ impl Assignments {
             wanted.insert(key, (stream, consumers));
         }
 
-        // A stream that was deleted and created again only shares the name.
+        // A stream that was deleted and recreated is a different stream with the same name.
         let mut changes = Vec::new();
         let present: Vec<Arc<StreamAssignment>> =
             self.all().map(|stream| stream.assignment.clone()).collect();
@@ -404,8 +404,8 @@ fn settle_stream(stream: &mut StreamAssignment) {
     stream.group.scale_up &= stream.group.desired.is_some();
 }
 
-/// Clears the fields of a consumer that only matter at creation. The initial state stays: only a
-/// server that has no state of the consumer uses it.
+/// Clears the fields of a consumer that only matter at creation. The initial state is kept, because
+/// a server uses it only if the server has no state for the consumer.
 fn settle_consumer(consumer: &mut ConsumerAssignment) {
     consumer.reply.clear();
     consumer.group.preferred = None;

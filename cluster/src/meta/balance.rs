@@ -54,8 +54,8 @@ impl Demand {
     }
 }
 
-/// The peers of a stream after `to` has replaced `from` among `peers`. `None` if the rules of
-/// placement forbid that, or `to` cannot meet the `demand`.
+/// Returns `peers` with `from` replaced by `to`. Returns `None` if the placement rules forbid the
+/// replacement, or if `to` lacks the resources in `demand`.
 pub(crate) fn replace(
     choice: &Choice<'_>,
     stream: &Stream,
@@ -93,7 +93,7 @@ pub(crate) fn replace(
     choice.accepts(to, &wanted).then(|| [&kept[..], &[to]].concat())
 }
 
-/// Plans at most `limit` moves. Changes of peers that are under way count as complete.
+/// Plans at most `limit` moves. Peer changes in progress are treated as already complete.
 pub(crate) fn plan<'a>(
     choice: &Choice<'_>,
     assignments: &'a Assignments,
@@ -108,7 +108,8 @@ pub(crate) fn plan<'a>(
         if moves.len() == before {
             return moves;
         }
-        // After a move, a stream may suit a pair of servers for which it was skipped earlier.
+        // After a move, a stream that was skipped for a source and destination may have become
+        // eligible for that pair.
         layout.passed.clear();
     }
 }
@@ -125,8 +126,8 @@ struct Layout<'a> {
 #[derive(Default)]
 struct Server {
     replicas: usize,
-    /// The demand of the incoming replicas. Outgoing replicas free nothing, because they may be the
-    /// last to move.
+    /// The demand of the incoming replicas. Outgoing replicas are not subtracted, because they may
+    /// be the last to move.
     incoming: Demand,
 }
 

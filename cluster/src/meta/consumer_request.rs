@@ -54,7 +54,8 @@ impl ConsumerRequest {
         })
     }
 
-    /// The assignment that is asked for, with the group that `place` chooses for its configuration.
+    /// Returns the requested assignment, with the group that `place` chooses for the consumer's
+    /// configuration.
     ///
     /// # Errors
     /// The request has no configuration, or `place` fails.

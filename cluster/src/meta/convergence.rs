@@ -141,7 +141,8 @@ pub fn reconcile(
     // is complete. This server keeps no such list, so it must not pass on an outdated list.
     let had_members = desired.unknown.remove("members");
     if desired.term < request.term || had_members {
-        // Record the new term first. Only requests made after the leader has seen it count.
+        // Record the new term first. A request is accepted only after the leader has seen its term
+        // in the assignment.
         desired.id = new_id();
         desired.term = request.term;
         return Some(next);
@@ -180,8 +181,8 @@ pub fn reconcile(
     Some(next)
 }
 
-/// Creates the desired state for a group that has none. More peers than replicas is how version
-/// 2.14 expresses a move.
+/// Creates the desired state for a group that has none. Version 2.14 expresses a move by listing
+/// more peers than replicas.
 fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
     let mut next = group.clone();
     let is_move = group.peers.len() > replicas;
@@ -227,7 +228,7 @@ pub struct View<'a> {
     pub term: u64,
     /// The assignment.
     pub group: &'a Group,
-    /// Replicas of the configuration.
+    /// The configured number of replicas.
     pub replicas: usize,
     /// The members of the group, with the leader, in the order in which they were added.
     pub members: &'a [Member],
@@ -239,7 +240,8 @@ pub struct View<'a> {
     pub is_adding: bool,
     /// The log has a snapshot.
     pub has_snapshot: bool,
-    /// The leader has read all of its stream from the disk during this change, and lacks nothing.
+    /// The leader has read its whole stream from disk during this change, and no message is
+    /// missing.
     pub is_verified: bool,
     /// Whether a server is known to be unable to read a block of the stream.
     pub cannot_read: &'a dyn Fn(PeerId) -> bool,
@@ -278,7 +280,7 @@ pub enum MigrationAction {
     StepDown(Option<PeerId>),
     /// Ask the meta leader.
     Ask(Reconcile),
-    /// Propose these peers as the assignment, as version 2.14 ends a move.
+    /// Propose these peers as the final assignment, which is how version 2.14 ends a move.
     Finish(Vec<PeerId>),
 }
 
@@ -384,8 +386,8 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     }
 
     if desired.scale_down {
-        // A leader that finds corruption transfers leadership, so a leader with an intact copy
-        // chooses the peer that stays.
+        // A leader that finds corruption transfers leadership, so the peer to keep is always chosen
+        // by a leader with an intact copy.
         if view.replicas == 1 && desired.peers.contains(&view.own) && view.needs_verification() {
             return MigrationAction::Verify;
         }
@@ -477,16 +479,16 @@ pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
         );
     }
 
-    // The peers that leave delete their logs with the final assignment, so the quorum must not need
-    // them then.
+    // The departing peers delete their logs when they apply the final assignment, so they must be
+    // removed from the group first.
     let leaving: Vec<PeerId> = members.into_iter().filter(|peer| !target.contains(peer)).collect();
     drop_one(view, &leaving, target).unwrap_or_else(|| MigrationAction::Finish(target.to_vec()))
 }
 
-/// Returns the member that was added last, if it is silent and the other members form a quorum only
-/// without it. The leader must remove this member before stepping down for lack of a quorum,
-/// because no leader could be elected afterwards. A peer that is still wanted stays assigned, and
-/// [`add_one`] adds it when it responds again.
+/// Returns the member that was added last, if that member is unresponsive and the group can regain
+/// its quorum only by removing it. The leader must remove this member before stepping down for lack
+/// of a quorum, because no leader could be elected afterwards. A peer that is still wanted stays
+/// assigned, and [`add_one`] adds it when it responds again.
 fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
     let newcomer = view.members.last()?.peer;
     let heard = view.members.iter().filter(|member| view.is_heard(member.peer)).count();
@@ -497,8 +499,8 @@ fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
         return view.is_adding.then_some(newcomer);
     }
 
-    // A committed membership never shrinks below the configured replicas. A scale-down first
-    // chooses who stays, and a peer that is not wanted would lose its copy.
+    // A committed membership never shrinks below the configured replicas. A scale-down must first
+    // choose the peers to keep, and a removed peer that is not a desired peer would lose its copy.
     let is_spare = view.members.len() > view.replicas
         && !desired.scale_down
         && (desired.peers.contains(&newcomer) || view.majority_is_current(&desired.peers));
@@ -515,7 +517,7 @@ fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<Migra
     gone.contains(&view.own).then(|| MigrationAction::StepDown(view.successor(wanted)))
 }
 
-/// Adds one of the servers that are assigned and wanted, but are not members yet.
+/// Adds one of the servers that are both assigned and desired, but are not members yet.
 fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
     let missing = view.group.peers.iter().copied();
     let missing =
@@ -534,7 +536,7 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
     Some(MigrationAction::Wait("quorum", "waiting for quorum to add peer".to_owned()))
 }
 
-/// Removes an unwanted member once the others can do without it.
+/// Removes an unwanted member once the remaining members no longer need it.
 fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> MigrationAction {
     if matches!(view.kind, Kind::Stream(_)) {
         if unwanted.iter().any(|peer| view.has_consumer_on(*peer)) {
@@ -545,16 +547,16 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Migr
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
 
-        // A paced move ends only when the copy is complete; otherwise the next move would run
-        // concurrently with it. The new peer may lag in the log, because the slowest member of a
-        // busy stream always does.
+        // A move of a balancing or an evacuation ends only when the copy is complete; otherwise the
+        // next move would run concurrently with it. The new peer may lag in the log, because the
+        // slowest member of a busy stream always does.
         let newcomer = desired.paced_move.and_then(|paced| paced.to);
         if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.has_messages(it)) {
             let text = "waiting for desired peers to catch up".to_owned();
             return MigrationAction::Wait("catchup", text);
         }
 
-        // When a single replica moves, copying it has already read it in full.
+        // When a single replica moves, the copy to the new peer has already read the whole stream.
         let is_copied = view.replicas == 1 && (desired.is_move || newcomer.is_some());
         if let [only] = stays[..] {
             if only == view.own && !is_copied && view.needs_verification() {
@@ -578,7 +580,7 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Migr
             };
         }
     } else if !desired.peers.iter().any(|peer| view.has_messages(*peer)) {
-        // The consumer could deliver nothing until the stream is copied.
+        // The consumer could not deliver any message until the stream has been copied.
         return MigrationAction::Wait(
             "catchup",
             "waiting for a desired peer to have the stream".to_owned(),
@@ -831,7 +833,7 @@ mod tests {
         let MigrationAction::Ask(request) = &step else { panic!("{step:?}") };
         assert_eq!(request.scale_down_peers, Some(vec![B, C]));
 
-        // Evacuations that find no other server.
+        // These cases are evacuations that found no replacement server.
         assert_eq!(unverified_step(3, desired(&[A], false), &[]), MigrationAction::Verify);
         let to_b = |unreadable: &[PeerId]| unverified_step(3, desired(&[B], false), unreadable);
         assert_eq!(to_b(&[]), MigrationAction::StepDown(Some(B)));

@@ -22,11 +22,12 @@ pub struct Group {
     pub preferred: Option<PeerId>,
     /// Peers were added to a group with data. They wait for the data before they campaign.
     pub scale_up: bool,
-    /// Servers not to choose again while the group has too few peers.
+    /// Servers that must not be chosen again while the group has too few peers.
     pub excluded: Vec<PeerId>,
     /// The target of a change in progress, if any.
     pub desired: Option<Box<Desired>>,
-    /// Our extension: the moves of a stream that wait for their turn, in order.
+    /// Our extension: the moves of a stream that have not started yet, in the order in which they
+    /// will run.
     pub queued_moves: Vec<PacedMove>,
     pub(crate) unknown: Unknown,
 }
@@ -44,7 +45,7 @@ pub struct PacedMove {
     pub is_evacuation: bool,
     /// The bytes that the stream held when a balancing was planned.
     pub bytes: u64,
-    /// How many moves the same request has queued.
+    /// The total number of moves queued by the request that queued this move.
     pub total: usize,
 }
 
@@ -53,7 +54,7 @@ pub struct PacedMove {
 pub struct Desired {
     /// Regenerated at every step, to detect stale requests.
     pub id: String,
-    /// The term of the group leader that drives the change; 0 until one does.
+    /// The term of the group leader that drives the change; 0 until a leader has reported its term.
     pub term: u64,
     /// The target servers or, while `scale_down` is set, the servers to choose from.
     pub peers: Vec<PeerId>,
@@ -80,7 +81,7 @@ pub struct Desired {
 /// The state to which an asset reverts when its change is cancelled.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Origin {
-    /// The servers that it had.
+    /// The servers that the asset had.
     pub peers: Vec<PeerId>,
     /// The cluster that the asset was in.
     pub cluster: String,
@@ -164,7 +165,7 @@ impl Group {
         object.rest(&self.unknown).end()
     }
 
-    /// The move of a balancing or an evacuation that is under way.
+    /// Returns the balancing or evacuation move that is in progress, if any.
     pub fn paced_move(&self) -> Option<&PacedMove> {
         self.desired.as_ref()?.paced_move.as_ref()
     }
@@ -179,7 +180,7 @@ impl Group {
         self.peers.iter().any(|peer| other.has(*peer))
     }
 
-    /// Whether a server runs the asset or is to run it.
+    /// Whether a server runs the asset now, or will run it after the current change.
     pub fn involves(&self, peer: PeerId) -> bool {
         self.has(peer) || self.desired.as_ref().is_some_and(|desired| desired.peers.contains(&peer))
     }
@@ -199,8 +200,8 @@ impl Group {
         }
     }
 
-    /// Returns this group with the roles for its first election on the server `own`, if the group
-    /// adds peers to the data of `before` without a desired state. New peers wait for that data,
+    /// Returns this group with the roles that the server `own` uses in the first election, if the
+    /// group adds peers to `before` without a desired state. New peers wait for the existing data,
     /// and a formerly single replica leads. A meta leader of version 2.14 does not set these roles
     /// for moves or for consumers, so an empty peer could otherwise be elected.
     pub fn with_roles_of_scale_up(&self, before: &Group, own: PeerId) -> Option<Group> {
@@ -219,7 +220,8 @@ impl Group {
         self.desired.as_ref().map_or(self.preferred, |desired| desired.preferred)
     }
 
-    /// The peer whose data new peers wait for. New peers are listed last.
+    /// Returns the peer from which new peers get their data. The fallback is the first peer,
+    /// because new peers are listed last.
     pub fn source(&self) -> Option<PeerId> {
         self.first_leader().or(self.peers.first().copied())
     }

@@ -2,7 +2,8 @@
 //! reachability and its health. The meta shard writes the table, and the stream shards have copies.
 //!
 //! Invariant: an entry describes one process. When another process takes the server's name, the
-//! entry is replaced as a whole, so nothing that was known of a Go server is applied to ours.
+//! entry is replaced as a whole, so information about a Go server is never applied to one of our
+//! servers that replaces it.
 
 use super::Malformed;
 use super::group::Group;
@@ -20,10 +21,10 @@ use std::time::Duration;
 const SILENT: Duration = Duration::from_secs(150);
 /// How long a server's report that it is in another meta group stays valid.
 const FOREIGN_FOR: Duration = Duration::from_secs(2);
-/// The precision with which statistics show their server's clock, given that they take time to
-/// arrive.
+/// The precision with which a server's clock can be estimated from its statistics, which take time
+/// to arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
-/// The maximum time that statistics may be in transit. Their server's clock appears to be behind by
+/// The maximum time that statistics may be in transit. The sender's clock appears to be behind by
 /// the transit time.
 pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
@@ -75,7 +76,7 @@ pub enum Implementation {
     /// No statistics have arrived since this server started.
     #[default]
     Unknown,
-    /// The server names no protocol: it is a Go server, or has no clustered JetStream.
+    /// The server reports no protocol version: it is a Go server, or has no clustered JetStream.
     Go,
     /// Our server, with its [`PROTOCOL`]. Releases 0.1 and 0.2 count as version 0.
     Ours(u32),
@@ -126,8 +127,8 @@ pub struct Node {
     pub domain: String,
     /// When its process started.
     pub started: Timestamp,
-    /// The time on the server's clock when the local server started, according to its last
-    /// statistics.
+    /// The time that this server's clock showed when the local server started, estimated from this
+    /// server's last statistics.
     pub clock_origin: Option<Timestamp>,
     /// The last statistics appeared to be delayed, so `clock_origin` comes from the previous
     /// statistics.
@@ -205,8 +206,8 @@ impl Node {
         matches!(self.implementation, Implementation::Ours(version) if version < OLDEST_PROTOCOL)
     }
 
-    /// Keeps the `known` clock if these statistics may merely be delayed. The next statistics
-    /// distinguish a delay from a clock that was set back.
+    /// Keeps the clock estimate of `known` if these statistics may merely be delayed. The next
+    /// statistics distinguish a delay from a clock that was set back.
     fn discount_delay(&mut self, known: &Node) {
         let Some((before, after)) = known.clock_origin.zip(self.clock_origin) else { return };
         let delay = before.saturating_since(after);
@@ -404,8 +405,8 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.status.is_full)
     }
 
-    /// Returns whether a group has a member with a full disk, and the other online members are not
-    /// a majority.
+    /// Returns whether a group needs a member with a full disk for its quorum, because the other
+    /// online members are not a majority.
     pub(crate) fn needs_full_server(&self, members: &[PeerId]) -> bool {
         let others = members.iter().filter(|peer| !self.is_full(**peer) && self.is_online(**peer));
         members.iter().any(|peer| self.is_full(*peer)) && others.count() <= members.len() / 2
@@ -432,9 +433,9 @@ impl Nodes {
 
     /// Derives from all statuses which servers are impaired by their routes.
     ///
-    /// If one end of a stalling route has fewer stalling routes than the other end, it is not
-    /// impaired. Otherwise one server with a bad network would impair all servers, and no
-    /// leadership could move.
+    /// If one end of a stalling route has fewer stalling routes than the other end, the end with
+    /// fewer stalling routes is not impaired. Otherwise one server with a bad network would impair
+    /// all servers, and no leadership could move.
     fn assess_routes(&mut self) {
         let mut cut_off: BTreeSet<PeerId> = BTreeSet::new();
         let mut stalling: BTreeMap<PeerId, BTreeSet<PeerId>> = BTreeMap::new();
@@ -475,7 +476,8 @@ impl Nodes {
     /// Whether a server is online, but without JetStream or in another meta group.
     pub(crate) fn runs_without_voting(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| {
-            // A server that has disabled JetStream keeps the flag, but reports no capacity.
+            // A server that has disabled JetStream still sets the JetStream flag, but reports no
+            // capacity.
             let is_disabled = node.reports > 0 && node.room.is_none();
             node.online && (is_disabled || node.foreign_at.is_some())
         })
@@ -527,8 +529,8 @@ impl Nodes {
     }
 
     /// Records a server's statistics. Returns `false` and ignores them if they come from a second
-    /// server with the same name that has no JetStream or is in another cluster.
-    /// [`Nodes::set_link`] must follow, unless this process was already known as reachable.
+    /// server with the same name that has no JetStream or is in another cluster. The caller must
+    /// then call [`Nodes::set_link`], unless this process was already known as reachable.
     pub fn update(&mut self, mut node: Node) -> bool {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {

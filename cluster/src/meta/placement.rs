@@ -21,9 +21,10 @@ pub struct Wanted<'a> {
     pub storage: StorageType,
     /// The maximum size of the stream in bytes; 0 for no limit.
     pub max_bytes: u64,
-    /// Tags that the servers must have, or with a `!` in front must not have.
+    /// Tags that the servers must have. A tag with the prefix `!` names a tag that the servers must
+    /// not have.
     pub tags: &'a [String],
-    /// The stream's current servers, which it keeps.
+    /// The stream's current servers, which remain its peers.
     pub present: &'a [PeerId],
     /// Servers that must not be chosen.
     pub ignored: &'a [PeerId],
@@ -211,7 +212,7 @@ impl Choice<'_> {
         found.sort_by_key(|found @ (peer, node)| {
             (!node.online, (max - room(found)) / (max / 32).max(1), self.load(*peer).streams)
         });
-        // The sorts are stable, so each takes precedence over those before it.
+        // The sorts are stable, so each sort takes precedence over the previous sorts.
         if wanted.replicas > 1 {
             found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
@@ -252,7 +253,7 @@ impl Choice<'_> {
         self.loads.get(&peer).copied().unwrap_or_default()
     }
 
-    /// Bytes that another stream could take on a server.
+    /// Returns the number of bytes that are available for another stream on a server.
     fn available(&self, peer: PeerId, node: &Node, storage: StorageType) -> u64 {
         let reserved = match storage {
             StorageType::File => self.load(peer).reserved_storage,
@@ -266,8 +267,8 @@ impl Choice<'_> {
         self.rules.max_ha_assets > 0 && self.load(peer).groups >= self.rules.max_ha_assets
     }
 
-    /// The prefix of tags that the stream's peers must not share. `None` if the placement itself
-    /// requires such a tag.
+    /// The prefix of tags that the stream's peers must not share. Returns `None` if the stream's
+    /// placement explicitly requires a tag with that prefix.
     fn unique_prefix(&self, wanted: &Wanted<'_>) -> Option<&str> {
         let prefix = self.rules.unique_tag.as_str();
         let requested = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));

@@ -1,5 +1,5 @@
-//! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes
-//! when a stream is scaled, moved or loses a peer.
+//! The meta leader's decisions about peers: where a new asset is placed, and how an assignment
+//! changes when a stream is scaled, is moved or loses a peer.
 //!
 //! Peers are never changed in a single step. The planner records the target as the group's *desired
 //! state*, and [`convergence`](super::convergence) reaches it step by step.
@@ -72,8 +72,8 @@ impl StreamAssignment {
         self.group.target(self.replicas())
     }
 
-    /// Returns whether the stream is moving, either through a desired state or in the way of
-    /// version 2.14.
+    /// Returns whether the stream is moving, either through a desired state or, as in version 2.14,
+    /// by listing more peers than replicas.
     pub fn is_moving(&self) -> bool {
         match &self.group.desired {
             Some(desired) => desired.is_move,
@@ -86,7 +86,7 @@ impl StreamAssignment {
         self.group.desired.is_some() || self.is_moving()
     }
 
-    /// Whether the change under way is known to give a server a new replica.
+    /// Whether the change in progress is known to add a replica on the server `peer`.
     pub(crate) fn is_joining(&self, peer: PeerId) -> bool {
         self.group.desired.as_ref().is_some_and(|desired| {
             let before = desired.origin.as_ref().map_or(&self.group.peers, |origin| &origin.peers);
@@ -97,11 +97,12 @@ impl StreamAssignment {
 
     /// Returns whether the assignment shows that `group`, which belongs to this stream or to one of
     /// its consumers, has no quorum without its `offline` peers. A changing group continues without
-    /// a new peer that is offline, so such a peer is not counted. Only the group's members know
-    /// whether the group has failed to continue.
+    /// a new peer that is offline, so such a peer is not counted. Whether the group has actually
+    /// stalled on that new peer is known only to the group's members.
     pub(crate) fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
         let online = group.peers.iter().filter(|peer| !offline.contains(peer));
-        // An evacuation records no origin, but `preferred` names a group's only former peer.
+        // An evacuation records no origin. However, if the group had only one peer, `preferred`
+        // names that peer, so all other peers are new.
         let is_new = |peer: PeerId| {
             group.desired.as_ref().is_some_and(|desired| {
                 self.is_joining(peer) || desired.preferred.is_some_and(|only| only != peer)
@@ -159,8 +160,8 @@ impl Planner<'_> {
         self.choice.place(&wanted, self.random)
     }
 
-    /// Peers for a whole stream, in the cluster that its placement names or else in the first of
-    /// `nearest` that has room.
+    /// Chooses new peers for all replicas of a stream. The peers are in the cluster that the
+    /// stream's placement names, or otherwise in the first cluster of `nearest` that has room.
     fn place_anew(
         &mut self,
         config: &StreamConfig,
@@ -172,10 +173,10 @@ impl Planner<'_> {
         self.place(config, replicas, named.unwrap_or(nearest), (&[], &[])).map_err(no_peers)
     }
 
-    /// The group of a new stream. `nearest` are the client's cluster and its alternates.
+    /// Creates the group of a new stream. `nearest` lists the client's cluster and its alternates.
     ///
     /// # Errors
-    /// When no cluster has enough suitable servers.
+    /// No cluster has enough suitable servers.
     pub(crate) fn stream_group(
         &mut self,
         config: &StreamConfig,
@@ -192,8 +193,8 @@ impl Planner<'_> {
         self.choice.nodes.cluster_of(group.target_cluster(), peers).to_owned()
     }
 
-    /// Returns the peers in random order, except that online peers come first, led by those that
-    /// can serve immediately.
+    /// Returns the peers in random order, except that online peers come first, starting with the
+    /// peers that can serve immediately.
     fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
         let mut peers = peers.to_vec();
         shuffle(&mut peers, self.random);
@@ -223,8 +224,8 @@ impl Planner<'_> {
         config: &ConsumerConfig,
     ) -> Result<Group, ApiError> {
         let replicas = consumer_replicas(config, &stream.stream.config);
-        // While the stream changes its peers, the consumer starts where the messages are and
-        // follows later.
+        // While the stream is changing its peers, the consumer starts on the peers that already
+        // have the messages, and moves to the new peers later.
         let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
         let mut peers = self.readers_first(stream, &stream.group.peers);
         let is_new = |peer: &PeerId| {
@@ -251,8 +252,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns `group` with `peers` as its desired state, keeping what an unfinished change has
-    /// recorded.
+    /// Returns `group` with `peers` as its desired state, and keeps the other fields of an
+    /// unfinished change's desired state.
     fn retarget(&mut self, kind: char, group: &Group, peers: Vec<PeerId>, cluster: &str) -> Group {
         let mut next = group.clone();
         let before = next.desired.take();
@@ -271,8 +272,9 @@ impl Planner<'_> {
         desired.paced_move = if desired.peers == peers { desired.paced_move } else { None };
         desired.scale_down = false;
         desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
-        // A removed peer cannot vote until it is assigned again, which takes a leader. So the group
-        // must remain able to evict the peer, even if the peer is among the desired `peers`.
+        // A removed peer cannot vote until it is assigned again, which requires a leader. The group
+        // must therefore remain able to evict the peer, even if the peer is among the desired
+        // `peers`.
         desired.removed.retain(|peer| !group.has(*peer));
         desired.peers = peers;
         cluster.clone_into(&mut desired.cluster);
@@ -280,8 +282,8 @@ impl Planner<'_> {
         next
     }
 
-    /// The group of a stream whose configuration becomes `config`. `destination` is set by a
-    /// request to move.
+    /// Returns the new group of a stream whose configuration changes to `config`. `destination` is
+    /// set if the request is a move.
     ///
     /// # Errors
     /// The change conflicts with a change in progress, or no suitable servers exist.
@@ -371,8 +373,8 @@ impl Planner<'_> {
             .map_err(no_peers)
     }
 
-    /// The assignment that reverts the stream's change in progress. `None` if there is nothing to
-    /// revert to.
+    /// Returns the assignment that reverts the stream's change in progress, or `None` if there is
+    /// no state to revert to.
     pub(crate) fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
@@ -399,9 +401,9 @@ impl Planner<'_> {
         Some(StreamAssignment { stream: Proposed::new(config), group, ..old.clone() })
     }
 
-    /// The group of a stream without the peers `leaving`, and with as many of its missing replicas
-    /// as can be placed on servers other than `ignored`. `None` if that changes nothing or leaves
-    /// no peer.
+    /// Returns the stream's group without the peers in `leaving`. As many missing replicas as
+    /// possible are placed on servers that are not in `ignored`. Returns `None` if the group would
+    /// be unchanged or would have no peer.
     pub(crate) fn replace_peers(
         &mut self,
         old: &StreamAssignment,
@@ -444,8 +446,8 @@ impl Planner<'_> {
         Some(group)
     }
 
-    /// Removes peers from a converging group immediately. If no peer is left, a new group starts on
-    /// the desired peers.
+    /// Removes peers from a group that has a desired state immediately. If no peer is left, a new
+    /// group starts on the desired peers.
     fn drop_peers(&mut self, kind: char, group: &mut Group, dropped: &[PeerId]) {
         let Some(desired) = &mut group.desired else { return };
         group.peers.retain(|peer| !dropped.contains(peer));
@@ -463,10 +465,10 @@ impl Planner<'_> {
         }
     }
 
-    /// The group of a consumer that is to have `replicas` peers, none of them `leaving`.
+    /// Returns a consumer's group resized to `replicas` peers, excluding the peer `leaving`.
     ///
     /// # Errors
-    /// When its stream has too few other peers.
+    /// The consumer's stream has too few other peers.
     pub(crate) fn resize_consumer(
         &mut self,
         stream: &StreamAssignment,
@@ -489,10 +491,10 @@ impl Planner<'_> {
         Ok(next)
     }
 
-    /// The group of a consumer in which another peer of its stream replaces `leaving`.
+    /// Returns a consumer's group with the peer `leaving` replaced by another peer of the stream.
     ///
     /// # Errors
-    /// When its stream has no other peer.
+    /// The consumer's stream has no other peer.
     pub(crate) fn replace_consumer_peer(
         &mut self,
         stream: &StreamAssignment,
@@ -552,9 +554,10 @@ impl Planner<'_> {
         Some(Op::AssignConsumer(next))
     }
 
-    /// Removes the servers of version 2.14 from `group`, which scales `stream` down to one replica.
-    /// Such a server stops replicating as soon as the configuration has one replica, while the
-    /// other peers still rely on it. The remaining peers then scale down step by step.
+    /// Removes the servers of version 2.14 from `group`, the new group of a `stream` that is
+    /// scaling down to one replica. Such a server stops replicating as soon as the configuration
+    /// has one replica, while the other peers still rely on it. The remaining peers then scale down
+    /// step by step.
     ///
     /// # Errors
     /// The 2.14 servers form a quorum of the stream or of a durable consumer, so they may have the

@@ -15,20 +15,22 @@ pub(crate) const VALID_FOR: Time = Time::from_secs(4);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// The disk is so full that the server has released its reserve.
+    /// The disk is so full that the server has released its reserved disk space.
     pub is_full: bool,
     /// The disk is full or refuses writes, or a disk error has stopped a replica.
     pub is_unwritable: bool,
     /// The disk hangs, or fails the reads of many streams.
     pub has_failing_disk: bool,
-    /// Some replica fetches messages, so a consumer on this server might wait.
+    /// A replica on this server is fetching messages from its leader, so a consumer on this server
+    /// might have to wait.
     pub is_refilling: bool,
-    /// The streams of which the server cannot read a block.
+    /// The streams that have a block which the server cannot read.
     pub unreadable: Vec<UnreadableStream>,
     /// The servers that this server should be able to reach, but cannot.
     #[serde(with = "peer_ids")]
     pub missing: BTreeSet<PeerId>,
-    /// The servers to which one route connection has lately stalled while another responded.
+    /// The servers to which one route connection has recently stalled while another route
+    /// connection kept responding.
     #[serde(with = "peer_ids")]
     pub stalling: BTreeSet<PeerId>,
     /// Other servers that cannot reach a server which this server knows to be running.

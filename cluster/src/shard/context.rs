@@ -226,7 +226,8 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Logs and rejects operations that passed validation although servers could not apply them.
+    /// Logs and rejects operations that passed validation but that servers would be unable to
+    /// apply.
     fn refuse_proposal(&mut self, ops: &[Op], error: &Malformed) {
         self.out.log(
             Level::Error,

@@ -1,7 +1,8 @@
 //! Dispatches system account messages and periodic work to the parts of a shard that act on the
 //! meta group's assignments.
 //!
-//! Invariant: however often the shard ticks, the periodic work runs at most once per [`TICK`].
+//! Invariant: the periodic work runs at most once per [`TICK`], no matter how often the shard's
+//! tick is called.
 
 use super::api::consumer;
 use super::assets::{consumer_barrier, migration, start_over, startup_interest, watchers};
@@ -203,7 +204,7 @@ impl ClusterState {
             return;
         }
 
-        // Only the meta shard has a reserve.
+        // Only the meta shard has a disk reserve.
         let is_full = self.disk_reserve.as_mut().is_some_and(|reserve| reserve.tick(cx));
         let is_unwritable = is_full
             || cx.groups.has_failed_logs()

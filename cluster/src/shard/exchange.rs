@@ -5,13 +5,13 @@
 //! consumers that hash to it, with their RAFT groups. A replicated message therefore touches one
 //! shard on each server, and no stream delays the meta group.
 //!
-//! A stream shard has a copy of the state that it needs from the meta shard: the assignments of all
-//! streams and of its own consumers, the known servers, and a [`MetaView`]. The meta shard keeps
-//! these copies current with [`ShardCommand`]s, which arrive in the order in which they were sent.
-//! Requests travel as ordinary messages ([`ClusterContext::forward`]).
+//! A stream shard keeps a copy of the meta shard's state that it needs: the assignments of all
+//! streams and of the shard's own consumers, the known servers, and a [`MetaView`]. The meta shard
+//! keeps these copies current with [`ShardCommand`]s, which arrive in the order in which they were
+//! sent. Requests travel as ordinary messages ([`ClusterContext::forward`]).
 //!
-//! Invariant: a stream shard receives a state of the meta group before it receives the assignment
-//! changes that were applied in that state.
+//! Invariant: a stream shard receives an update of the meta group's state (such as its leader)
+//! before it receives the assignment changes that were applied after that update.
 
 use super::assets::changes::Origin;
 use super::groups::Groups;
@@ -97,7 +97,7 @@ pub(crate) struct MetaView {
 pub(crate) struct Shards {
     shard: ShardId,
     shared: Arc<Shared>,
-    /// Commands that the driver has not taken yet, with the numbers of their receivers.
+    /// Commands that the driver has not taken yet, with the numbers of the receiving shards.
     outbox: Vec<(usize, ShardCommand)>,
     /// The prefix of the subjects on which shards receive forwarded requests. The shard's number
     /// follows the prefix.
@@ -253,7 +253,7 @@ impl Shards {
 }
 
 impl ServerShard {
-    /// Takes the commands for other shards, with the numbers of their receivers.
+    /// Takes the commands for other shards, with the numbers of the receiving shards.
     pub fn take_commands(&mut self) -> Vec<(usize, ShardCommand)> {
         let outbox = self.cluster.as_mut().map(|cluster| &mut cluster.services.shards.outbox);
         outbox.map(std::mem::take).unwrap_or_default()
@@ -338,8 +338,8 @@ impl ClusterContext<'_> {
             return;
         }
 
-        // Which server replies for a change depends on the current leader and on which servers are
-        // online.
+        // Send the meta state first, because the current leader and the set of online servers
+        // determine which server replies for a change.
         self.share_meta_state();
         let mut parts = vec![Vec::new(); self.shard.count];
         for change in changes {

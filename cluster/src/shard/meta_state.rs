@@ -57,7 +57,7 @@ pub(crate) struct Meta {
     leader: Option<PeerId>,
     /// When the log was opened.
     opened: Option<Time>,
-    /// The current leader's entry that ends the recovery when this server applies it.
+    /// The entry of the current leader that this server must apply to end its recovery.
     recovered_at: Option<(Term, Index)>,
     /// See [`Meta::awaits_clock`].
     awaits_clock_until: Option<Time>,
@@ -136,8 +136,8 @@ impl Meta {
     }
 
     /// Returns whether this server has transferred the meta leadership and knows no successor yet.
-    /// In that case the server is not waiting for the first election, however briefly it has run.
-    /// Returns `false` if the log has failed.
+    /// In that case the server is not waiting for its first election, even if it started only
+    /// recently. Returns `false` if the log has failed.
     pub(crate) fn lacks_successor(&self, groups: &Groups) -> bool {
         self.leader.is_none()
             && groups.raft(self.id).is_some_and(|raft| raft.handed_over_in().is_some())
@@ -174,7 +174,8 @@ impl Meta {
         let parent = &stream.assignment;
         let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
         let consumer = stream.consumers.get(name)?;
-        // The meta leader tells a consumer where to go when its stream changes.
+        // When a stream changes its peers, the stream's consumers wait for the meta leader to
+        // assign their new peers.
         let waits = parent.group.desired.is_some()
             && consumer.group.desired.is_none()
             && !self.follows_in_the_old_way(consumer, parent, nodes);
@@ -323,9 +324,9 @@ impl Meta {
     /// because everything that was ever committed precedes such an entry. The leader's commit index
     /// alone proves nothing, because it lags after an election.
     ///
-    /// Returns the assignments that may run from now on: the confirmed assignments when the
-    /// recovery ends, or, once, the unconfirmed assignments if no leader appears in time. Returns
-    /// `None` otherwise.
+    /// Returns the assignments that may run from now on. These are the confirmed assignments when
+    /// the recovery ends. If no leader appears in time, the unconfirmed assignments are returned
+    /// once. Returns `None` in all other cases.
     pub(super) fn check_recovered(
         &mut self,
         groups: &Groups,

@@ -116,7 +116,7 @@ impl Cluster {
 }
 
 /// Owns the parts of a clustered shard. This type only decides which part gets a message, an event
-/// or a turn, and in which order. A part can reach this type only through a [`ShardCommand`].
+/// or a turn, and in which order. A part can access `ClusterState` only through a [`ShardCommand`].
 pub(crate) struct ClusterState {
     router: Router,
     timers: Timers,
@@ -359,8 +359,8 @@ impl ServerShard {
                 let read = Read::DirectGet(target, message);
                 return cluster.assets.replicas().read(id, read, &mut cx);
             }
-            // A stream on `$NRG.>` would store its own replication, and replicate that again
-            // without end.
+            // A stream on `$NRG.>` would store its own replication messages, and replicate those
+            // again in an endless loop.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
             Target::Publish(stream) => {
@@ -722,8 +722,8 @@ impl ClusterState {
 
     /// Resumes the stalled replicas and logs that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        // Assignment changes go first. If every entry of a backlog lends the replica's store to a
-        // job, the store would otherwise never be free for those changes.
+        // Assignment changes go first. Otherwise, if every entry in a backlog passed the replica's
+        // store to a job, the store would never be free for those changes.
         if self.assets.replicas().delays_changes(cx) {
             self.hosting.retry_blocked(cx);
             self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);

@@ -2,10 +2,10 @@
 //! server to the peer: log entries, and the messages of catch-ups and repairs. The shards of a
 //! server share the windows.
 //!
-//! Heartbeats and new entries use the same connection, and wait behind whatever is queued there.
-//! The receiver therefore sets the window with its acknowledgements: the window is the number of
-//! bytes acknowledged within about the last [`HORIZON`]. The queue then takes about that long to
-//! drain on any link. On a fast link, the window doubles with every round trip.
+//! Heartbeats and new entries use the same connection, as these transfers, and wait behind any
+//! queued transfer data. The window is therefore derived from the receiver's acknowledgements: it
+//! is the number of bytes acknowledged within about the last [`HORIZON`]. The queue then takes
+//! about that long to drain on any link. On a fast link, the window doubles with every round trip.
 //!
 //! A connection delivers in order, so an acknowledgement covers all earlier bytes of every
 //! transfer. A transfer whose receiver is stuck therefore does not block other transfers for long.
@@ -52,7 +52,7 @@ struct State {
 #[derive(Default)]
 struct Window {
     sent: Offset,
-    /// The bytes before this offset have left the link.
+    /// The bytes before this offset are no longer in flight.
     arrived: Offset,
     /// The number of recently acknowledged bytes as of `acknowledged_at`. The value decays to zero
     /// within [`HORIZON`].
@@ -185,8 +185,8 @@ impl PeerWindows {
     }
 
     /// Returns when bytes of any transfer to this server last arrived. While bytes keep arriving,
-    /// an unanswered request may simply be waiting for its turn, either in the sending server's
-    /// window or on this server's link behind the bytes of other peers.
+    /// an unanswered request is not necessarily lost. Its reply may be queued for the sending
+    /// server's window, or may be waiting on this server's link behind the bytes of other peers.
     pub(crate) fn received_at(&self) -> Time {
         self.shared.0.lock().received_at.saturating_sub(self.clock_offset)
     }

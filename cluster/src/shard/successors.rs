@@ -75,7 +75,7 @@ pub(crate) fn rank(
     };
 
     // A new peer follows the log before it becomes a member. A step-down in favour of such a peer
-    // would name no successor.
+    // would have the same effect as naming no successor.
     let members = raft.replicas().into_iter().filter(|it| raft.members().peers.contains(&it.peer));
     let mut ranked: Vec<Successor> = members.map(successor).collect();
     ranked.sort_unstable();
@@ -83,8 +83,8 @@ pub(crate) fn rank(
 }
 
 /// Chooses a successor for a leader that cannot fully serve. Returns a member that has all
-/// committed entries, or `None` if there is no such member yet. Unless the leader still `serves`,
-/// also returns `None` until the leader's whole log is committed.
+/// committed entries, or `None` if there is no such member yet. If `serves` is false (the leader no
+/// longer serves clients), also returns `None` until the leader's whole log is committed.
 ///
 /// `is_retry` means that the best-ranked member may be unable to serve too, for a reason that its
 /// status does not show. The choice is then random, so that every member gets a turn.

@@ -7,7 +7,7 @@
 //! not starve a large write.
 //!
 //! Invariant: at most [`MAX_BYTES`] are granted at a time, except that a larger reservation is
-//! granted when no other bytes are.
+//! granted when no other reservation is currently granted.
 
 use jetstream_disk::MAX_JOURNALED_REFILL_BYTES;
 use parking_lot::Mutex;

@@ -1,6 +1,7 @@
 //! Serves the system account's requests that administer the cluster itself.
 //!
-//! Invariant: no other account is served, except that an account may move its own streams.
+//! Invariant: requests from other accounts are not served, except that an account may move its own
+//! streams.
 
 use super::balance::{self, BalanceApi};
 use super::delayed_replies::{DelayedReplies, Until};

@@ -52,7 +52,7 @@ pub(crate) struct BalanceApi {
     survey: Option<Survey>,
 }
 
-/// A request for a plan that is waiting while the stream sizes are collected.
+/// A request for a balancing plan, which waits while the stream sizes are collected.
 struct Survey {
     request: PendingRequest,
     options: Options,
@@ -138,7 +138,7 @@ impl BalanceApi {
             return survey.refuse(error, cx);
         }
 
-        // A task may be about to queue moves.
+        // Wait for the reconciler's tasks, because one of them may be about to queue moves.
         if survey.unasked.is_empty() && !reconciler.has_tasks() {
             return survey.finish(reconciler, cx);
         }
@@ -329,7 +329,7 @@ fn other_change(cx: &ClusterContext<'_>) -> Option<String> {
     Some(format!("{} is changing its peers", asset(stream.account(), stream.name(), None)))
 }
 
-/// Counts the replicas on each server, both now and after the changes in progress and the moves
+/// Counts the replicas on each server, both now and after the changes in progress and the moves in
 /// `to_come`.
 fn server_reports(
     to_come: impl Iterator<Item = PacedMove>,

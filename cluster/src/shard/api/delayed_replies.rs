@@ -1,8 +1,9 @@
 //! Delays a reply until its request has taken effect, so that the client's next request succeeds.
 //!
 //! Invariant: a step-down is confirmed within [`MAX_ELECTION`]. A consumer's pause is confirmed
-//! only if the pause is committed, and the consumer's leader has applied it or cannot exist. A
-//! committed pause gets its confirmation or an error within [`MAX_PAUSE_WAIT`].
+//! only after the pause is committed, and either the consumer's leader has applied the pause or the
+//! consumer cannot have a leader. A committed pause gets its confirmation or an error within
+//! [`MAX_PAUSE_WAIT`].
 
 use crate::meta::convergence::Asset;
 use crate::shard::ClusterContext;
@@ -39,8 +40,8 @@ pub(super) enum Until {
     PauseApplied(PauseQuery),
 }
 
-/// Asks a consumer's leader for its info, as a list does. The leader cannot confirm a pause itself,
-/// because a Go server answers every assignment as if it were an update.
+/// Asks a consumer's leader for its info, in the same way as a list request. The leader cannot
+/// confirm a pause itself, because a Go server answers every assignment as if it were an update.
 pub(super) struct PauseQuery {
     consumer: Asset,
     inbox: String,
@@ -72,7 +73,7 @@ impl PauseQuery {
         }
     }
 
-    /// Requests the info, at intervals that double.
+    /// Requests the consumer's info if a request is due. The interval doubles after each request.
     fn ask_if_due(&mut self, cx: &mut ClusterContext<'_>) {
         if self.ask_at <= cx.time
             && let Asset { account, stream, consumer: Some(name) } = &self.consumer
@@ -83,8 +84,9 @@ impl PauseQuery {
         }
     }
 
-    /// Returns whether no leader can disregard the committed pause: the leader has applied the
-    /// pause, the consumer is deleted, or too few of its servers run to have a leader.
+    /// Returns whether the committed pause is in effect. This is the case if the leader has applied
+    /// the pause, the consumer is deleted, or too few of the consumer's servers are running to
+    /// elect a leader.
     fn is_in_effect(&self, cx: &ClusterContext<'_>) -> bool {
         // A server in lame duck mode counts as offline, but may still deliver.
         let runs = |peer: &&PeerId| cx.nodes.is_online(**peer) || cx.has_extensions(**peer);
@@ -94,7 +96,8 @@ impl PauseQuery {
             })
     }
 
-    /// Returns whether an info shows the assigned pause, which may come from a later request.
+    /// Returns whether a consumer's info shows the pause that is currently assigned. A later
+    /// request may have assigned that pause.
     fn is_confirmed_by(&self, json: &[u8], cx: &ClusterContext<'_>) -> bool {
         let Asset { account, stream, consumer: Some(name) } = &self.consumer else { return false };
         let Ok(info) = serde_json::from_slice::<Info>(json) else { return false };

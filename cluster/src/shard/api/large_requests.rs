@@ -5,7 +5,7 @@
 //! grows with the size of the configurations that it carries. Rejecting a request costs almost
 //! nothing.
 //!
-//! Invariant: a request is rejected only because of what its own account has spent.
+//! Invariant: a request is rejected only because its own account has used up its budget.
 
 use crate::meta::Assignments;
 use jetstream_api::error::{ApiError, ErrorKind};

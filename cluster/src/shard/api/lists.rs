@@ -38,8 +38,8 @@ const TIMEOUT: Time = Time::from_secs(4);
 /// The maximum number of lists that wait for replies. Further lists are sent immediately, and are
 /// incomplete.
 const MAX_LISTS: usize = 1_024;
-/// The total size of the configurations in one account's pending lists at which further lists are
-/// rejected.
+/// Further list requests of an account are rejected when the configurations in its pending lists
+/// reach this total size.
 const MAX_ACCOUNT_BYTES: usize = 16 << 20;
 /// The minimum size charged for a list, so that one account can use at most a quarter of
 /// [`MAX_LISTS`].

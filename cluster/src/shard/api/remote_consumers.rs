@@ -1,8 +1,9 @@
 //! Fetches the consumer states that a backup needs and that the stream's leader does not have.
 //!
-//! The stream's leader requests each consumer's info from the consumer's leader. Our servers add the
-//! consumer's state, unless the state is large. The info of a Go server or of version 0.3 does not say
-//! which messages are pending, so such a consumer with pending messages is backed up at its ack floor.
+//! The stream's leader requests each consumer's info from the consumer's leader. Our servers add
+//! the consumer's state, unless the state is large. The info of a Go server or of version 0.3 does
+//! not say which messages are pending, so a consumer on such a server that has pending messages is
+//! backed up at its ack floor.
 
 use crate::meta::assignment::ConsumerAssignment;
 use jetstream::backup::ConsumerBackup;
@@ -19,8 +20,9 @@ use std::collections::BTreeMap;
 const REPEAT_INTERVAL: Time = Time::from_millis(250);
 /// The maximum number of unanswered requests for one backup.
 const MAX_REQUESTS: usize = 512;
-/// The most [entries](ConsumerState::entries) of a state in a reply, which is twice the default
-/// `max_ack_pending`. The replies share their route with RAFT messages.
+/// The maximum number of [entries](ConsumerState::entries) in a consumer state that is sent in a
+/// reply. The value is twice the default `max_ack_pending`. The size is limited because the replies
+/// share their route with RAFT messages.
 pub(super) const MAX_ENTRIES: usize = 2_000;
 /// The request body, which asks our servers to add [`ConsumerState::stream_end`] and the state to the
 /// info. A Go server ignores the body.

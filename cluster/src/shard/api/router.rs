@@ -72,8 +72,8 @@ enum Awaited {
     Successor(Asset),
     /// This server, which was elected meta leader, has applied its log.
     MetaLead,
-    /// This meta leader has more than this number of usable servers, or [expects](expects_servers)
-    /// no more servers.
+    /// This server is the meta leader, and either has more than this number of usable servers or
+    /// [expects](expects_servers) no further servers.
     Servers(usize),
     /// The stream that is scaling down has chosen which peers stay.
     Peers(Asset),
@@ -169,7 +169,7 @@ fn is_repeatable(call: &Call<'_>) -> bool {
 /// the request is not repeated.
 ///
 /// After a reconnect, nats.js asks for its consumer's info, and nats.go replaces an ordered
-/// consumer. Both back off for long if they get no reply.
+/// consumer. Both back off for a long time if they get no reply.
 fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -> Option<Repeat> {
     let assignments = cx.meta.assignments();
     let is_recovering = assignments.is_recovering();
@@ -566,8 +566,8 @@ impl Router {
                 return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
             }
 
-            // Decide now: by the time the stream's shard sees the request, a later request may have
-            // created the asset.
+            // Decide here whether the asset is unknown. By the time the stream's shard sees the
+            // request, a later request may have created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown =
                 cx.meta.leads() && !is_known(cx.meta.planned()) && !is_known(cx.meta.assignments());
@@ -700,15 +700,16 @@ impl Router {
             && assets.leads_asset(&asset, cx.engine)
             && !assets.serves_reads(&asset, cx)
         {
-            // The followers may only be slow. If they have elected another leader, that leader's
-            // reply arrives first.
+            // The followers may merely be slow, so wait. If they have instead elected another
+            // leader, that leader's reply arrives first.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
         if may_wait
             && is_repeatable(&call)
             && let Some(stream) = deferring_stream(&asset, cx)
         {
-            // The reply would include messages that have already been acknowledged.
+            // Without the deferred removals, the reply would include messages that have already
+            // been acknowledged.
             cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
             return self.wait(request, Awaited::Removals(asset), cx);
         }
@@ -716,9 +717,9 @@ impl Router {
         self.serve_asset_request(&asset, &call, request, assets, cx);
     }
 
-    /// Holds a non-repeatable request in three cases: this server is the former leader of the
-    /// asset, has received the request from the former leader (see [`passed_requests`]), or leads
-    /// the asset but may not serve yet. Returns whether the request is held.
+    /// Holds a non-repeatable request if this server is the former leader of the asset, has
+    /// received the request from the former leader (see [`passed_requests`]), or leads the asset
+    /// but may not serve yet. Returns whether the request is held.
     fn hold_between_leaders(
         &mut self,
         asset: &Asset,
@@ -836,7 +837,8 @@ impl Router {
         let mut wanted: Vec<_> =
             assigned.iter().flat_map(|it| it.consumers.values()).map(|it| &**it).collect();
         wanted.retain(|consumer| {
-            // A replica that moves away may be deleted before the engine has copied its state.
+            // A consumer replica that is moving to another server may be deleted before the engine
+            // has copied its state.
             let stays = consumer.group.has(cx.own) && consumer.group.desired.is_none();
             !(stays && cx.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
         });

@@ -168,7 +168,7 @@ impl<'a> StreamApi<'a> {
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (cx.meta.planned(), &self.request.account);
         if cx.meta.planned().stream(account, stream).is_some() {
-            // As on a single server, an invalid configuration is reported first.
+            // As on a standalone server, an invalid configuration is reported first.
             cx.engine.context(cx.now, cx.out).validate_stream(catalogue, account, &config)?;
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
@@ -365,7 +365,7 @@ mod tests {
             ("STREAM.UPDATE.S", cluster.edited("S", json!({ "sealed": true })), 0),
             ("STREAM.UPDATE.S", cluster.edited("S", json!({})), 10052),
             ("STREAM.CREATE.T", json!({ "name": "T" }), 0),
-            // The stream exists only after it is committed.
+            // The stream exists only after its assignment is committed.
             ("STREAM.INFO.T", Value::Null, 10059),
             (
                 "CONSUMER.CREATE.T.c",

@@ -144,8 +144,7 @@ mod tests {
         let mut cluster = TestCluster::with_stream(json!({}));
         let follower = cluster.followers("S")[0];
         let advisories = cluster.subscribe((follower + 1) % 3, "$JS.EVENT.ADVISORY.STREAM.>");
-        // A leadership transfer is never reported as a loss of the quorum, however long the group
-        // is watched.
+        // A leadership transfer is never reported as a loss of the quorum, even after a long time.
         cluster.hand_over("S", follower);
         cluster.seconds(30);
         let subjects = |cluster: &mut TestCluster| {

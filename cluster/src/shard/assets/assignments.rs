@@ -7,7 +7,8 @@
 //!
 //! A change that has started a job or needs more turns returns [`Poll::Pending`]. The change is
 //! later carried out again from the beginning, because the assignments and the stream may have
-//! changed meanwhile. Each step of a change therefore checks whether it has already been done.
+//! changed in the meantime. Each step of a change therefore checks whether it has already been
+//! done.
 //!
 //! Invariant: a change is repeated until it has been carried out in full, and a scale-down deletes
 //! a log only after the asset's own files hold the asset's state.
@@ -228,7 +229,7 @@ impl Hosting {
             && !cx.engine.accounts().is_enabled(&stream.account)
             && !self.missing_accounts.contains_key(&stream.account)
             && cx.time < since + ACCOUNT_WAIT
-            // The claims take effect shortly before the engine learns of them.
+            // An account's claims take effect shortly before the engine learns about the account.
             && (since < cx.time || cx.out.load_account(&stream.account))
     }
 
@@ -242,7 +243,7 @@ impl Hosting {
         if cx.changes.is_blocked(account, name) {
             self.unblock(asset(account, name, None), cx);
         } else if !cx.changes.has_queued() {
-            // A reset of the meta state has dropped the change.
+            // The change that opened the stream was dropped by a reset of the meta state.
             cx.engine.close_opened(account, name, cx.now, cx.out);
         }
     }
@@ -274,8 +275,8 @@ impl Hosting {
         }
     }
 
-    /// Queues a stream again when the retry of its failed assignment, or of a consumer's failed
-    /// assignment, is due.
+    /// Queues a stream's changes again when a failed assignment of the stream, or of one of its
+    /// consumers, is due for a retry.
     pub(crate) fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
             let Some(found) = cx.meta.assignments().stream(&account, &stream) else { continue };
@@ -290,8 +291,8 @@ impl Hosting {
     }
 
     /// Forgets the retired logs of consumers that were closed before their state was saved. The log
-    /// files are kept, because they may be the only copy of that state. If they are not needed,
-    /// they are orphans.
+    /// files are kept, because they may be the only copy of that state. Log files that are not
+    /// needed are later removed as orphans.
     pub(crate) fn forget_closed_consumers(&mut self, cx: &ClusterContext<'_>) {
         self.retired_logs.retain(|id, _| cx.engine.consumer(*id).is_some());
     }
@@ -397,7 +398,8 @@ impl Hosting {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
 
-        // The confirmed assignment comes later, and reports any files that cannot be used.
+        // Skip the stream for now. Its confirmed assignment is carried out later, and any unusable
+        // files are reported then.
         if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
         }
@@ -430,8 +432,8 @@ impl Hosting {
             }
         }
 
-        // A replica whose assignment is retried must still leave the first election to the
-        // restoring peer.
+        // Even when its assignment is retried, a replica must let the peer that restores the stream
+        // win the first election.
         if attempt.origin != Origin::Log
             && !new.group.scale_up
             && self.restores.awaits_peer(&stream)
@@ -458,8 +460,9 @@ impl Hosting {
             match hosted {
                 Ok(id) => {
                     self.accounts.insert(account.to_owned());
-                    // Compare only changes from the log: between two snapshots, the stream may have
-                    // moved with its messages.
+                    // Compare the peers only for changes that come from the log. Between two
+                    // snapshots, the stream may have moved to entirely new peers together with its
+                    // messages.
                     if let Some(old) = old
                         && attempt.origin == Origin::Log
                         && !old.group.shares_peer_with(&new.group)
@@ -510,7 +513,8 @@ impl Hosting {
                     replica.record_update();
                 }
                 let is_replica = group.is_replicated();
-                // After a gap in the log, another server may have been serving the stream.
+                // Start scaling only for a change from the log. After a gap in the log, another
+                // server may have been serving the stream.
                 if attempt.origin == Origin::Log {
                     standby::start_scaling(id, is_replica, assets.replicas(), cx);
                 }
@@ -581,7 +585,7 @@ impl Hosting {
         }
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
-            // The log is about to be deleted.
+            // Sync the stream first, because the log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
             let cleared = synced.and_then(|_| ScaleDownMarker::of(&stream, cx.engine).clear());
             cleared.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
@@ -595,7 +599,7 @@ impl Hosting {
             cx.out.log(Level::Warn, &format!("JetStream cluster {stream}: {error}"));
         }
         if assets.replicas().group_id(id).is_none() {
-            // A replica may have led the group that it has left.
+            // This server may have been the leader of the group that it has just left.
             if cx.engine.stream(id).is_some_and(Stream::is_replicated) {
                 cx.with_stream(id, |it, cx| it.lead_stream(false, cx));
             }
@@ -639,7 +643,8 @@ impl Hosting {
         };
         for change in consumers.drain(..consumers.len().min(CHANGES_PER_TURN)) {
             if let Change::Consumer(consumer, _) = change {
-                // The consumer's own change comes later, and finishes any pending work.
+                // The result is ignored, because the consumer's own change is carried out later and
+                // finishes any pending work.
                 let _ = self.follow_consumer(&consumer, None, &attempt, assets, cx);
             }
         }
@@ -682,8 +687,8 @@ impl Hosting {
             let marked = || file.read().map_err(|error| ErrorKind::ConsumerCreate.with(error));
             if !group.is_replicated() || (log != group.name && marked()?.as_ref() == Some(&log)) {
                 // Acknowledgements that are not committed yet would be lost with the log. This
-                // server keeps leading while they drain; otherwise `unreplayed_log` would wait for
-                // another election.
+                // server keeps leading until they are committed; otherwise `unreplayed_log` would
+                // wait for another election.
                 if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.own]) {
                     cx.with_stream(id, |it, cx| it.drain_consumer(id, cx));
                     ready!(ready_if(cx.engine.consumer(id).is_none_or(ConsumerEntry::is_drained)));
@@ -734,7 +739,8 @@ impl Hosting {
                 Ok(Some(stored)) if stored.created.to_timestamp() > new.created.to_timestamp() => {
                     return Poll::Ready(());
                 }
-                // The files may belong to a newer consumer. The confirmed assignment comes later.
+                // The files may belong to a newer consumer. The confirmed assignment is carried out
+                // later.
                 Err(error @ Unusable::Unreadable(_)) => {
                     cx.with_stream(stream, |it, cx| {
                         it.set_consumer_offline(&new.name, Some(error), cx)
@@ -1049,8 +1055,8 @@ fn follow_consumer_removal(
 }
 
 /// Returns the group named in an asset's [`ScaleDownMarker`] if that group must run instead of the
-/// `assigned` group. The marked group runs until this server leads it, which shows that the whole
-/// log has been applied.
+/// `assigned` group. The marked group runs until this server becomes its leader, which proves that
+/// the whole log has been applied.
 fn unreplayed_log(
     asset: &Asset,
     assigned: &Group,
@@ -1062,7 +1068,7 @@ fn unreplayed_log(
     if assigned.peers.len() > 1 || running.is_some_and(|group| group.leads.is_some()) {
         return Ok(None);
     }
-    // A scale-up may have begun since, with a new log.
+    // A scale-up with a new log may have begun since the marker was written.
     let is_given_up = |name: &String| !assigned.is_replicated() || *name != assigned.name;
     let Some(name) = ScaleDownMarker::of(asset, cx.engine).read()?.filter(is_given_up) else {
         return Ok(None);

@@ -17,8 +17,8 @@ pub(crate) enum Origin {
     Log,
     /// Committed earlier, and confirmed by a meta leader.
     Recovery,
-    /// Read from this server's last snapshot and possibly stale: the change may only open assets
-    /// that are stored.
+    /// Read from this server's last snapshot, and possibly stale. Such a change may only open
+    /// assets that are already stored on this server.
     Unconfirmed,
 }
 

@@ -4,10 +4,11 @@
 //! leader, or of its successor, may learn of a consumer later than the quorum that created the
 //! consumer. The consumer's leader therefore asks the stream's leader for a fence in the stream's
 //! log (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
-//! asked for a fence, so it keeps this race.
+//! asked for a fence, so the race remains if a Go server leads the stream.
 //!
-//! After an update that narrows the consumer's filters, the stream's leader also removes the
-//! messages that no consumer wants any more before it answers. That part of the wait is limited.
+//! After an update that narrows the consumer's filters, the stream's leader answers only after it
+//! has also removed the messages that no consumer wants any more. The wait for these removals has a
+//! time limit.
 //!
 //! The update of a stream with strong reads waits in the same way for the followers: a follower
 //! that does not know the setting yet would answer gets without asking its leader.
@@ -17,7 +18,8 @@
 //! $JSC.KNOWS.<peer id>.<key>-<asked peer>  the reply
 //! ```
 //!
-//! Invariant: neither a timeout nor the absence of a leader or a route releases a consumer's reply.
+//! Invariant: a consumer's reply is never sent merely because of a timeout, or because there is no
+//! leader or no route.
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
@@ -37,21 +39,21 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh64::xxh64;
 
-/// The prefix of the subjects of questions and answers.
+/// The subject prefix of confirmation requests and their answers.
 pub(crate) const PREFIX: &str = "$JSC.KNOWS.";
 const ASK: &str = "ask";
 /// The maximum time that a stream's update waits for its followers. A minority that hangs must not
 /// block updates, and clients give up after five seconds.
 const MAX_FOLLOWER_WAIT: Time = Time::from_secs(3);
-/// The maximum time that the reply to a narrowed filter waits for the removal of messages, which
-/// can take minutes in a large stream.
+/// The maximum time that the reply to an update that narrows a filter waits for the removal of
+/// messages, which can take minutes in a large stream.
 const MAX_REMOVAL_WAIT: Time = Time::from_secs(3);
-/// Questions are repeated less often as a reply waits longer, up to this interval.
+/// The maximum interval between confirmation requests. The interval grows the longer a reply waits.
 const MAX_ASK_INTERVAL: Time = Time::from_millis(250);
 /// The maximum number of replies that wait. Beyond that the oldest reply is dropped.
 const MAX_WAITING: usize = 1_024;
 
-/// A random number that the reply to a question carries in its subject.
+/// A random number that identifies a confirmation request in the subject of its answer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key(u64);
 
@@ -88,16 +90,16 @@ enum Fact {
     Fence {
         term: u64,
         index: u64,
-        /// The leader has also removed the messages that no consumer of that position wants.
-        /// Version 0.3 ignores this field.
+        /// The leader has also removed the messages that no consumer wants at that position of the
+        /// meta log. Version 0.3 ignores this field.
         #[serde(default)]
         with_removals: bool,
     },
-    /// The running stream asks for the read consistency with this hash.
+    /// The running stream is configured with the read consistency that has this hash.
     Consistency(u64),
 }
 
-/// The subjects on which a server gets questions and answers.
+/// Returns the wildcard subject on which a server receives confirmation requests and their answers.
 pub(crate) fn subjects(own: PeerId) -> String {
     format!("{PREFIX}{own}.*")
 }
@@ -116,7 +118,8 @@ impl Confirmations {
         self.0.keys().copied().collect()
     }
 
-    /// Asks again if that is due. Returns the client's reply if no confirmation is missing.
+    /// Repeats the confirmation request if a repeat is due. Returns the client's reply if no
+    /// confirmation is missing.
     pub(crate) fn retry(
         &mut self,
         key: Key,
@@ -129,7 +132,7 @@ impl Confirmations {
         self.0.remove(&key)
     }
 
-    /// Holds a reply back if it needs a confirmation. Returns whether it did.
+    /// Holds a reply back if it needs a confirmation. Returns whether the reply is held.
     pub(crate) fn hold(
         &mut self,
         asset: &Asset,
@@ -168,15 +171,17 @@ impl Confirmations {
         true
     }
 
-    /// Returns whether a new consumer's leader must not propose the consumer's start yet. Followers
-    /// treat the commit of the start as the sign that the client has its reply.
+    /// Returns whether a new consumer's leader must not propose the consumer's start position yet.
+    /// Once the start position is committed, followers assume that the client has received its
+    /// reply.
     pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
         engine.consumer(consumer).is_some_and(|entry| {
             !entry.has_start() && (entry.is_counting() || self.holds_reply(consumer.into()))
         })
     }
 
-    /// Handles a question or an answer. Returns the client's reply if it is now confirmed.
+    /// Handles a confirmation request or its answer. Returns the client's reply if it is now
+    /// confirmed.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -273,8 +278,8 @@ impl Waiting {
     }
 }
 
-/// Returns whether a replica confirms [`Fact::Fence`]. If not, a leader starts the work that
-/// establishes the fact.
+/// Returns whether a replica confirms [`Fact::Fence`]. If not, and the replica is the leader, the
+/// replica starts to propose the fence and any removals.
 fn confirms_fence(
     replica: &mut StreamReplica,
     position: Position,
@@ -286,7 +291,7 @@ fn confirms_fence(
     has_fence && has_removals
 }
 
-/// A hash of the read consistency that a running stream asks for.
+/// Returns a hash of the read consistency that a running stream is configured with.
 fn consistency(stream: StreamId, engine: &Shard) -> Option<u64> {
     let setting = engine.stream(stream)?.config().metadata.get(READ_CONSISTENCY);
     Some(xxh64(setting.unwrap_or_default().as_bytes(), 0))
@@ -308,7 +313,7 @@ mod tests {
         cluster.hand_over("S", server);
         cluster.drop_messages("$JSC.KNOWS.", None);
         let inbox = cluster.subscribe(server, "created");
-        // A consumer that the stream's leader leads too needs no confirmation.
+        // A consumer needs no confirmation if its leader also leads the stream.
         let held = (0..20).find(|n| {
             let config = json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit" });
             let request = json!({ "stream_name": "S", "config": config }).to_string();
@@ -329,8 +334,8 @@ mod tests {
         assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
     }
 
-    /// Sends the request for a consumer that the stream's leader does not hear of. Returns the
-    /// inbox of the reply.
+    /// Requests a new consumer while the stream's leader receives no updates from the meta group.
+    /// Returns the inbox of the reply.
     fn create_behind_the_leaders_back(cluster: &mut TestCluster) -> usize {
         let late = (cluster.leading("") + 1) % 3;
         cluster.make_leader("S", late);
@@ -338,7 +343,7 @@ mod tests {
         create_without(cluster, late)
     }
 
-    /// Sends the request for a consumer that the server `late` does not hear of.
+    /// Requests a new consumer while the server `late` receives no updates from the meta group.
     fn create_without(cluster: &mut TestCluster, late: usize) -> usize {
         cluster.drop_messages("_meta_", Some(late));
         let inbox = cluster.subscribe(0, "created");

@@ -28,7 +28,7 @@ pub(crate) struct Failures {
     reasons: BTreeMap<Asset, String>,
     /// The time of the next retry, and the current delay between retries.
     retry: Option<(Time, Time)>,
-    /// The end of [`AVOIDED_FOR`].
+    /// The time at which the [`AVOIDED_FOR`] period ends.
     avoided_until: Time,
 }
 

@@ -1,13 +1,13 @@
 //! Holds pull requests and acknowledgements for consumers that currently have no leader.
 //!
-//! Only a consumer's leader subscribes to these messages. During a leader change, the server on
-//! which a message finds no subscription holds the message until a new leader has subscribed, even
-//! if that server has no replica. A former leader also holds the status messages that end its pull
-//! requests, because a Go server rejects a repeated request while there is no leader. [`Unserved`]
-//! defines what is sent when the wait ends.
+//! Only a consumer's leader subscribes to these messages. During a leader change, a server that has
+//! no matching subscription for such a message holds the message until a new leader has subscribed.
+//! The server does so even if it has no replica of the consumer. A former leader also holds the
+//! status messages that end its pull requests, because a Go server rejects a repeated request while
+//! there is no leader. [`Unserved`] defines what is sent when the wait ends.
 //!
-//! A starting server does not know its consumers yet. Until it does, the meta shard holds the
-//! requests for all consumers ([`StartFallback`]).
+//! A starting server does not know its consumers yet. Until the server knows them, the meta shard
+//! holds the requests for all consumers ([`StartFallback`]).
 //!
 //! Invariant: each request is either forwarded or ended, exactly once. A consumer's requests are
 //! forwarded in order, and an account's requests use at most [`MAX_BYTES`].
@@ -38,8 +38,9 @@ const MAX_BYTES: usize = if cfg!(test) { 256 << 10 } else { 8 << 20 };
 /// How often the shard checks for leaders. Each check covers up to `MAX_CHECKED` consumers.
 const INTERVAL: Time = Time::from_millis(5);
 const MAX_CHECKED: usize = 256;
-/// How long a reconnected client has to send a new pull request before it gets the status that ends
-/// its previous request. The owner of the new request then withholds that status.
+/// How long the status that ends a client's previous pull request is delayed after the client
+/// reconnects. If the client sends a new pull request within this time, the owner of the new
+/// request withholds that status.
 const RECONNECT_GRACE: Time = Time::from_millis(500);
 /// How often the shard checks whether a disconnected client has subscribed to its inbox again.
 const AWAY_INTERVAL: Time = Time::from_millis(100);
@@ -48,7 +49,8 @@ struct Held {
     request: Unserved,
     since: Time,
     until: Time,
-    /// When the inbox of an [awaited](Unserved::awaited_reply) status last had no subscription.
+    /// The last time that the inbox of an [awaited](Unserved::awaited_reply) status was found to
+    /// have no subscription.
     away_at: Option<Time>,
 }
 
@@ -161,9 +163,10 @@ fn set_fallbacks(
     out.set_fallback(account, &next_subscription(stream, name), exists && !config.is_push());
     out.set_fallback(account, &ack_address(stream, name), takes_acks);
 
-    // A leafnode forwards pull requests because of the API's subscription, but would drop
-    // acknowledgements during a leader change. A leafnode that hosts the consumer itself must not
-    // send all acknowledgements to its hub.
+    // A leafnode always forwards pull requests, because they match the subscription of the
+    // JetStream API. Acknowledgements would be dropped during a leader change unless the fallback
+    // is announced. However, a leafnode that hosts the consumer itself must not send all
+    // acknowledgements to its hub.
     let group = &assignment.group;
     let cluster = nodes.cluster_of(&group.cluster, &group.peers);
     let is_announced = takes_acks
@@ -191,7 +194,8 @@ impl HeldRequests {
             && let Some(assigned) = cx.meta.assignments().consumer(account, stream, name)
             && assigned.group.is_replicated()
         {
-            // The election of an unused consumer may be queued behind thousands of others.
+            // Wake the consumer's group, because the election of an unused consumer may be queued
+            // behind thousands of other elections.
             let wake = Outgoing::to_peer(WAKE_SUBJECT.as_bytes(), assigned.group.name.as_bytes());
             cx.out.send(&cx.settings.system_account, ClientId::API, wake);
         }
@@ -285,8 +289,8 @@ impl Held {
     fn end(self, consumer: &Asset, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
         let account = &consumer.account;
         let waited = cx.time.saturating_sub(self.since);
-        // Do not send as the stream's client, which does not receive its own messages: this server
-        // may be the new leader.
+        // This server may be the new leader, so do not send as the stream's client, which does not
+        // receive its own messages.
         let from = ClientId::API;
         match leader {
             Ok(()) => self.request.forward(|it| _ = cx.out.send(account, from, it)),
@@ -375,7 +379,7 @@ mod tests {
     #[ignore = "long"]
     fn held_requests_are_limited_per_account_and_their_space_is_released() {
         let mut cluster = leaderless();
-        // Requests have no owner if their replies go to another server.
+        // A pull request has no pull owner if their replies go to another server.
         let inbox = cluster.subscribe(1, "many");
         let refused = [(); 2].map(|()| {
             for _ in 0..2_000 {

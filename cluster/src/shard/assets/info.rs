@@ -40,7 +40,7 @@ pub(crate) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// Creates a view between calls from the driver.
+    /// Creates a view from the shard's parts, for use when no `ClusterContext` is available.
     pub(crate) fn new(
         assets: &'a Assets,
         services: &'a Services,
@@ -52,7 +52,7 @@ impl<'a> ClusterView<'a> {
         ClusterView { engine, time, settings, own: *own, groups, nodes, meta, shards, assets }
     }
 
-    /// Creates a view during a call from the driver.
+    /// Creates a view from a `ClusterContext`.
     pub(crate) fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
         let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
         ClusterView {

@@ -22,18 +22,19 @@ const BALANCE_AFTER: Time = Time::from_secs(3);
 /// Balancing ends this long after its start or its last transfer; [`Balancing::movable`] limits the
 /// number of transfers. Outside this period, leaders stay where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
-/// A server transfers a group if it leads at least this many more of their shared groups than a
-/// peer does. The threshold grows by 1 for every `GROUPS_PER_IMBALANCE` groups in use, because
-/// among thousands of groups chance alone causes larger differences.
+/// A server transfers a group to a peer if, among the groups that the two servers share, the server
+/// leads at least this many more than the peer. The threshold grows by 1 for every
+/// `GROUPS_PER_IMBALANCE` groups in use, because among thousands of groups chance alone causes
+/// larger differences.
 const IMBALANCE: i64 = 3;
 const GROUPS_PER_IMBALANCE: i64 = 50;
 
-/// For every this many groups, a shard waits one [`COUNT_INTERVAL`] before it counts leaders again,
-/// because counting takes milliseconds.
+/// A shard waits longer between leader counts the more groups it has, because counting takes
+/// milliseconds. The wait grows by one [`COUNT_INTERVAL`] per this number of groups.
 const GROUPS_PER_COUNT: usize = 2_000;
-/// After each count, a shard transfers one additional group for every this many groups, up to
-/// `MAX_BALANCED_PER_COUNT`. The limit exists because the restarted server is still opening logs,
-/// and a transfer that takes too long ends in an election.
+/// After each count, a shard transfers one additional group per this number of groups that it has,
+/// up to `MAX_BALANCED_PER_COUNT`. The limit exists because the restarted server is still opening
+/// logs, and a transfer that takes too long ends in an election.
 const GROUPS_PER_TRANSFER: usize = 100;
 const MAX_BALANCED_PER_COUNT: usize = 32;
 const COUNT_INTERVAL: Time = Time::from_millis(250);
@@ -45,8 +46,8 @@ const COUNT_INTERVAL: Time = Time::from_millis(250);
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
-/// How long a server in lame duck mode expects successors to take over. The wait is limited because
-/// the other members may have stopped unnoticed.
+/// How long a server in lame duck mode waits for other servers to take over its leadership. The
+/// wait is limited because the other members may have stopped unnoticed.
 const MAX_SUCCESSION: Time = Time::from_secs(1);
 
 /// How long a route must have been known as broken before each round of transfers.
@@ -68,8 +69,9 @@ struct Balancing {
     until: Time,
     count_due: Time,
     /// The groups that existed when the server joined, and have not been transferred since. Each
-    /// group is transferred only once, because the successor may be an observer that declines. Later
-    /// groups could choose the new server themselves, and would prolong the balancing without end.
+    /// group is transferred only once, because the successor may be an observer that declines.
+    /// Groups that were created later are excluded, because they could elect the new server
+    /// themselves and would prolong the balancing indefinitely.
     movable: BTreeSet<GroupId>,
 }
 
@@ -89,7 +91,8 @@ pub(crate) struct Leadership {
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
-    /// Accounts that join `observed_accounts` at the given time.
+    /// Accounts that will be added to `observed_accounts`, each with the time at which that
+    /// happens.
     observed_from: BTreeMap<String, Time>,
     balancing: Option<Balancing>,
     broken_route: Option<BrokenRoute>,
@@ -120,7 +123,7 @@ impl Leadership {
         self.is_meta_observer
     }
 
-    /// Schedules leader balancing, because a server has joined that leads nothing yet.
+    /// Schedules leader balancing, because a server has joined and does not lead any group yet.
     pub(crate) fn balance_soon(&mut self, assets: &Assets, now: Time) {
         let from = now + BALANCE_AFTER;
         self.balancing = Some(Balancing {
@@ -327,8 +330,8 @@ impl Leadership {
         let groups = assets.replicas().count();
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
 
-        // For each peer: how many more of the shared groups this server leads, and the groups that
-        // the peer could take over.
+        // For each peer, the number of shared groups that this server leads minus the number that
+        // the peer leads, and the groups that the peer could take over.
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
         let mut in_use = 0;
         for (id, group) in assets.registry().iter() {
@@ -352,8 +355,8 @@ impl Leadership {
             }
         }
 
-        // Use the surplus of the whole server. By the time any shard may act, every shard has
-        // published its share.
+        // Use the surplus of the whole server. Every shard has published its own surplus before any
+        // shard starts to transfer groups.
         let shared = cx.shards.shared().clone();
         let mut by_shard = shared.surplus_leaders.lock();
         let mut own: BTreeMap<PeerId, i64> =
@@ -374,9 +377,10 @@ impl Leadership {
         let ids = ids.split_off(ids.len().saturating_sub(limit.min(MAX_BALANCED_PER_COUNT)));
         let moved = ids.len() as i64;
 
-        // Other shards must not hand over for the same surplus.
+        // Update the published surplus, so that other shards do not also transfer groups for it.
         for (other, count) in &mut own {
-            // The successor also gains each group that this server loses.
+            // Each group that this server loses is gained by the successor, so the transfer counts
+            // twice for the successor.
             *count -= moved * if *other == peer { 2 } else { 1 };
         }
         by_shard.insert(cx.shard.index, own);
@@ -391,8 +395,8 @@ impl Leadership {
 }
 
 /// Returns whether this server is impaired because it cannot reach another server of its cluster,
-/// or because a route keeps stalling. A stalled disk is left to RAFT, which compares the disk with
-/// the followers' disks.
+/// or because a route keeps stalling. A stalled disk is handled by RAFT instead, which compares the
+/// disk with the followers' disks.
 fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
     let Some(own) = cx.nodes.get(cx.own) else { return false };
     let is_near =
@@ -401,9 +405,9 @@ fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
         && (own.has_stalling_route || (own.is_cut_off && own.status.missing.iter().any(is_near)))
 }
 
-/// Returns whether this server has transferred a group in which a successor can be elected but has
-/// not committed an entry yet. Until that commit, some requests reach the successor only through
-/// this server.
+/// Returns whether this server has transferred the leadership of a group whose successor can be
+/// elected, but has not committed an entry yet. Until that commit, some requests reach the
+/// successor only through this server.
 pub(crate) fn awaits_successor(services: &Services) -> bool {
     let is_between_leaders = |raft: &Raft| {
         let Some(ended) = raft.handed_over_in() else { return false };

@@ -37,8 +37,8 @@ const SOON: Time = Time::from_millis(5);
 const INTERVAL: Time = Time::from_millis(100);
 /// How often the same request to the meta leader is repeated.
 const REPEAT: Time = Time::from_millis(500);
-/// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response
-/// counts as online.
+/// How long a peer's confirmation that it has the messages is valid, and how long a peer counts as
+/// online after a RAFT response.
 const RECENT: Time = Time::from_secs(3);
 /// The prefix of the subjects on which our servers answer whether their replica is complete. Go
 /// servers are asked for `HEALTHZ` or `RAFTZ` instead.
@@ -54,7 +54,8 @@ struct Migration {
     verification: Verification,
 }
 
-/// Which peers have the messages of a stream. The stream and its consumers share one inquiry.
+/// Records which peers have the messages of a stream. The stream and its consumers share one
+/// `Inquiry`.
 #[derive(Default)]
 struct Inquiry {
     asked_at: Time,
@@ -280,7 +281,8 @@ impl Migrations {
         if peer == cx.own {
             return local.current_at().is_some();
         }
-        // A Go server's health may depend on this same consumer.
+        // Assume that an online Go server can deliver. Its health check cannot be used, because the
+        // result may depend on this same consumer.
         cx.nodes.is_online_go_server(peer) || self.has_confirmed(local.id(), peer, cx.time)
     }
 
@@ -457,8 +459,8 @@ impl Migrations {
         false
     }
 
-    /// Handles the end of a job of [`Migrations::is_durable_without_log`]. After a failure the next
-    /// check tries again.
+    /// Handles the end of a job started by [`Migrations::is_durable_without_log`]. After a failure
+    /// the next check tries again.
     pub(crate) fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
         if let Some(next) = self.unprepared.pop_first() {
             self.schedule(next, now);
@@ -561,9 +563,9 @@ impl Migrations {
     }
 }
 
-/// Returns whether a step assigns a Go server. A Go server does not tell a corrupt replica which
-/// messages it still has to fetch. If the corruption were found only during the copy, both servers
-/// would wait for each other.
+/// Returns whether a step assigns the asset to a Go server. A Go server does not tell a corrupt
+/// replica which messages it still has to fetch. If the corruption were found only during the copy,
+/// both servers would wait for each other.
 fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
     let MigrationAction::Ask(Reconcile { meta_peers: Some(peers), .. }) = step else {
         return false;
@@ -635,7 +637,8 @@ fn evict(
         return true;
     }
 
-    // While the source stays, an empty peer must not campaign: the source's log may be empty too.
+    // An empty peer must not campaign unless the peer that had the data is removed, because that
+    // peer's log may be empty too.
     if let Some(source) = group.source.filter(|peer| removed.contains(peer))
         && cx.with_raft(id, |raft, time, _| raft.stop_joining(time)) == Some(true)
         && let Some(replica) = replicas.stream_mut(id)
@@ -644,7 +647,7 @@ fn evict(
     }
 
     let evicted = cx.with_raft(id, |raft, time, effects| {
-        // The change of the assignment may still be queued.
+        // Set the peers here, because the assignment change may still be queued.
         raft.assign(peers, time, effects);
         raft.record_dropped(removed);
         raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))

@@ -284,8 +284,8 @@ impl Assets {
             GroupEvent::Leads(term) => {
                 let assigned = cx.meta.assigned_group(&group.asset, cx.nodes);
                 if assigned.is_some_and(|(assigned, _)| assigned.name != group.group) {
-                    // This group holds the stream's last log before a scale-down, and the log is
-                    // now applied.
+                    // This group ran only to replay the stream's last log before a scale-down, and
+                    // that log is now applied.
                     cx.requeue(&group.asset.account, Some(&group.asset.stream));
                 }
                 if let AssetId::Consumer(local) = group.local {
@@ -370,7 +370,7 @@ impl Assets {
     }
 
     /// Leaves a bounded number of the groups of an account that is being removed. Returns `true` if
-    /// the call left any group, in which case more groups may remain.
+    /// this call has left at least one group, in which case more groups may remain.
     pub(crate) fn leave_account_groups(
         &mut self,
         account: &str,
@@ -401,8 +401,8 @@ impl Assets {
         true
     }
 
-    /// Returns whether this server replies to a request to delete an asset. The asset's leader
-    /// replies, or the meta leader if no replica can.
+    /// Returns whether this server replies to a request to delete an asset. Normally the asset's
+    /// leader replies. The meta leader replies if no replica is able to.
     pub(crate) fn replies_to_removal(
         &self,
         asset: &Asset,

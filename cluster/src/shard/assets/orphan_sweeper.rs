@@ -1,9 +1,9 @@
-//! The meta shard's part in handling [`super::orphans`]. The meta shard starts the checks on the
-//! stream shards, removes unused logs, and deletes streams that have been set aside long enough. It
-//! also reports conflicting streams, which only an operator deletes.
+//! The part of orphan handling (see [`super::orphans`]) that runs on the meta shard. The meta shard
+//! starts the checks on the stream shards, removes unused logs, and deletes streams that have been
+//! set aside long enough. It also reports conflicting streams, which only an operator deletes.
 //!
-//! Invariant: a log is removed only after all stream shards have reported their groups under
-//! confirmed assignments.
+//! Invariant: a log is removed only after all stream shards have reported which groups they run
+//! according to the confirmed assignments.
 
 use super::orphans::{ADOPTION_RETRY, CONFLICTS_DIR, ORPHANS_DIR, adoption_file, begin_adoption};
 use super::scale_down_marker::ScaleDownMarker;
@@ -92,8 +92,8 @@ impl OrphanSweeper {
                 let text = format!("JetStream could not remove orphaned RAFT logs: {error}");
                 cx.out.log(Level::Warn, &text);
             }
-            // If the file remains, the next startup proposes streams that were deleted meanwhile;
-            // no data is lost.
+            // Errors are ignored. If the file remains, the next startup proposes streams that were
+            // deleted in the meantime, but no data is lost.
             if cx.engine.files().exists(&adoption_file(cx)) != Ok(false) {
                 let _ = cx.engine.disk().remove_file(&adoption_file(cx));
             }
@@ -238,8 +238,8 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
     is_moved
 }
 
-/// Returns the logs that this server's streams and consumers are giving up in a scale-down; see
-/// [`ScaleDownMarker`].
+/// Returns the logs that this server's streams and consumers will stop using after a scale-down in
+/// progress; see [`ScaleDownMarker`].
 fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, Unusable> {
     let mut logs = BTreeSet::new();
     for stream in cx.meta.assignments().all() {

@@ -177,7 +177,8 @@ impl Orphans {
         let created = match cx.engine.hosted(account, name) {
             Some(id) => cx.engine.stream(id).map(jetstream_stream::Stream::created),
             None if !assigned.group.has(cx.own) => None,
-            // The engine refuses to open or replace files whose owner is unknown.
+            // Errors are ignored here, because the engine refuses to open or replace files whose
+            // owner is unknown.
             None => cx
                 .engine
                 .stored_stream(account, name)
@@ -324,8 +325,8 @@ fn set_aside_conflict(
     Ok(is_pending)
 }
 
-/// Returns the error that keeps an adoption open while a conflicting stream has not been moved.
-/// After the adoption, the stream would be treated as an orphan.
+/// Returns the error that keeps an adoption from finishing while a conflicting stream has not been
+/// moved. If the adoption finished, the stream would be treated as an orphan.
 fn unmoved_conflict(account: &str, name: &str) -> Unusable {
     Unusable::Unreadable(format!(
         "the conflicting stream '{account} > {name}' has not been moved to .conflicts yet"
@@ -409,8 +410,8 @@ fn adopt_stream(
 ) -> Result<bool, Unusable> {
     let stored = if_intact(cx.engine.stored_stream(account, name))?;
     if stored.is_none() {
-        // Listing fails behind a broken symbolic link, so the adoption waits for the missing
-        // volume.
+        // Listing the directory fails if it is behind a broken symbolic link, so the adoption waits
+        // for the missing volume.
         cx.engine.files().list(&cx.engine.files().stream_dir(account, name))?;
     }
     let collides = |stored: &StreamMeta| {
@@ -473,7 +474,8 @@ pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterCont
         Ok(Some(stored)) if is_removed_by(stored.created, gone) => {
             cx.engine_context().remove_stored_stream(account, name)
         }
-        // Whoever owns these files, they would keep the name from being used again.
+        // Set the files aside even though their owner is unknown, because they would otherwise
+        // prevent the name from being reused.
         Err(_) if is_unassigned => _ = move_files(account, name, false, cx),
         Ok(_) | Err(_) => {}
     }
@@ -498,9 +500,10 @@ pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Sets aside the store of a replica that stopped before its first sync, which gives the metadata
-/// files their names. The group's log is kept and refills the replica, because no snapshot replaces
-/// a log before the store is synced. Returns whether the store is being moved.
+/// Sets aside the store of a replica that stopped before its first sync. Until that sync, the
+/// metadata files do not have their final names. The group's log is kept and is used to rebuild the
+/// replica, because no snapshot replaces a log before the store is synced. Returns whether the
+/// store is being moved.
 pub(crate) fn set_aside_unsynced(
     account: &str,
     name: &str,
@@ -522,7 +525,7 @@ pub(crate) fn take_back(
 ) -> Result<bool, Unusable> {
     let (account, name) = (assigned.account(), assigned.name());
     let files = cx.engine.files();
-    // Opening the stream reports a directory that cannot be read.
+    // If the directory cannot be read, the error is reported when the stream is opened.
     if assigned.stream.config.storage != StorageType::File
         || files.exists(&files.stream_dir(account, name)) != Ok(false)
     {
@@ -586,7 +589,7 @@ fn set_aside(
 }
 
 /// Moves a stream's files to the directory of orphans or conflicts. Returns `true` if files were
-/// moved, in which case a job is now making the move durable.
+/// moved, in which case a job has been started to make the move durable.
 fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterContext<'_>) -> bool {
     let stream = asset(account, name, None);
     if cx.engine.files().exists(&cx.engine.files().stream_dir(account, name)) == Ok(false) {

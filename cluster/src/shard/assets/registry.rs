@@ -137,7 +137,7 @@ impl Registry {
     }
 
     /// Returns the groups whose lost quorum must be reported now. Skips groups for which `can_tell`
-    /// is false, meaning that this server cannot judge the quorum.
+    /// is false, which means that this server cannot judge the quorum.
     pub(crate) fn take_lost_quorums(
         &mut self,
         now: Time,

@@ -1,9 +1,9 @@
 //! Holds the replies to clients that have created or updated a stream or consumer. Every replica
 //! keeps the replies, and the group's leader sends them.
 //!
-//! Invariant: while a replica is in its group, it drops a reply only after sending the reply, when
-//! another leader is able to send the reply, or when too many replies are waiting. A leader sends
-//! its replies before it hands over, unless they take longer than [`MAX_TRANSFER_DELAY`].
+//! Invariant: while a replica is in its group, it drops a reply only if it has sent the reply,
+//! another leader is able to send the reply, or too many replies are waiting. A leader sends its
+//! replies before it transfers leadership, unless they take longer than [`MAX_TRANSFER_DELAY`].
 
 use super::Assets;
 use super::consumer_barrier::Waiting;
@@ -32,7 +32,7 @@ const MAX_REPLIES: usize = 1_024;
 /// after all, the relay drops the second reply.
 const STANDBY: Time = Time::from_secs(1);
 /// How long a leadership transfer waits for the leader's replies. The wait is limited because the
-/// leader may be handing over for a fault that also holds back the replies.
+/// leader may be transferring leadership because of a fault that also blocks the replies.
 const MAX_TRANSFER_DELAY: Time = Time::from_secs(1);
 
 /// The pending reply to a client that has created or updated an asset.
@@ -44,7 +44,7 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
-    /// Whether the update takes subjects away from a consumer's filters.
+    /// Whether the update removes subjects from a consumer's filters.
     pub narrows_filters: bool,
     /// Whether the reply no longer needs to wait for the stream's leader; see
     /// [`super::consumer_barrier`].
@@ -52,13 +52,13 @@ pub(crate) struct Reply {
     /// Whether sending the reply has no side effects. The reply to a creation publishes an
     /// advisory, and the reply to a source's request resets the source's consumer.
     is_repeatable: bool,
-    /// Whether the reply was first left to an earlier leader, which may have logged later updates
-    /// than this server knows about.
+    /// Whether an earlier leader was expected to send the reply. That leader may have written later
+    /// updates to the log that this server does not know about yet.
     is_inherited: bool,
 }
 
 impl Reply {
-    /// Returns the reply that a new stream assignment calls for, or `None` if no client is waiting.
+    /// Returns the reply that a new stream assignment requires, or `None` if no client is waiting.
     /// The steps of a migration repeat the reply subject of the request that began the migration,
     /// and that request is answered only once.
     pub(crate) fn of_stream(
@@ -130,8 +130,8 @@ pub(super) struct Replies {
     left_to_leader: BTreeSet<GroupId>,
     /// Groups that this server leads and that have replies to send.
     due: BTreeSet<GroupId>,
-    /// The most recent replies that were left to a known leader, each with the end of its
-    /// [`STANDBY`].
+    /// The most recent replies that a known leader is expected to send, each with the time at which
+    /// its [`STANDBY`] period ends.
     standby: VecDeque<(Time, GroupId, Reply)>,
     transfers: BTreeMap<GroupId, DelayedTransfer>,
 }
@@ -218,7 +218,8 @@ impl Assets {
         };
         self.migrations.check_soon(id, cx.time);
 
-        // A leader that this assignment removes does not answer; its successor does.
+        // If this assignment removes the current leader from the group, the leader's successor
+        // sends the reply.
         let assigned = cx.meta.assigned_group(&asset, cx.nodes);
         let stays = |peer: &_| assigned.is_none_or(|(group, _)| group.has(*peer));
         let leader = cx.groups.raft(id).and_then(Raft::leader).filter(stays);
@@ -268,7 +269,8 @@ impl Assets {
 
             if waits {
                 self.replies.due.insert(id);
-                // A new consumer's confirmations are requested before its start is committed.
+                // A new consumer's confirmations are requested before its start position is
+                // committed.
                 if let Some(replies) = self.replies.waiting.get_mut(&id)
                     && lacks_start
                 {
@@ -314,10 +316,11 @@ impl Assets {
         }
     }
 
-    /// Forgets the replies that are left to another leader as soon as that leader can send them: an
-    /// entry of its term is committed and, for a consumer, so is the start position. If that leader
-    /// fails earlier, its successor replies. A leader therefore proposes a consumer's start only
-    /// when the reply can follow; see [`Confirmations::delays_start`].
+    /// Drops the replies that another leader is expected to send, as soon as that leader is able to
+    /// send them. A leader is able to do so once an entry of its term is committed and, for a
+    /// consumer, the start position is committed too. If the leader fails before that, its
+    /// successor replies. A leader therefore proposes a consumer's start position only when it can
+    /// send the reply immediately afterwards; see [`Confirmations::delays_start`].
     ///
     /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
     pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {

@@ -35,7 +35,8 @@ use std::task::Poll;
 
 /// How often restored consumers that have no assignment yet are proposed again.
 const PROPOSE_AGAIN: Time = Time::from_secs(1);
-/// How long the last reply waits for leaders. The stream is restored even if it has no quorum.
+/// How long the final reply to the client waits for the stream and its consumers to elect leaders.
+/// The stream is restored even if it has no quorum.
 const LEADER_WAIT: Time = Time::from_secs(4);
 
 /// A stream that this server restores.
@@ -46,9 +47,9 @@ struct Restore {
     /// The archive's consumers that have no assignment yet.
     consumers: Vec<ConsumerAssignment>,
     due: Time,
-    /// When the archive ended.
+    /// The time at which the archive was completely received.
     ended: Time,
-    /// The subject and payload of the client's last reply, until it is sent.
+    /// The subject and payload of the final reply to the client, until it is sent.
     reply: Option<(Bytes, Vec<u8>)>,
     /// The stream and the consumers that the reply waits for.
     awaited: Vec<Asset>,
@@ -101,7 +102,7 @@ fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
     !group.is_replicated() || (has_joined && (leads || assets.successor(asset, cx).is_some()))
 }
 
-/// Whether `peer` is the one that gets the archive of a stream that is restored.
+/// Whether `peer` receives the archive of a stream that is being restored.
 fn receives_archive(stream: &StreamAssignment, peer: PeerId) -> bool {
     stream.group.preferred.or(stream.group.peers.first().copied()) == Some(peer)
 }
@@ -117,19 +118,22 @@ pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ClusterContext<'_>) 
         && files.exists(&files.stream_dir(account, name)) != Ok(true)
 }
 
-/// The streams that this shard restores, or waits for. Their assignments do not show when a restore
-/// has ended, because they keep their `restore_state` in a cluster with Go servers.
+/// The streams that this shard restores, or that it waits for another peer to restore. The streams'
+/// assignments do not show when a restore has ended, because the assignments keep their
+/// `restore_state` in a cluster with Go servers.
 #[derive(Default)]
 pub(crate) struct Restores {
     running: Vec<Restore>,
-    /// The streams whose archives this server receives, until they run or are removed.
+    /// The streams whose archives this server is receiving. A stream stays in the set until it runs
+    /// or is removed.
     receiving: BTreeSet<Asset>,
-    /// The streams that a peer restores, until they have a leader or are removed.
+    /// The streams that another peer is restoring. A stream stays in the set until it has a leader
+    /// or is removed.
     awaited: BTreeSet<Asset>,
 }
 
 impl Restores {
-    /// Whether a peer restores a stream, and has not been seen to finish.
+    /// Whether another peer is restoring a stream and is not known to have finished.
     pub(crate) fn awaits_peer(&self, stream: &Asset) -> bool {
         self.awaited.contains(stream)
     }
@@ -145,8 +149,8 @@ impl Restores {
     }
 
     /// Follows the assignment of a stream that is to be restored. The preferred peer starts
-    /// receiving the archive and returns `None`; any other peer returns an assignment that makes it
-    /// wait for the preferred peer.
+    /// receiving the archive and returns `None`; any other peer returns a modified assignment,
+    /// which makes that peer wait for the preferred peer.
     pub(crate) fn begin(
         &mut self,
         new: &StreamAssignment,
@@ -190,8 +194,8 @@ impl Restores {
         None
     }
 
-    /// Reports again that this server has failed to restore a stream, if it has. The first report
-    /// may have reached no meta leader.
+    /// If this server has failed to restore a stream, reports the failure again. The first report
+    /// may not have reached a meta leader.
     pub(crate) fn repeat_failure(
         &self,
         assignment: &StreamAssignment,
@@ -239,8 +243,8 @@ fn not_restored() -> ApiError {
     ErrorKind::StreamRestore.with("the archive was not restored")
 }
 
-/// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for
-/// its consumers.
+/// Turns a restored stream into a replica or, if the restore failed, asks for the stream's
+/// assignment to be removed. Returns the assignments for the stream's consumers.
 fn end_restore(
     stream: &StreamAssignment,
     failures: &mut Failures,
@@ -275,7 +279,8 @@ fn end_restore(
         first.group.preferred = Some(cx.own);
         first.restore_state = None;
     }
-    // The group is new. After a recovery, its empty log would count as lost.
+    // Use `Origin::Log` because the group is new. With `Origin::Recovery`, the group's empty log
+    // would count as lost.
     cx.changes.extend(changes, Origin::Log);
 
     let mut consumers = Vec::new();

@@ -1,5 +1,5 @@
-//! The marker file that names the log which a stream or consumer gives up when it scales down to
-//! one replica.
+//! The marker file that a stream or consumer writes when it scales down to one replica. The marker
+//! names the RAFT log that the asset will stop using.
 //!
 //! Until the asset's own files are synced, confirmed messages or acknowledgements may exist only in
 //! that log. A server that finds the marker at startup replays the log first.

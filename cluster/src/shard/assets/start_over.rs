@@ -1,9 +1,10 @@
-//! Replaces a mirror that differs from its origin and has `mirror_start_over`.
+//! Replaces a mirror that differs from its origin, if the mirror has `mirror_start_over` set.
 //!
 //! The mirror's leader asks the meta leader, which proposes the two operations that an operator
-//! would request: a deletion and a creation. No replica ever reuses a sequence. The request names the
-//! mirror's creation time, because a forwarded proposal could delete a newer stream or bring a
-//! deleted stream back. A Go meta leader and version 0.3 do not know the request.
+//! would request: a deletion and a creation. No replica ever reuses a sequence. The leader sends a
+//! request with the mirror's creation time instead of forwarding proposals, because a forwarded
+//! proposal could delete a newer stream or bring a deleted stream back. A Go meta leader and
+//! version 0.3 do not know the request.
 //!
 //! Invariant: a repeated or outdated request changes nothing.
 

@@ -1,9 +1,9 @@
 //! Keeps a restarted server unhealthy until its peers know the subscriptions of its unreplicated
-//! streams and consumers. Before that, a client of a peer would get "no responders".
+//! streams and consumers. Until then, a client of a peer would get "no responders".
 //!
-//! The queries are those of the [`interest_barrier`]. The wait differs from a reply's wait: it
-//! covers the peers whose routes or statistics have not arrived yet. A route carries an account's
-//! subscriptions in order, so a query names only the account's latest subjects.
+//! This module uses the same queries as the [`interest_barrier`]. Unlike that barrier, it also
+//! waits for the peers whose routes or statistics have not arrived yet. A route carries an
+//! account's subscriptions in order, so a query names only the account's latest subjects.
 //!
 //! Invariant: a server with a meta leader waits at most [`MAX_WAIT`] after it has opened its last
 //! asset, and only for members of the meta group that have a responsive route and are not Go servers.
@@ -39,7 +39,7 @@ struct Query {
     interval: Time,
 }
 
-/// The subscriptions that one shard has made at startup, until its peers have confirmed them.
+/// The subscriptions that one shard has made at startup and that its peers have not confirmed yet.
 #[derive(Default)]
 pub(crate) struct StartupInterest {
     /// The queries, by the number in their reply subjects.
@@ -115,7 +115,8 @@ impl StartupInterest {
                 query.ask(&peers, &format!("{inbox}{REPLY_TOKEN}.{number}"), cx);
             }
 
-            // A member without a route may connect before this server is healthy.
+            // A member without a route is still waited for, because it may connect before this
+            // server is healthy.
             let is_done = |peer: &PeerId| {
                 *peer == cx.own || query.confirmed.contains(peer) || cx.nodes.is_go(*peer)
             };

@@ -1,9 +1,9 @@
 //! Verifies a replica by reading it from disk. This happens before the replica becomes the only
 //! copy of its stream, and before the only copy gets a Go server as a peer.
 //!
-//! The store records any corruption that the reads find. The replica then reacts as it would for
-//! any other reader, while its peers still have their copies: it repairs the corruption, or
-//! transfers leadership if a block is unreadable.
+//! The store records any corruption that the reads find. The replica then handles the corruption as
+//! for any other read, at a time when its peers still have their copies. The replica repairs the
+//! corruption, or transfers leadership if a block is unreadable.
 //!
 //! Invariant: a replica is verified only while it has no lost message and no unreadable block.
 
@@ -35,7 +35,8 @@ impl Verification {
     pub(super) fn has_passed(&self, stream: &Stream) -> bool {
         let has_blocks =
             stream.config().storage == StorageType::File && stream.state().messages > 0;
-        // A leader does not serve while messages are absent that a peer may have.
+        // A leader does not serve while it lacks messages that a peer may have, so `leads` also
+        // covers missing messages.
         (self.is_read || !has_blocks) && !has_known_damage(stream) && stream.leads()
     }
 

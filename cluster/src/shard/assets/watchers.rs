@@ -2,8 +2,8 @@
 //! stream.
 //!
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
-//! consumer or the watch of a bucket. A client would notice the loss of its watcher only through
-//! missed heartbeats. A watcher's whole state is its last delivery. The server therefore stops the
+//! consumer or a key-value watch. A client would notice the loss of its watcher only through missed
+//! heartbeats. A watcher's whole state is its last delivery. The server therefore stops the
 //! watcher, and asks the meta leader to assign the watcher with that state to another peer of the
 //! stream. A Go meta leader does not know this request, so the server forwards a complete
 //! assignment instead.
@@ -93,7 +93,7 @@ impl LeavingWatchers {
         }
     }
 
-    /// Queues the watchers of the streams whose groups are `chosen`.
+    /// Queues the watchers of the streams for whose groups `chosen` returns `true`.
     fn add(&mut self, chosen: impl Fn(&Group) -> bool, cx: &ClusterContext<'_>) {
         if cx.shards.is_meta_shard() {
             return;
@@ -154,7 +154,8 @@ impl Watcher {
             return false;
         }
 
-        // A new Go leader drops proposals until its first commit, which also settles earlier requests.
+        // A new Go leader drops proposals until its first commit. After that commit, the outcome of
+        // earlier requests is also known.
         let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go());
         let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
         let is_due = is_ready && self.request_due <= cx.time;

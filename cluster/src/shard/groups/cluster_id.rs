@@ -11,7 +11,7 @@ use xxhash_rust::xxh64::xxh64;
 pub(crate) struct ClusterId(u64);
 
 impl ClusterId {
-    /// Generates a new id, which is as random as the server's id.
+    /// Generates a new id, seeded from the server's random id.
     pub(crate) fn generate(cx: &ClusterContext<'_>) -> ClusterId {
         let seed = cx.now.nanos().cast_unsigned();
         ClusterId::with_checksum(xxh64(cx.settings.server_id.as_bytes(), seed))

@@ -17,7 +17,8 @@ const RECOVERED_AFTER: Time = Time::from_secs(3);
 /// The logs of a shard that have failed, and when to reopen them.
 #[derive(Default)]
 pub(super) struct FailedLogs {
-    /// The failed logs, each with the time at which it was reopened, if it has been.
+    /// The failed logs, each with the time at which it was reopened, or `None` if it has not been
+    /// reopened.
     failed: BTreeMap<GroupId, Option<Time>>,
     reopen_at: BTreeMap<GroupId, Time>,
     /// The logs that worked until a disk error stopped them. Only a restart reopens these logs.

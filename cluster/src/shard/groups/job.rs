@@ -87,7 +87,8 @@ impl Opening {
         Opening { id, options, kept: None, now, opened: None }
     }
 
-    /// Makes the log start with the [`GroupLog::kept_entries`] of its predecessor.
+    /// Makes the new log start with the entries that were kept from the previous log; see
+    /// [`GroupLog::kept_entries`].
     pub(crate) fn with_entries(self, kept: Option<Arc<[Record]>>) -> Opening {
         Opening { kept, ..self }
     }

@@ -1,10 +1,10 @@
 //! Flow control for log catch-ups: keeps the entries that a leader sends to a lagging member within
 //! the member's [window](crate::shard::peer_windows).
 //!
-//! A leader reads its next entries only after it has sent the previous entries, so holding back the
-//! outcome of a read pauses the whole catch-up. A member acknowledges entries when they arrive
-//! ([`Received`](cluster_raft::types::ExtensionKind::Received)) and again when they are durable. A
-//! Go server sends neither acknowledgement, so it gets its entries immediately.
+//! A leader reads its next entries only after it has sent the previous entries, so delaying the
+//! result of one log read (its *outcome*) pauses the whole catch-up. A member acknowledges entries
+//! when they arrive ([`Received`](cluster_raft::types::ExtensionKind::Received)) and again when
+//! they are durable. A Go server sends neither acknowledgement, so it gets its entries immediately.
 //!
 //! Invariant: an outcome is sent only in the term in which it was read, because the log may differ
 //! in a later term.
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub(super) const ACKNOWLEDGED_BYTES: usize = 16 << 10;
 /// The bytes that an entry takes on a route in addition to its operations.
 const OVERHEAD: usize = 128;
-/// The maximum bytes that a member may have been sent without having synced them. The member drops
-/// entries at [`MAX_UNWRITTEN_BYTES`](super::MAX_UNWRITTEN_BYTES).
+/// The maximum number of bytes that may be sent to a member but not yet synced by it. The member
+/// starts to drop entries at [`MAX_UNWRITTEN_BYTES`](super::MAX_UNWRITTEN_BYTES).
 const MAX_UNSYNCED_BYTES: usize = super::MAX_UNWRITTEN_BYTES / 2;
 /// A catch-up ends if its member acknowledges nothing for this long. The member then requests a new
 /// catch-up.
@@ -31,7 +31,8 @@ const SILENT_FOR: Time = Time::from_secs(30);
 pub(super) struct LogSenders {
     windows: PeerWindows,
     senders: BTreeMap<(GroupId, PeerId), LogSender>,
-    /// The groups with an outcome that waits for the window, by member and ticket.
+    /// The groups whose read outcome is waiting for room in a member's window, by member and
+    /// ticket.
     queues: BTreeMap<PeerId, BTreeMap<u64, (GroupId, Place)>>,
     /// When to look at the queues again.
     poll_at: Time,
@@ -42,7 +43,7 @@ pub(super) struct LogSenders {
 #[derive(Default)]
 struct LogSender {
     held: Option<(Term, LogReadOutcome)>,
-    /// The ticket with which `held` waits for the window.
+    /// The ticket that gives `held` its position in the queue for the window.
     ticket: Option<u64>,
     /// The sent entries that are not yet durable on the member. The first `arrived` entries have
     /// reached the member.
@@ -87,7 +88,8 @@ impl LogSenders {
         self.enqueue(id, peer);
     }
 
-    /// Queues a held outcome for the window, unless the member's disk is too far behind.
+    /// Queues a held outcome until the member's window has room, unless the member's disk is too
+    /// far behind.
     fn enqueue(&mut self, id: GroupId, peer: PeerId) {
         if let Some(sender) = self.senders.get_mut(&(id, peer))
             && let Some((_, outcome)) = &sender.held

@@ -57,16 +57,17 @@ use xxhash_rust::xxh64::xxh64;
 /// The limit on the bytes of a group's unwritten entries. Above the limit, a follower drops new
 /// entries and a leader proposes nothing, until the log has caught up.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
-/// The bytes of unwritten entries, and of unapplied entries, that a group may keep while the entries
-/// of all groups exceed the memory budget.
+/// The number of bytes of unwritten entries, and separately of unapplied entries, that each group
+/// may still keep when the entries of all groups together exceed the memory budget.
 const MAX_BYTES_OVER_BUDGET: usize = 512 << 10;
 /// The maximum bytes of a catch-up that one job writes to a log. The rest of the write budget is
 /// left for the stores.
 const MAX_REFILL_BYTES: usize = super::write_budget::MAX_BYTES / 2;
 /// The maximum bytes to read from a log at once.
 const READ_BYTES: usize = 1 << 20;
-/// The limit on the unpacked size of the entries before the snapshot in one read for a member. A
-/// log keeps one block of such entries, which takes 16 reads.
+/// The maximum decompressed size of the entries that one read for a member may return from before
+/// the log's snapshot. A log keeps one block of such entries, and sending that block takes 16
+/// reads.
 const MAX_UNPACKED_BYTES: usize = 2 << 20;
 /// The maximum number of idle logs to close at shutdown. Closing a log may take two fsyncs, and an
 /// idle log is complete even if it is not closed.
@@ -107,7 +108,7 @@ struct Group {
     /// When the log next needs a job even without new writes or reads.
     log_deadline: Option<Timestamp>,
     unapplied: Unapplied,
-    /// Bytes of entries that no job of the log has taken yet.
+    /// The size in bytes of the entries that have not been passed to a log job yet.
     unwritten_bytes: usize,
     /// The memory budget's charge for the unapplied and the unwritten entries.
     memory: Charge,
@@ -116,7 +117,8 @@ struct Group {
     refills: bool,
     /// The bytes of a catch-up whose arrival has not been acknowledged to the leader.
     unacknowledged_bytes: usize,
-    /// The write budget for the log's running job or, if no job is running, for the next job.
+    /// The part of the write budget that is reserved for the log's running job or, if no job is
+    /// running, for the next job.
     reservation: Option<Reservation>,
     /// The settings needed to reopen the log.
     origin: Box<(Config, LogOptions)>,
@@ -154,8 +156,8 @@ impl Group {
         memory.used_for(Purpose::RaftEntries) > memory.limit()
     }
 
-    /// Charges the memory budget for the group's entries. The unapplied and the unwritten entries
-    /// are both the end of the log, and share their memory.
+    /// Charges the memory budget for the group's entries. The unapplied entries and the unwritten
+    /// entries both lie at the end of the log, so they share the same memory.
     fn count_memory(&mut self) {
         if self.unapplied.bytes() > MAX_BYTES_OVER_BUDGET && self.is_over_budget() {
             self.unapplied.shrink_to(MAX_BYTES_OVER_BUDGET);
@@ -210,7 +212,8 @@ pub(crate) struct Groups {
     active: BTreeSet<GroupId>,
     work: WorkQueue,
     budget: Arc<WriteBudget>,
-    /// The groups whose logs wait for the budget, in the order of their grants.
+    /// The groups whose logs are waiting for the write budget, in the order in which the budget
+    /// will be granted.
     awaiting_budget: VecDeque<(Ticket, GroupId)>,
     senders: LogSenders,
     events: VecDeque<(GroupId, GroupEvent)>,
@@ -219,7 +222,7 @@ pub(crate) struct Groups {
     /// See [`Groups::keep_log`].
     kept: Option<GroupId>,
     partners: Partners,
-    /// Groups whose timers have stopped since [`Groups::take_suspects`].
+    /// Groups whose timers have stopped since the last call to [`Groups::take_suspects`].
     leaderless: Vec<GroupId>,
     /// The Go servers.
     go_servers: BTreeSet<PeerId>,
@@ -232,8 +235,8 @@ pub(crate) struct Groups {
     memory_round: u64,
 }
 
-/// Returns whether a group may use our protocol extensions: none of the `go_servers` is in the
-/// group or about to join. `members` is the membership known so far.
+/// Returns whether a group may use our protocol extensions. This is the case if none of the
+/// `go_servers` is in the group or about to join. `members` is the membership known so far.
 fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
     let is_known = members.peers.len() >= members.cluster_size as usize;
     let mut peers = members.peers.iter().chain(&config.assigned);
@@ -311,8 +314,8 @@ impl Groups {
         let unapplied = match earlier {
             // The owner keeps its state, and gets the entries that follow that state.
             Some(earlier) => {
-                // A member that is still joining is already an observer, and must stop observing on
-                // its own.
+                // A joining member is already an observer, and must leave the observer state by
+                // itself. The flag is therefore set only if it differs.
                 if raft.is_observer() != earlier.raft.is_observer() {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
@@ -349,8 +352,8 @@ impl Groups {
         self.record_log_deadline(id);
     }
 
-    /// Takes a member out of its group after a transient log failure, such as a full disk, until
-    /// the log can be reopened.
+    /// Suspends this server's participation in a group after a transient log failure, such as a
+    /// full disk, until the log can be reopened.
     fn close_for_now(&mut self, id: GroupId, out: &mut dyn Host) {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
@@ -468,8 +471,8 @@ impl Groups {
         self.partners.received(payload, now);
     }
 
-    /// Takes the groups that may need waking and were found since the last call: quiescent groups,
-    /// and groups without a leader.
+    /// Takes the groups that were found since the last call and may need to be woken. These are
+    /// quiescent groups and groups without a leader.
     pub(crate) fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
         let mut suspects = self.partners.take_suspects();
         suspects.extend(self.leaderless.drain(..).map(|id| (id, Suspicion::Orphaned)));
@@ -556,7 +559,8 @@ impl Groups {
         if std::mem::replace(&mut self.memory_round, round) == round {
             return;
         }
-        // A log without a deadline has closed its store.
+        // Only logs with a deadline are visited, because a log without a deadline has closed its
+        // store.
         for (_, id) in &self.logs_due {
             if let Some(group) = self.groups.get_mut(id) {
                 group.log.release_memory();
@@ -818,8 +822,8 @@ impl Groups {
             self.step(id, Input::Message(message), now, out);
         }
 
-        // A candidate with a less up-to-date log keeps trying until this member campaigns, so this
-        // member shares the candidate's turn.
+        // A candidate with a less up-to-date log keeps retrying until this member campaigns. This
+        // member may therefore hold an election now, without waiting for its own turn.
         let has_refused = |group: &&mut Group| group.raft.hard_state().vote.is_none();
         if is_vote_request && let Some(group) = self.groups.get_mut(&id).filter(has_refused) {
             group.elects_until = now + MAX_ELECTION;
@@ -843,7 +847,7 @@ impl Groups {
             {
                 self.senders.restart(id, response.peer);
             }
-            // A member that has lost its votes declines instead of confirming.
+            // A member that has lost its votes sends a rejection instead of a confirmation.
             Incoming::AppendEntryResponse { response, .. } => {
                 self.senders.acknowledge((id, response.peer), response.position.index, true, now);
             }
@@ -855,7 +859,8 @@ impl Groups {
                 let Some(leader) = group.raft.leader() else { return };
                 self.senders.windows().record_received(now);
                 group.unacknowledged_bytes += bytes;
-                // The engine confirms no snapshot before the next heartbeat.
+                // Acknowledge a snapshot immediately, because the engine does not confirm a
+                // snapshot before the next heartbeat.
                 let is_snapshot =
                     record.entry.entries.first().is_some_and(|it| it.kind == EntryKind::Snapshot);
                 if (group.unacknowledged_bytes < ACKNOWLEDGED_BYTES && !is_snapshot)
@@ -888,8 +893,8 @@ impl Groups {
             if raft.hard_state().term != term {
                 continue;
             }
-            // Without interest, the member has ended its catch-up or is gone, so the bytes reach no
-            // link and are not charged.
+            // If the inbox has no interest, the member has ended its catch-up or is gone. The bytes
+            // are then not sent over any link, and are not charged to the window.
             if out.has_interest(transport.account(), &inbox.0) {
                 self.senders.record_sent(id, &outcome, now);
             }
@@ -1084,7 +1089,7 @@ impl Groups {
     }
 
     /// Sends a member the entries that were read for it. The few entries that a log keeps from
-    /// before its snapshot may unpack to gigabytes. In that case, the member gets the snapshot
+    /// before its snapshot may decompress to gigabytes. In that case, the member gets the snapshot
     /// instead, and fetches the messages in a paced catch-up.
     fn send_read(&mut self, id: GroupId, outcome: LogReadOutcome, now: Time, out: &mut dyn Host) {
         let Some(group) = self.groups.get_mut(&id) else { return };
@@ -1101,13 +1106,13 @@ impl Groups {
             let operations = entries.filter(|entry| entry.kind == EntryKind::Normal);
             let lengths = operations.filter_map(|entry| unpacked_len(&entry.data));
             if disables_peer || lengths.fold(0, usize::saturating_add) > MAX_UNPACKED_BYTES {
-                // A read of no entries finds the snapshot.
+                // A read with an empty range returns the snapshot.
                 let through = outcome.read.from.before();
                 return group.log.read(LogRead { through, ..outcome.read });
             }
         }
 
-        // No stream may delay the meta group.
+        // The meta group bypasses flow control, because no stream may delay it.
         if !group.origin.0.managed || self.go_servers.contains(&outcome.read.peer) {
             self.step(id, Input::Log(LogEvent::Read(outcome)), now, out);
         } else if group.raft.inbox_for(&outcome.read).is_some() {
@@ -1232,7 +1237,8 @@ impl Groups {
         self.events.push_back((id, event));
     }
 
-    /// Syncs and settles all logs for a clean shutdown. Blocks until the disk has finished.
+    /// Finishes the pending work of all logs and syncs them for a clean shutdown. Blocks until the
+    /// disk has finished.
     pub(crate) fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
         self.run_at_once(begun, parallel_for);

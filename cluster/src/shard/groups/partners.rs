@@ -9,10 +9,11 @@
 //! $JSC.BEAT.<id of the receiver>:  u64 id of the sender · 64 × u32 digest
 //! ```
 //!
-//! A digest summarizes the names and last entries of the shared groups that hash to it. Without
-//! digests, a member would sleep forever if it missed the waking of its group, or if its partner
-//! lost the group. A difference that stays the same over several heartbeats cannot be caused by a
-//! message in transit, so it wakes the groups of that digest.
+//! A digest summarizes the names and last entries of the shared groups that hash to that digest.
+//! Without digests, a member would stay quiescent forever if it missed the message that woke its
+//! group, or if its partner lost the group. A difference that stays the same over several
+//! heartbeats cannot be caused by a message in transit, so such a difference wakes the groups of
+//! that digest.
 //!
 //! Invariant: a partner's digests always match the groups registered for the partner.
 
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 
 pub(crate) const PREFIX: &str = "$JSC.BEAT.";
 const DIGESTS: usize = 64;
-/// How many times a difference must repeat before it wakes groups.
+/// How many times a difference in a digest must repeat before the digest's groups are woken.
 const REPEATS: u8 = 2;
 /// How many times per heartbeat interval the shard checks for silent partners.
 const CHECKS_PER_HEARTBEAT: u32 = 4;
@@ -94,9 +95,9 @@ impl Partners {
     }
 
     /// Returns the liveness of the partner that a group's message names, or `None` while the
-    /// partner is lost. An unknown partner is added, and is forgotten at the next check unless it
-    /// gets a group. Only heartbeats keep a partner alive, because a group's messages may travel in
-    /// a tenant's account.
+    /// partner is lost. An unknown partner is added, and is forgotten at the next check unless a
+    /// group has been registered for it. Only heartbeats keep a partner alive, because a group's
+    /// messages may travel in a tenant's account.
     pub(super) fn named(&mut self, id: u64, server: PeerId, now: Time) -> Option<Liveness> {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);

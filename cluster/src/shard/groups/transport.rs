@@ -22,9 +22,9 @@ use std::sync::Arc;
 /// The size of the entries at or above which a job encodes their append entry. Copying 10 MB to
 /// fresh memory takes about 7 ms.
 pub(crate) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
-/// How long messages wait for an encoding job before the group's next step sends them itself. The
-/// limit is needed because all threads may be waiting for the disk, and followers that miss
-/// heartbeats elect another leader.
+/// How long messages wait for an encoding job. After this time, the group's next step encodes and
+/// sends the messages without the job. The limit is needed because all threads may be waiting for
+/// the disk, and followers that miss heartbeats elect another leader.
 const LONGEST_HOLD: Time = Time::from_millis(100);
 /// The maximum number of a group's large append entries that may wait for jobs. A catch-up reads
 /// such entries as fast as it can.
@@ -50,8 +50,8 @@ pub(super) struct Transport {
     unsent: VecDeque<Outgoing>,
     /// See [`LONGEST_HOLD`].
     held_until: Time,
-    /// The id to append to the inbox in reply subjects, which is the only place where Go servers
-    /// accept arbitrary data.
+    /// The id to append to the inbox in reply subjects. The reply subject is the only place where
+    /// Go servers accept arbitrary data.
     cluster_id: Option<ClusterId>,
 }
 
@@ -182,7 +182,7 @@ impl Transport {
         now: Time,
         out: &mut dyn Host,
     ) -> Option<Arc<Record>> {
-        // A step may have sent the record meanwhile.
+        // The record may already have been sent without waiting for the job.
         let Outgoing::AppendEntry { to, record: first, reply } = self.unsent.front()? else {
             return None;
         };
@@ -199,8 +199,8 @@ impl Transport {
         rest.fold(None, |next, message| self.send(message, now, out).or(next))
     }
 
-    /// Returns whether the step must send the held messages itself, because the encoding jobs are
-    /// not keeping up.
+    /// Returns whether the caller must send the held messages now, without a job, because the
+    /// encoding jobs are not keeping up.
     pub(super) fn holds_too_much(&self, now: Time) -> bool {
         !self.unsent.is_empty()
             && (now >= self.held_until
@@ -363,7 +363,8 @@ mod tests {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
         cluster.saturated = Some(leader);
-        // Large enough, also when compressed, to be proposed while others are in flight.
+        // The message is large enough, even when compressed, to be proposed while other messages
+        // are in flight.
         let large: String =
             (0..20_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string()).collect();
         for sent in [0, 0, 3] {
@@ -375,7 +376,7 @@ mod tests {
         assert_eq!(cluster.send("s.a", "", "last")["seq"], 4);
     }
 
-    /// Otherwise followers would see a gap, and request a catch-up.
+    /// If a message overtook the entry, followers would see a gap, and request a catch-up.
     #[test]
     fn no_message_of_a_group_overtakes_its_large_entry() {
         let mut servers = TestCluster::with_stream(json!({}));

@@ -16,7 +16,7 @@ const KEPT_BYTES: usize = 32 << 20;
 pub(crate) struct Unapplied {
     /// Committed entries that were read from the log; they directly follow `handed_over`.
     read: VecDeque<Arc<Record>>,
-    /// The end of the log, without gaps.
+    /// The newest entries of the log, without gaps.
     newest: VecDeque<Arc<Record>>,
     newest_bytes: usize,
     committed: Index,

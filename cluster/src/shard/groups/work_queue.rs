@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many jobs of open logs run before each opening. A new group soon needs several such jobs for
-/// its election. If logs were opened faster than these jobs complete, the votes of all groups would
-/// wait behind thousands of jobs.
+/// How many jobs of logs that are already open run before each job that opens another log. A new
+/// group soon needs several such jobs for its election. If logs were opened faster than these jobs
+/// complete, the votes of all groups would wait behind thousands of jobs.
 const LONE_JOBS_PER_OPENING: u8 = 15;
 /// The maximum number of log jobs that one thread runs together. The limit bounds the memory that
 /// one journal commit holds.
@@ -24,7 +24,7 @@ const MAX_SHARED_JOBS: usize = 256;
 /// slowed down.
 const MAX_BACKLOG: usize = 128;
 
-/// Begins the next job of a group's log, if the log has work.
+/// A callback that begins the next job of a group's log, if the log has work.
 type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 
 /// The work of a shard's RAFT groups that waits for another thread.
@@ -44,18 +44,18 @@ pub(crate) struct WorkQueue {
     /// See [`WorkQueue::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
-    /// The openings that run only after all other openings.
+    /// The jobs that open logs only after all other logs have been opened.
     late_openings: VecDeque<Opening>,
-    /// The openings that wait for the removal of an earlier log, because a server can leave a group
-    /// and rejoin it immediately.
+    /// The openings that wait until an earlier log in the same directory has been removed. This is
+    /// needed because a server can leave a group and rejoin it immediately.
     postponed: Vec<Opening>,
     /// The large records to encode. Each record is the first of its group's unsent messages.
     large_records: VecDeque<(GroupId, Arc<Record>)>,
     /// The directories to remove when a thread returns the files of a group that this server has
     /// left.
     leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
-    /// The directories of groups that this server has left, whose files another thread still holds
-    /// and whose removal has not been requested.
+    /// The log directories that are kept for groups that this server has left, while another thread
+    /// still holds the log's files. No removal has been requested for these directories.
     kept: BTreeMap<GroupId, PathBuf>,
     removals: VecDeque<(SharedDisk, PathBuf)>,
     /// Directories that jobs are removing.

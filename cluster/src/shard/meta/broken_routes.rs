@@ -1,9 +1,9 @@
 //! Detects pairs of running servers that have no route to each other.
 //!
 //! Neither server can distinguish a broken route from a crash of the other server. Each server's
-//! status therefore lists the servers that it *misses*, meaning that it cannot reach them. A third
-//! server that hears from both reports that they are *cut off*. Work then goes to servers that
-//! every client can reach.
+//! status therefore lists the servers that it cannot reach as *missing*. A third server that hears
+//! from both servers reports that the two are *cut off*. Work then goes to servers that every
+//! client can reach.
 //!
 //! A server without JetStream sends no status, but has clients too. The third server asks such a
 //! server for its statistics, which prove that the server is running.
@@ -22,9 +22,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How long a server must be unreachable before it is reported as missing, because routes do not
 /// all connect at the same time.
 const MISSED_AFTER: Time = Time::from_millis(1_500);
-/// How long after its last statistics a server without JetStream is reported as missing, unless
-/// other servers can reach it. The limit is needed because nothing announces that such a server has
-/// left permanently.
+/// A server without JetStream is reported as missing for at most this long after its last
+/// statistics, unless other servers can reach it. The limit is needed because nothing announces
+/// that such a server has left permanently.
 const MISSED_FOR: Time = Time::from_secs(300);
 
 /// Finds pairs of running servers that have no route to each other.
@@ -58,8 +58,8 @@ impl BrokenRoutes {
     }
 
     /// Returns [`Status::cut_off`](crate::meta::status::Status::cut_off). Only reports from other
-    /// members of the meta group count: reports about each other, and about the servers without
-    /// JetStream in their own clusters.
+    /// members of the meta group count, and only if they concern another member or the servers
+    /// without JetStream in the reporting member's cluster.
     pub(super) fn cut_off(&mut self, cx: &mut ClusterContext<'_>) -> BTreeSet<PeerId> {
         let members = cx.shards.meta_members(cx.meta, cx.groups);
         let is_other_member = |peer: PeerId| peer != cx.own && members.contains(&peer);
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), [unreached; 2]);
 
         cluster.transit().cuts.insert((outsider.min(unreached), outsider.max(unreached)));
-        // The leader drops the pull when it has a message for it.
+        // The leader drops the pull request as soon as it has a message to deliver.
         cluster.publish(unreached, "s.a", "", "", "1");
         cluster.seconds(10);
         let leaders = ["S", "S.c"].map(|asset| cluster.leading(asset));

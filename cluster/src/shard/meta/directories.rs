@@ -4,17 +4,17 @@
 //!
 //! Only the server's peers can detect this. Each directory therefore has an id, which the peers
 //! remember, and a starting server asks the peers about its own directory. Startup does not wait
-//! for a reply, because the peers that know may be down (docs/internals/decisions.md).
+//! for a reply, because the peers that remember the id may be down (docs/internals/decisions.md).
 //!
-//! The same notices give the meta group its [`ClusterId`]. The id cannot be stored in the log,
-//! because Go servers must be able to read the log. Followers take the id of their leader. A leader
-//! without an id waits until every member has reported its id in the leader's term, and generates a
-//! new id only if no member has any. A group therefore never has two ids, and generates no id while
-//! a member is down or is a Go server.
+//! The notices that carry the directory ids also establish the meta group's [`ClusterId`]. The id
+//! cannot be stored in the log, because Go servers must be able to read the log. Followers take the
+//! id of their leader. A leader without an id waits until every member has reported its id in the
+//! leader's term, and generates a new id only if no member has any. A group therefore never has two
+//! ids, and generates no id while a member is down or is a Go server.
 //!
-//! Invariant: a server is refused only during its startup, and its directory replaces an earlier
-//! directory only after startup. By then, a second server with the same name has disabled its
-//! JetStream.
+//! Invariant: a server's directory is refused only during the server's startup, and peers record
+//! the directory as the replacement of an earlier directory only after that startup. By then, a
+//! second server with the same name has disabled its JetStream.
 
 use crate::meta::nodes::peer_id;
 use crate::shard::ClusterContext;
@@ -190,8 +190,7 @@ impl DirectoryCheck {
     }
 }
 
-/// Returns the leader's cluster id after this server's log has proved to belong to the leader's
-/// group.
+/// Returns the leader's cluster id once this server's log is known to belong to the leader's group.
 fn id_of_leader(cx: &ClusterContext<'_>) -> Option<ClusterId> {
     let raft = cx.groups.raft(cx.meta.id())?;
     let (leader, inbox) = raft.leader_inbox()?;
@@ -265,7 +264,7 @@ mod tests {
         running.map(|server| cluster.meta_of(server).groups.cluster_id()).collect()
     }
 
-    /// A Go server that refills a disk writes no record.
+    /// A Go server that repopulates an empty disk does not record the cluster id.
     #[test]
     #[ignore = "long"]
     fn a_group_makes_no_second_cluster_id_while_the_member_with_the_first_is_down() {

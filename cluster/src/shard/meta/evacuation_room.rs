@@ -2,7 +2,7 @@
 //! of the next stream, and the bytes that servers have received since their last statistics.
 //!
 //! Assignments do not record the size of a stream, so the meta leader asks for the size when the
-//! stream is next to move.
+//! stream is the next one to be moved.
 //!
 //! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
 
@@ -18,7 +18,7 @@ use std::task::Poll;
 pub(crate) const REPLY_TOKEN: &str = "size";
 /// How long a stream has to report its size.
 const TIMEOUT: Time = Time::from_secs(2);
-/// A stream that still waits for its destination after this long is asked again.
+/// If a stream is still waiting for a destination after this long, its size is requested again.
 const VALID_FOR: Time = Time::from_secs(10);
 
 /// The stream sizes and recent arrivals from which evacuations judge the free space of servers.

@@ -10,16 +10,18 @@
 //! If either side has no id, as with Go servers, a member ignores leaders and candidates from
 //! outside its group as long as its own leader is alive. The member cannot ignore them permanently,
 //! because it may have missed the entry that added them. Members that started empty and founded a
-//! new group briefly have no id. Their leader is recognized by its term or by its short log.
+//! new group have no id for a short time. The leader of such a group is recognized as foreign by
+//! its term or by its short log.
 //!
-//! Leafnodes that have their own meta group, and then extend their hub's domain one by one, keep
-//! their group as long as it has a leader. Then they all give up the group together. A leafnode
-//! that gave up earlier would fetch the old log again, and a leafnode that never gave up would
-//! splice two unrelated logs. Leafnodes never give up their group while they have streams that the
-//! hub cannot take over. A server that knows about such streams in time keeps JetStream traffic off
-//! the connection, because a hub of Go servers would follow the leafnodes' leader.
+//! Leafnodes may have their own meta group and then, one by one, start to extend their hub's
+//! domain. They keep their own group as long as it has a leader, and then all leave the group
+//! together. A leafnode that left earlier would fetch the old log again, and a leafnode that never
+//! left would splice two unrelated logs. Leafnodes never leave their group while they have streams
+//! that the hub cannot take over. If a server knows about such streams early enough, it sends no
+//! JetStream traffic over the leafnode connection, because a hub of Go servers would follow the
+//! leafnodes' leader.
 //!
-//! Invariant: a follower that has no sign of its own leader ignores foreign peers for no longer
+//! Invariant: a follower that does not hear from its own leader ignores foreign peers for no longer
 //! than the timeout, unless the peers have a different id or belong to the follower's hub.
 
 use super::merge::Merge;
@@ -35,9 +37,9 @@ use jetstream_api::message::Incoming;
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Time;
 
-/// For how many heartbeats a foreign peer is ignored while there is no sign of the group's own
-/// leader. This is less than an election timeout, so a member that is merely behind does not
-/// disrupt its group.
+/// For how many heartbeats a foreign peer is ignored while the group's own leader is not heard
+/// from. This is less than an election timeout, so a member that is merely behind does not disrupt
+/// its group.
 const TIMEOUT: u32 = 3;
 /// The number of ignored entries or heartbeats after which the other cluster is reported in the
 /// server log. The report repeats after ten times as many.
@@ -66,7 +68,7 @@ pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) ->
 /// Tracks the messages that this server has received from outside its meta group.
 #[derive(Default)]
 pub(crate) struct ForeignPeers {
-    /// When the first foreign message arrived after the last sign of the group's own leader.
+    /// When the first foreign message arrived after the group's own leader was last heard from.
     since: Option<Time>,
     /// The last term whose leader has sent the group's id.
     term_with_id: Term,
@@ -102,7 +104,7 @@ fn claimant(message: &Incoming) -> Option<Claimant> {
     }
 }
 
-/// Returns whether the meta group has run, and has only [local](is_local_peer) members.
+/// Returns whether the meta group has a non-empty log, and has only [local](is_local_peer) members.
 pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
     let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
     let peers = &raft.members().peers;
@@ -178,7 +180,8 @@ impl ForeignPeers {
 
         let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
         let Some(Claimant { peer, leads, term, last }) = claimant(message) else {
-            // A member that has joined the hub a moment earlier must not learn of the old log.
+            // A member that has joined the hub a moment earlier must not receive the old group's
+            // log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
             let ignores = is_foreign || (is_leaving && is_inquiry && is_local_group(cx));
@@ -455,7 +458,7 @@ mod tests {
         };
         let has_reset = |cluster: &TestCluster| cluster.log().contains("this server is reset");
 
-        // The connection asks before there is a leader.
+        // The leafnode connection makes this check before there is a leader.
         cluster.stop(0);
         cluster.start(0);
         cluster.run_for(std::time::Duration::ZERO);

@@ -2,9 +2,9 @@
 //! determines which streams are assigned to the server, the system account determines where the
 //! logs are, and the encryption key determines what the server can read.
 //!
-//! Invariant: startup is refused only if the directory shows that starting would lose data, or
-//! cannot be read to rule out a loss. The refusal comes before any log or stream is opened. A
-//! directory without a record belongs to any server that starts on it.
+//! Invariant: startup is refused only if the directory shows that starting would lose data, or if a
+//! read error makes it impossible to rule out a loss. The refusal comes before any log or stream is
+//! opened. A directory that records no identity is accepted by any server.
 
 use super::directories::Directories;
 use crate::meta::NAME;
@@ -20,11 +20,12 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 const NAMES_FILE: &str = "members.json";
-/// A file next to the logs of a former system account, with the name of the account that replaced
-/// it. The logs are not moved, because a symbolic link may make them the new account's logs too.
+/// The name of a file that is written next to the logs of a former system account. The file
+/// contains the name of the new system account. The logs are not moved, because a symbolic link may
+/// make them the new account's logs too.
 const SUPERSEDED_FILE: &str = "superseded";
 
-/// The record of the servers in the last run that had a meta leader.
+/// The stored record of the cluster's servers, as of the last run that had a meta leader.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Names {
     /// The name of this server; empty if unknown.
@@ -94,7 +95,8 @@ impl Names {
     }
 
     /// Refuses to start under a different server name if that would lose data. Losing a replica
-    /// counts as losing data, because a rolling restart renames the replica's peers next.
+    /// counts as losing data, because a rolling restart would go on to rename the replica's peers
+    /// as well.
     pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), String> {
         let (old, new) = (&self.own, &cx.settings.server_name);
         // Without meta state, the streams are offered to the cluster under the new name.
@@ -217,9 +219,10 @@ pub(super) fn check_system_account(
     Ok(())
 }
 
-/// Refuses to create the meta log with a key that opens none of the encrypted streams, because the
-/// correct key could not open that log later. An unreadable key file also prevents startup, unless
-/// the key opens another stream.
+/// Refuses to start if the meta log does not exist yet and the configured key opens none of the
+/// encrypted streams. A meta log that was created with the wrong key could not be opened with the
+/// correct key later. An unreadable key file also prevents startup, unless the key opens another
+/// stream.
 pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
     let files = cx.engine.files();
     if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
@@ -315,8 +318,8 @@ mod tests {
     #[test]
     #[ignore = "long"]
     fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
-        // For each case: whether the server starts with a stream of one replica, and of three
-        // replicas.
+        // For each case: whether the server starts with a stream of one replica, and with a stream
+        // of three replicas.
         let cases = [
             ("new name", NEW_NAME, [false, false]),
             ("name of a peer", NAME_OF_A_PEER, [false, false]),

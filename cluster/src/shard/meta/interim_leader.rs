@@ -1,5 +1,5 @@
-//! Lets a leafnode that extends its hub's domain lead the meta group while no server of the hub
-//! can.
+//! Lets a leafnode that extends its hub's domain lead the meta group while no server of the hub can
+//! be elected.
 //!
 //! Such leafnodes are observers, but they vote. If only the leafnodes have the newest entries, for
 //! example after the hub has lost its disks, they reject every candidate. One leafnode then wins an
@@ -39,7 +39,8 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
         let mut followers = assets.replicas().successors(id, cx);
         followers.retain(|it| !it.is_absent);
         if !followers.is_empty() && followers.iter().all(|it| it.lag == 0) {
-            // A leafnode of another cluster declines, and the hub's servers then campaign.
+            // If the successor is a leafnode of another cluster, it declines the leadership, and
+            // the hub's servers then campaign.
             let successor = followers.iter().find(|it| is_local_peer(it.peer, cx) == Some(false));
             assets.transfer(id, successor.map(|it| it.peer), cx);
             leadership.apply_observer_rules(id, assets, cx);

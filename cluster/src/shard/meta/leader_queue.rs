@@ -1,8 +1,8 @@
 //! Queues the meta leader's work that affects many assignments, so that the work is done in steps.
 //!
 //! A task reads the assignments when it runs, not when it is queued. A leader that steps down drops
-//! its remaining tasks. The successor then heals all streams and their consumers, but an operator's
-//! request stays unanswered.
+//! its remaining tasks. The successor then restores the missing replicas of all streams and
+//! consumers, but an operator's request stays unanswered.
 //!
 //! Invariant: the tasks of a turn wait until the proposals of the previous turn are applied, so
 //! other requests wait behind at most one turn's proposals.
@@ -36,7 +36,7 @@ impl LeaderQueue {
         self.queued.is_empty()
     }
 
-    /// Returns whether tasks may run, given the entries that the leader has `in_flight`.
+    /// Returns whether tasks may run, given the leader's unapplied entries in `in_flight`.
     pub(super) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }

@@ -1,10 +1,10 @@
 //! Finishes peer changes that are stuck because the group's leader runs version 2.14.
 //!
 //! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes a desired state
-//! regardless, and a group that has a desired state can elect a 2.14 peer. The meta leader
-//! therefore asks the 2.14 peers of every group with a desired state whether they lead the group,
-//! and rewrites the assignment if a peer does. The query uses `RAFTZ`, because a 2.14 follower
-//! whose stream scales to one replica calls itself the leader in the stream's info.
+//! regardless, and a group can elect a 2.14 peer after it has received a desired state. The meta
+//! leader therefore asks the 2.14 peers of every group with a desired state whether they lead the
+//! group, and rewrites the assignment if a peer does. The query uses `RAFTZ`, because a 2.14
+//! follower whose stream scales to one replica calls itself the leader in the stream's info.
 //!
 //! Invariant: an assignment is rewritten only if a 2.14 server is the group's only peer, or reports
 //! that it leads the group.
@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 const INTERVAL: Time = Time::from_secs(2);
 /// The maximum number of groups to query in one round.
 const MAX_REQUESTED: usize = 64;
-/// The token of a reply subject that marks the replies.
+/// The token in a reply subject that identifies the replies to these queries.
 pub(crate) const REPLY_TOKEN: &str = "leader";
 
 /// The meta leader's latest round of queries to 2.14 peers.
@@ -194,7 +194,8 @@ fn rewrite_for_legacy_leader(
 /// Finishes a stream's change to a single replica by leaving the stream on its 2.14 leader. That
 /// server stops replicating when it gets an assignment with one replica, so it may be the only peer
 /// with the latest messages. A second such assignment would make the server replicate again after a
-/// gap, so the stream's assignment stays unchanged until the consumers have moved to the leader.
+/// gap, which is why the stream's assignment stays unchanged until the consumers have moved to the
+/// leader.
 fn leave_stream_to_legacy_leader(
     old: &StreamAssignment,
     leader: PeerId,
@@ -211,8 +212,8 @@ fn leave_stream_to_legacy_leader(
     desired.scale_down = false;
     let mut ops = remap_with_desired_states(&old.with_group(group.clone()), cx);
     for op in &mut ops {
-        // Propose both forms at once, because without a desired state a consumer's new leader would
-        // wait for the stream.
+        // Propose the assignment with both the 2.14 form of the move and the desired state, because
+        // without a desired state a consumer's new leader would wait for the stream.
         if let Op::AssignConsumer(consumer) = op {
             let desired = consumer.group.desired.clone();
             cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));

@@ -25,7 +25,8 @@ use std::sync::Arc;
 /// The meta leader marks a member as offline after the member has not answered heartbeats for this
 /// long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
-/// How long a server with an empty or corrupt log keeps asking a newly seen server for its state.
+/// How long a server with an empty or corrupt log keeps asking a newly seen server for that
+/// server's term and last entry.
 const INQUIRE_FOR: Time = Time::from_secs(2);
 /// How often the reason for having no meta leader is logged.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
@@ -52,7 +53,8 @@ pub(crate) struct Servers {
     status: StatusReporter,
 }
 
-/// A small, non-essential file. Jobs may write the file in any order, and the latest content wins.
+/// A small, non-essential file. The jobs that write the file may run in any order, and the file
+/// always ends up with the latest content.
 #[derive(Default)]
 struct Hint {
     version: u64,
@@ -207,7 +209,8 @@ impl Servers {
         }
 
         if has_started {
-            // The server's reply about our directory should arrive before its votes.
+            // Ask about our store directory first, so that the other server's reply arrives before
+            // its votes.
             self.directories.tick(cx);
             self.inquire_until = time + INQUIRE_FOR;
             cx.with_raft(cx.meta.id(), |raft, time, effects| {
@@ -342,7 +345,7 @@ pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
 /// server.
 ///
 /// Statistics and membership lag behind RAFT: a server passes `/healthz` for two heartbeats after
-/// each contact with the leader. A new leader has not heard from all servers yet.
+/// each contact with the leader. In addition, a new leader has not heard from all servers yet.
 pub(crate) fn expects_servers(cx: &ClusterContext<'_>) -> bool {
     let (Some(since), Some(raft)) = (cx.meta.leader_since(), cx.groups.raft(cx.meta.id())) else {
         return false;
@@ -389,7 +392,7 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
         return;
     };
     let expected = raft.members().cluster_size;
-    // A server publishes its first statistics while JetStream may still be starting.
+    // A server may publish its first statistics before its JetStream has started.
     let settled =
         || cx.nodes.iter().filter(|(_, node)| node.online && (node.jetstream || node.reports > 2));
     let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count())
@@ -408,7 +411,8 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
 
 /// Returns whether the previous run found that this server does not extend its hub's domain.
 pub(super) fn was_not_extended(cx: &ClusterContext<'_>) -> bool {
-    // Without the file, the server waits until the hub's connection settles the question.
+    // Without the file, the server waits until the hub's connection shows whether the domain is
+    // extended.
     cx.engine.files().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
 }
 
@@ -432,7 +436,8 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
     let expected = raft.members().cluster_size as usize;
     if members.len() < expected {
         let here = nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
-        // A server that joins a running cluster meets more servers than its routes name.
+        // A server that joins a running cluster may see more servers than its configured routes
+        // list.
         let expected = expected.max(here);
         return format!(
             "{here} of {expected} servers available; a server with an empty store waits for \

@@ -1,12 +1,12 @@
 //! Dissolves a meta group without streams when it encounters another meta group, so that its
 //! servers join the other group.
 //!
-//! Empty servers found a group as soon as all servers in their configuration have connected. They
-//! cannot know about leafnodes, or about other servers that connect a moment later and have the
-//! real group. A server that hears another [`ClusterId`] therefore sends a report about its own
-//! group, and each leader decides whether to dissolve its group. The members of a dissolved group
-//! start over like empty servers whose routes name the servers of both groups, which keeps them
-//! from founding yet another group.
+//! Empty servers create a new meta group as soon as all servers in their configuration have
+//! connected. They cannot know about leafnodes, or about other servers that connect a moment later
+//! and are members of the real meta group. A server that hears another [`ClusterId`] therefore
+//! sends a report about its own group, and each leader decides whether to dissolve its group. The
+//! members of a dissolved group start over like empty servers whose configured routes list the
+//! servers of both groups, which keeps them from creating yet another group.
 //!
 //! Invariant: this module never makes a server give up its meta log while the server knows of a
 //! stream.
@@ -66,8 +66,8 @@ pub(super) enum Outcome {
 pub(super) struct Merge {
     /// When this server may send its next notice.
     next_notice: Time,
-    /// The time since which every report has found this server leading a group that it may
-    /// dissolve.
+    /// The time since which this server has led a group that it may dissolve, as checked at every
+    /// report from the other group.
     unused_since: Option<Time>,
     /// The group that this server has given up.
     left: Option<Dissolution>,
@@ -147,8 +147,8 @@ impl Merge {
         cx.nodes.mark_foreign(sender, cx.time);
 
         // A member with a different id has changed its volume, and the other members may be about
-        // to do the same. If they joined that member as empty servers, their volumes would become
-        // old copies.
+        // to do the same. If the other members joined that member's group as empty servers, their
+        // own volumes would later be refused as old copies.
         if cx.meta_members().contains(&sender) {
             // Without a leader this server would go on to serve the other cluster's streams.
             let is_starting = cx.meta.assignments().is_recovering() && cx.meta.leader().is_none();
@@ -186,7 +186,8 @@ impl Report {
     /// Returns whether the group `own`, which has no streams, must dissolve in favour of the
     /// reported group.
     fn outranks(&self, own: ClusterId, cx: &ClusterContext<'_>) -> bool {
-        // Leafnodes with a group of their own join their hub, never the other way round.
+        // Leafnodes that have their own meta group join their hub's group. The hub never joins the
+        // leafnodes' group.
         let is_near = self.members.iter().any(|it| is_local_peer(PeerId(*it), cx) == Some(true));
         is_near && (self.has_streams || self.has_member(cx.own) || (self.leads && self.id > own))
     }

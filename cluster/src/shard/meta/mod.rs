@@ -78,8 +78,8 @@ impl ServerShard {
         })
     }
 
-    /// Stops waiting for a hub whose domain this server does not extend because of
-    /// [`ServerShard::needs_own_meta_group`]. After the next startup, the server waits for the hub
+    /// Stops waiting for the hub after [`ServerShard::needs_own_meta_group`] has prevented this
+    /// server from extending the hub's domain. After the next startup, the server waits for the hub
     /// again.
     pub fn keep_own_meta_group(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out)
@@ -287,8 +287,8 @@ impl ClusterState {
     /// Begins the adoption of the stored streams if there is no meta state. Must succeed before
     /// [`ClusterState::start_meta`] creates the meta state.
     pub(super) fn prepare_adoption(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
-        // When in doubt, offer the stored streams to the cluster, because as orphans they would be
-        // deleted.
+        // When in doubt, offer the stored streams to the cluster, because they would otherwise be
+        // deleted as orphans.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx)?;
         } else if !self.former_system_accounts.is_empty() {
@@ -383,7 +383,8 @@ impl ClusterState {
         self.disable(reason.to_owned(), Files::Keep, cx);
     }
 
-    /// Handles a new member of the meta group, which may take the missing replicas of streams.
+    /// Handles a new member of the meta group, on which missing replicas of streams may now be
+    /// placed.
     fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if cx.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
             return self.servers.await_statistics(peer);
@@ -654,8 +655,8 @@ mod tests {
             });
         }
         assert_eq!(cluster.content("S"), numbers(0..2));
-        // A leader knows its own operations before they are committed, so the server shows the
-        // effect of this operation only as a follower.
+        // A leader knows its own operations before they are committed, so the effect of applying
+        // this operation is visible only when the server is a follower.
         cluster.step_down("S.c");
         cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
     }

@@ -1,4 +1,4 @@
-//! Starts, on the meta leader, the moves that a balancing or an evacuation has queued.
+//! Starts the moves that a balancing or an evacuation has queued. Runs on the meta leader.
 //!
 //! The queue is part of the assignments, so the next meta leader continues with the same queue.
 //!
@@ -57,7 +57,7 @@ pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &ClusterContext<'_>) 
 /// Starts the queued moves that can start now. Streams report their sizes on subjects that begin
 /// with `inbox`.
 pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
-    // A task may be about to cancel the queued moves.
+    // Wait for the reconciler's tasks, because one of them may be about to cancel the queued moves.
     if !cx.meta.leads() || reconciler.has_tasks() {
         return;
     }
@@ -81,8 +81,8 @@ pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut Clust
     room.expire(&busy, cx);
     let mut round = Round { busy, may_balance: obstacle(cx).is_none(), loads: None, room, inbox };
 
-    // Accounts with a stalled move go last. Such an account may no longer exist, and an
-    // unreplicated stream reveals that only when it moves.
+    // Accounts with a stalled move go last. Such an account may no longer exist, and for an
+    // unreplicated stream that becomes apparent only when the stream moves.
     let mut queued: Vec<&Stream> =
         assignments.all().filter(|it| !it.assignment.group.queued_moves.is_empty()).collect();
     queued.sort_by_key(|it| stalled_accounts.contains(it.assignment.account()));
@@ -159,8 +159,8 @@ pub(crate) fn evacuate(
             return reconciler.propose_stream_change(old.with_group(group), cx);
         }
     } else if old.target_peers().contains(&peer) || !queue.is_empty() {
-        // If the stream is not on the server, the entry only keeps earlier evacuations from
-        // choosing that server.
+        // If the stream is not on the server, the queue entry only prevents evacuations earlier in
+        // the queue from choosing that server as their destination.
         queue.push(evacuation);
     }
     set_queue(old, queue, cx);

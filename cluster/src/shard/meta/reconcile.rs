@@ -1,5 +1,5 @@
 //! The meta leader's side of peer changes. The meta leader proposes the changes, handles the steps
-//! that group leaders request, and heals groups that have lost peers.
+//! that group leaders request, and replaces the peers that groups have lost.
 //!
 //! Invariant: a stream has at most one queued task that remaps its consumers.
 
@@ -126,7 +126,8 @@ impl Reconciler {
         mut new: StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
-        // A removed peer may return with other messages under the same sequences.
+        // A stream that shares no peer with its old group starts over, because a removed peer may
+        // return with different messages under the same sequences.
         let old = cx.meta.planned_stream(new.account(), new.name());
         if old.is_ok_and(|old| !old.group.shares_peer_with(&new.group)) {
             new.start_over(cx.now);
@@ -157,9 +158,10 @@ impl Reconciler {
         first: &str,
         cx: &mut ClusterContext<'_>,
     ) -> Vec<Op> {
-        // A leader of version 2.14 would end a move without the consumers that have not begun to
-        // move. An unreplicated stream that starts anew on another server would drop the messages
-        // that only the missing consumers need.
+        // In two cases all consumers must be remapped at once. A leader of version 2.14 would end a
+        // move without the consumers that have not begun to move. An unreplicated stream that
+        // starts anew on another server would drop the messages that only the missing consumers
+        // need.
         let needs_all = cx.nodes.has_old_peer(&stream.group)
             || (!stream.group.is_replicated()
                 && stream.stream.config.retention == RetentionPolicy::Interest);
@@ -309,7 +311,7 @@ pub(crate) fn supported_streams(cx: &ClusterContext<'_>) -> Vec<Arc<StreamAssign
 
 /// Remaps all remaining consumers of a stream now, if `new` brings back a peer that some consumers
 /// are still assigned to. The peer deleted its consumers when it left the stream, so these
-/// consumers would only seem to run there.
+/// consumers would be assigned to the peer without running there.
 fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
     let Some(stream) = cx.meta.planned().stream(new.account(), new.name()) else { return };
     let old = stream.assignment.clone();

@@ -1,4 +1,4 @@
-//! Handles, on the meta leader, reports of assignments that a server could not carry out.
+//! The meta leader's handling of reports that a server could not carry out an assignment.
 //!
 //! The server reports the failure to the meta leader. The meta leader replies to the client, and
 //! removes the asset if it was only just created, so that a failed request leaves nothing behind. A
@@ -6,8 +6,8 @@
 //! client.
 //!
 //! Invariant: a report removes an asset only if the asset is being restored, or is new and has
-//! failed on so many peers that no quorum is left. If a quorum is left, it may already have
-//! acknowledged messages.
+//! failed on so many peers that no quorum is left. If a quorum is left, that quorum may already
+//! have acknowledged messages.
 
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::Group;
@@ -79,7 +79,8 @@ impl Report {
     /// With Go servers in the cluster, `restore_state` can stay in the assignment after the restore
     /// has ended.
     fn is_about_restore(&self, stream: &StreamAssignment) -> bool {
-        // A report of the Go server, which names no group, may be about a repeated creation.
+        // A report from a Go server names no group, so it may be about a later, repeated request to
+        // create the stream.
         let may_be_later =
             self.group.is_empty() && !stream.subject.starts_with("$JS.API.STREAM.RESTORE.");
         stream.restore_state.is_some() && !self.is_update && !may_be_later
@@ -97,7 +98,8 @@ impl Report {
         };
         let (reply, removal) = if self.consumer.is_empty() {
             let failed = &stream.assignment.clone();
-            // Each peer reports, even if the stream has been placed elsewhere in the meantime.
+            // Each failed peer sends a report, even if the stream has been placed elsewhere in the
+            // meantime.
             let committed = cx.meta.assignments().stream(&self.account, &self.stream);
             let group = match committed {
                 Some(committed) if self.group.is_empty() => &committed.assignment.group.name,
@@ -120,7 +122,8 @@ impl Report {
                 return;
             }
 
-            // A restore can take any time, and clients cannot use its stream before it ends.
+            // A restore can take arbitrarily long, and clients cannot use its stream before it
+            // ends.
             let removes = is_creation || self.is_about_restore(failed);
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))

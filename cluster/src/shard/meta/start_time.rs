@@ -5,8 +5,8 @@
 //! happens to a new asset if the leader's clock is ahead. The times in the servers' statistics
 //! distinguish the two cases.
 //!
-//! Invariant: a creation time in the future counts as old only if no known clock, including the
-//! meta leader's clock, has shown that time since this server started.
+//! Invariant: an asset whose creation time is in the future counts as old only if no known clock,
+//! including the meta leader's clock, has reached that time since this server started.
 
 use crate::meta::nodes::{MAX_STATSZ_DELAY, Nodes};
 use cluster_raft::types::PeerId;
@@ -46,8 +46,8 @@ impl StartTime<'_> {
         self.leader.is_none_or(is_known)
     }
 
-    /// Returns the latest time that a clock may show now if the clock showed `origin` at this
-    /// server's startup.
+    /// Returns the latest time that a clock can show now, given that the clock showed `origin` at
+    /// this server's startup.
     fn latest(&self, origin: Timestamp) -> Timestamp {
         origin.saturating_add(self.uptime + MAX_STATSZ_DELAY)
     }

@@ -3,11 +3,10 @@
 //! The check only reads, and never repairs anything. The error texts match the Go server's texts.
 //! If servers are missing, their names follow after a colon.
 //!
-//! Unlike in the Go server, a replica whose group has no leader is not healthy, because a rolling
-//! restart that continued at that moment could cost the group its quorum.
+//! Unlike in the Go server, a replica whose group has no leader is not healthy, because the group
+//! could lose its quorum if a rolling restart continued at that moment.
 //!
-//! Invariant: a check that takes several calls visits every asset that exists from the first call
-//! to the last.
+//! Invariant: a check that takes several calls visits every asset that exists throughout the check.
 
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::assignments::Stream;
@@ -69,9 +68,9 @@ impl ServerShard {
         meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
     }
 
-    /// Returns a problem if the peers behind `routes` do not know the subscriptions that this shard
-    /// has made at startup. Call this after [`ServerShard::check_assets`], so that the result covers
-    /// every asset that has passed that check.
+    /// Returns a problem if the peers at the other end of `routes` do not know the subscriptions
+    /// that this shard has made at startup. Call this after [`ServerShard::check_assets`], so that
+    /// the result covers every asset that has passed that check.
     pub fn interest_problem(&self, routes: &[Route]) -> Option<String> {
         let cluster = self.cluster.as_deref()?;
         let (members, nodes) = (&cluster.services.shards.view().members, &cluster.services.nodes);
@@ -367,7 +366,7 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     } else if raft.is_some_and(|raft| !raft.current(view.time) || raft.damaged()) {
         "JetStream is not current with the meta leader"
     } else if raft.is_some_and(|raft| !raft.members().peers.contains(&view.own)) {
-        // The leader places nothing on this server yet.
+        // The meta leader does not place any assets on this server yet.
         "JetStream is not current with the meta leader: this server is not a member yet"
     } else {
         return None;

@@ -25,8 +25,8 @@ use jetstream_util::time::Timestamp;
 use serde::Serialize;
 use std::ops::Not;
 
-/// A follower counts as behind when it lacks this many entries, or when it lacks any entry and has
-/// been silent for this long. A busy follower always lacks a few entries.
+/// A follower counts as behind when it lacks this many entries, or when it lacks at least one entry
+/// and has been silent for this long. A busy follower always lacks a few entries.
 const BEHIND: (u64, Time) = (100, Time::from_secs(3));
 
 /// The meta group, as `meta_cluster` in `/jsz` and `meta` in `/varz` and `STATSZ`.
@@ -74,8 +74,8 @@ struct SnapshotReport {
 }
 
 impl MetaReport {
-    /// Converts the report to the form for `STATSZ`, in which a follower gives the name of the
-    /// group and no replicas.
+    /// Converts the report to the form for `STATSZ`, in which a follower reports the meta group's
+    /// name and an empty list of replicas.
     #[must_use]
     pub fn for_statsz(self) -> MetaReport {
         if self.is_leader {
@@ -195,8 +195,8 @@ impl ServerShard {
         Some((meta.assignments().clone(), nodes.clone(), members))
     }
 
-    /// Returns a value that is cheap to compute and changes with the main figures of
-    /// [`ServerShard::meta_report`]. Returns `None` on a shard other than the meta shard.
+    /// Returns a value that is cheap to compute and that changes whenever the main fields of
+    /// [`ServerShard::meta_report`] change. Returns `None` on a shard other than the meta shard.
     pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
         let Services { meta, shards, .. } = &self.meta_shard()?.services;
         Some((meta.leader(), meta.leads(), shards.shared().ha_assets()))
@@ -284,7 +284,8 @@ impl ClusterView<'_> {
             pending_infos: 0,
             snapshot: SnapshotReport {
                 pending_entries,
-                // The store keeps a few replaced entries until removing them is worth a rewrite.
+                // The store keeps a few entries that a snapshot has replaced, until there are
+                // enough of them to justify a rewrite.
                 pending_size: log
                     .filter(|_| pending_entries > 0)
                     .map_or(0, |log| log.state().bytes),
@@ -370,7 +371,7 @@ impl ClusterView<'_> {
                 .and_then(|group| group.leads)
                 .map(|(_, since)| since)
                 .or(leads_meta),
-            // The recovery of the assignments ends with the first leader.
+            // The assignments stop recovering only after the meta group has had a leader.
             ever_had_leader: raft.leader().is_some()
                 || running
                     .map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
@@ -402,8 +403,8 @@ impl ClusterView<'_> {
 
         let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
-        // While all old replicas still exist, the stream is not degraded by a new replica that a
-        // move is filling.
+        // A new replica that is still being filled by a move does not make the stream degraded, as
+        // long as all old replicas still exist.
         if group.peers.iter().filter(|peer| !stream.is_joining(**peer)).count() >= replicas {
             behind.retain(|peer| !stream.is_joining(*peer));
         }

@@ -6,9 +6,9 @@
 //! further tiers: memory u64 | storage u64 | name length u64 | name                        (little-endian)
 //! ```
 //!
-//! Invariant: only the usage of meta group members counts. A server's bytes count while the server
-//! keeps publishing them, or while the server is offline and is assigned streams that may hold the
-//! bytes.
+//! Invariant: only the usage of meta group members counts. A server's usage counts while the server
+//! keeps publishing it. An offline server's usage also counts while streams that may hold those
+//! bytes are assigned to the server.
 
 use crate::meta::group::peer_of;
 use crate::shard::ClusterContext;
@@ -25,7 +25,8 @@ pub(crate) const PREFIX: &str = "$JSC.ARU.";
 /// How often unchanged usage is published again, for servers that missed it.
 const REPEAT: Time = Time::from_secs(5);
 /// An online server that does not publish an account's usage for this long is assumed to store
-/// nothing for the account. After a restart, a server cannot know what it published before.
+/// nothing for the account. The timeout is needed because a restarted server does not know which
+/// usage it published before.
 const VALID_FOR: Time = Time::from_secs(15);
 
 /// What another server has published for an account.
@@ -80,8 +81,8 @@ impl Usage {
             self.expire(cx);
         }
 
-        // A Go server keeps charging the usage that this server published before a restart until it
-        // receives a zero.
+        // A Go server keeps counting the usage that this server published before a restart, until
+        // this server publishes a usage of zero.
         let is_recovering = cx.meta.assignments().is_recovering();
         let may_be_charged = |account: &str| {
             self.published.contains_key(account)

@@ -3,9 +3,10 @@
 //!
 //! Invariant: each peer has at most one sender for a group, and the bytes in flight to the peer
 //! exceed the sender's window by at most one message. Each sender is limited to an equal share of
-//! `max_catchup_rate`, unless readers or a quorum are waiting for the catch-up. The bytes that the
-//! stream receives meanwhile are added to that share, so that a replica always gains on its leader.
-//! All senders to one peer also share that peer's [window](crate::shard::peer_windows).
+//! `max_catchup_rate`, unless readers or a quorum are waiting for the catch-up. The bytes that are
+//! published to the stream during the catch-up are added to that share, so that the replica's lag
+//! always shrinks. All senders to one peer also share that peer's
+//! [window](crate::shard::peer_windows).
 
 use super::streams::catchup::{
     COMMIT_INDEX, EPOCHS, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
@@ -46,10 +47,11 @@ const RESERVED_BYTES: usize = 16 << 10;
 const RUN_BYTES: usize = 8 << 10;
 /// The maximum number of catch-ups that one shard serves at a time.
 const MAX_SERVED: usize = 128;
-/// How far a sender may run ahead of its rate in a turn, and how much of a late wakeup it may make
-/// up for.
+/// How far a sender may get ahead of its rate limit in one turn. This is also the most time that a
+/// sender may make up for after a late wakeup.
 const MAX_CREDIT: Time = Time::from_millis(5);
-/// The longest pause. A replica that hears nothing for much longer starts its catch-up again.
+/// The longest pause that the rate limit may cause. A replica restarts its catch-up if it receives
+/// nothing for much longer than this.
 const MAX_PAUSE: Time = Time::from_secs(2);
 /// A follower that has been silent for this long does not count towards a quorum.
 const ABSENT_AFTER: Time = Time::from_secs(3);
@@ -64,7 +66,8 @@ struct CatchupSender {
     /// The replica understands entries for runs of deleted sequences.
     takes_ranges: bool,
     takes_headers: bool,
-    /// The positions of the ids that are still to be checked for [`REMOVED_IDS`].
+    /// The positions of the message ids that have not been checked for the [`REMOVED_IDS`] header
+    /// yet.
     ids: Range<u64>,
     /// The replica has addressed its request to this server, whether or not this server leads.
     is_direct: bool,
@@ -74,7 +77,7 @@ struct CatchupSender {
     /// Readers wait for the messages.
     is_urgent: bool,
     in_flight: usize,
-    /// The sender's place while the sender waits for its peer's window.
+    /// The sender's place in the queue while the sender waits for its peer's window.
     place: Option<Place>,
     /// The offset in the peer's window at which the last sent message ends.
     sent_through: Offset,
@@ -88,8 +91,8 @@ struct CatchupSender {
     is_paused: bool,
 }
 
-/// Consecutive messages with one acknowledgement. Only the last message has a reply subject, which
-/// would add a quarter to the size of a small message.
+/// Consecutive messages that share one acknowledgement. Only the last message has a reply subject,
+/// because a reply subject adds a quarter to the size of a small message.
 #[derive(Default)]
 struct Run {
     /// The bytes that count in the sender's window.
@@ -98,7 +101,7 @@ struct Run {
     on_link: usize,
 }
 
-/// A stored message as a catch-up carries it.
+/// Converts a stored message to the operation that a catch-up sends.
 fn entry_of(message: &StoredMessage, limits: Limits) -> StreamOp {
     StreamOp::Message(ReplicatedMessage {
         after: message.sequence().get(),
@@ -148,7 +151,8 @@ impl CatchupSenders {
         if request.state_only {
             return replica.send_state(&request, &message.reply, cx);
         }
-        // The replica will soon know whether the messages are removed, unless it waits for a peer.
+        // The replica will soon know whether the absent messages were removed, unless the replica
+        // is itself waiting for a peer.
         if !replica.is_catching_up()
             && replica.next_absent(request.first_seq).is_some_and(|it| it <= request.last_seq)
         {
@@ -427,7 +431,8 @@ impl CatchupSenders {
                 && cx.time < it.last_seen + ABSENT_AFTER
                 && self.lag(served.group, it.peer).is_none()
         });
-        // The additional member of a moving group does not raise the number of copies it needs.
+        // The extra member that a group has during a move does not increase the number of copies
+        // that the group needs.
         let stream = cx.engine.stream(streams.get(&served.group)?.stream())?;
         let has_quorum = 1 + complete.count() > planner::count(stream.config().num_replicas) / 2;
         has_quorum.then(|| rate.div_ceil(cx.shards.shared().catch_ups.get().max(1)))
@@ -473,7 +478,7 @@ impl CatchupSender {
     }
 
     /// Returns whether a next message exists, is within the rate, and can be read in this turn.
-    /// Starts a job if only the message's block is missing.
+    /// Starts a job to load the message's block if that is the only obstacle.
     fn can_read_next(&self, replica: &StreamReplica, cx: &mut ClusterContext<'_>) -> bool {
         let next = Access::Read(self.next);
         self.next <= self.last
@@ -482,8 +487,8 @@ impl CatchupSender {
                 == Some(false)
     }
 
-    /// Returns the part of the sent `bytes` that exceeds the stream's growth. `applied` is the
-    /// total number of bytes that the replica has applied.
+    /// Returns the part of the sent `bytes` that exceeds the amount by which the stream has grown
+    /// in the meantime. `applied` is the total number of bytes that the replica has applied.
     fn beyond_growth(&mut self, bytes: usize, applied: u64) -> usize {
         let growth = applied.saturating_sub(self.matched_bytes).min(WINDOW_BYTES as u64);
         let matched = growth.min(bytes as u64);
@@ -491,21 +496,21 @@ impl CatchupSender {
         bytes - matched as usize
     }
 
-    /// Charges sent bytes to a rate, which is not zero.
+    /// Charges the sent bytes against the rate limit `rate`, which must not be zero.
     fn spend(&mut self, bytes: usize, rate: usize, now: Time) {
         let cost = Time::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate as u64);
         let from = self.spent_until.max(now.saturating_sub(MAX_CREDIT));
         self.spent_until = from + cost.min(MAX_PAUSE);
     }
 
-    /// Whether this server's replica may still be the source.
+    /// Whether this server's replica may still serve as the source of this catch-up.
     fn may_use(&self, replica: &StreamReplica) -> bool {
         replica.leads() || self.is_direct
     }
 
-    /// Like [`CatchupSender::next_entry`], but delays the last entry until `header` gets the last
-    /// page of [`REMOVED_IDS`]. The ids come last because messages are also removed during a
-    /// catch-up.
+    /// Like [`CatchupSender::next_entry`], but delays the last entry until it can be sent with the
+    /// last page of [`REMOVED_IDS`]. The ids are sent last because further messages may be removed
+    /// during a catch-up.
     fn next_with_ids(
         &mut self,
         stream: &mut Stream,
@@ -529,7 +534,8 @@ impl CatchupSender {
         let (entry, bytes) = if self.ids.is_empty() {
             self.next_entry(stream, absent)?
         } else {
-            // An empty page is sent too, or the replica would mistake a long search for a stall.
+            // Send the page even if it is empty. Otherwise the replica would mistake a long search
+            // for a stalled catch-up.
             encode(&StreamOp::Gap { first: self.next.get(), count: 0 })?
         };
         Ok((entry, bytes + header.len()))
@@ -684,7 +690,8 @@ mod tests {
         cluster.wait_until("the first message", |cluster| stored_on(cluster, server) > 0);
     }
 
-    /// Creates consumers with one replica until one is on `server`. Returns false if none gets there.
+    /// Creates consumers with one replica until one is on `server`. Returns false if no consumer is
+    /// placed there.
     fn places_consumer_on(cluster: &mut TestCluster, server: usize) -> bool {
         (0..30).any(|n| {
             let name = format!("c{n}");

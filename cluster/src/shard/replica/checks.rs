@@ -3,14 +3,14 @@
 //! - A replica answers direct gets only while it is current, and feeds consumers only while it is
 //!   consistent.
 //! - A replica that is elected but cannot serve transfers the leadership. Such a replica does not
-//!   become an observer, because its log may be the only log that can win an election. As the
-//!   leader, the replica passes its log to a member that has the messages.
+//!   become an observer, because its log may be the only log that can win an election. Once
+//!   elected, the replica replicates its log to a member that has the messages.
 //! - A replica that failed because the disk was full tries again.
 //!
-//! Busy and troubled replicas are checked four times a second. Idle replicas are checked once a
-//! second, in a *sweep*, because a server may have thousands. Quiescent consumers are checked only
-//! when something has happened to them or to their stream. Quiescent streams stay in the sweep,
-//! because their stores can fail without any new entry.
+//! Replicas that are busy or have a problem are checked four times a second. Idle replicas are
+//! checked once a second, in a *sweep*, because a server may have thousands. Quiescent consumers
+//! are checked only when something has happened to them or to their stream. Quiescent streams stay
+//! in the sweep, because their stores can fail without any new entry.
 //!
 //! Invariant: a check or a sweep reaches all its replicas before the next check or sweep of the
 //! same kind begins.
@@ -24,7 +24,7 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_util::time::Time;
 use std::collections::{BTreeSet, VecDeque};
 
-/// How often busy and troubled replicas are checked.
+/// How often replicas that are busy or have a problem are checked.
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
@@ -39,14 +39,14 @@ const MAX_SWEPT_PER_TURN: usize = 256;
 #[derive(Default)]
 pub(super) struct CheckSchedule {
     check_due: Time,
-    /// Replicas that were busy or troubled at the last check.
+    /// Replicas that were busy or had a problem at the last check.
     watched: BTreeSet<GroupId>,
     /// The watched replicas that the current check has not reached yet.
     unchecked: BTreeSet<GroupId>,
     sweep_due: Time,
     /// Replicas that the current sweep has not reached yet.
     unswept: VecDeque<GroupId>,
-    /// Counts the sweeps, to spread the snapshots of idle groups over them.
+    /// The number of sweeps so far. Used to spread the snapshots of idle groups across sweeps.
     sweeps: u64,
     /// Whether the next sweep also visits the quiescent consumers.
     includes_quiescent: bool,
@@ -178,7 +178,8 @@ impl Replicas {
         }
     }
 
-    /// Checks the next busy or troubled replicas, and continues any sweep in progress.
+    /// Checks the next replicas that are busy or have a problem, and continues any sweep in
+    /// progress.
     fn check_step(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for _ in 0..MAX_SWEPT_PER_TURN {
             let Some(id) = cx.work.checks.unchecked.pop_first() else { break };
@@ -249,8 +250,7 @@ impl Replicas {
         }
     }
 
-    /// Tells interest and work-queue streams when the assignments become uncertain, or certain
-    /// again.
+    /// Notifies interest and work-queue streams when the result of [`trusts_assignments`] changes.
     pub(crate) fn follow_assignments(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let trusts = trusts_assignments(is_settling, cx);
         if std::mem::replace(&mut cx.work.trusts_assignments, trusts) == trusts {
@@ -281,7 +281,8 @@ impl Replicas {
         work.reviewing.iter().any(is_ready)
     }
 
-    /// Runs one step of each pending review of an interest or work-queue stream.
+    /// Runs one step of each pending review, in which an interest or work-queue stream searches for
+    /// the messages that no consumer wants.
     pub(crate) fn review_streams(&mut self, cx: &mut ClusterContext<'_>) {
         for id in std::mem::take(&mut cx.work.reviewing) {
             let Some(replica) = self.streams.get(&id) else { continue };

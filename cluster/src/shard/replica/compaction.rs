@@ -13,8 +13,8 @@ use cluster_raft::types::Index;
 use jetstream_util::time::Time;
 use std::sync::atomic::Ordering;
 
-/// A stream's log may use the free disk space divided by this number. Any number of logs then leave
-/// some space free.
+/// A stream's log may use the free disk space divided by this number. Some space then remains free,
+/// no matter how many logs there are.
 const FREE_SPACE_SHARES: u64 = 8;
 /// Low disk space triggers no snapshot for a log smaller than this, because each snapshot syncs the
 /// store.

@@ -31,9 +31,9 @@ use std::sync::Arc;
 
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.
 pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
-/// How long a leader waits for pending messages that a current stream replica lacks. The messages
-/// never arrive if all replicas have lost them. The same limit applies to the wait for a work
-/// queue's ReadIndex round.
+/// How long a leader waits for pending messages that a current stream replica lacks. The wait is
+/// limited because the messages never arrive if all replicas have lost them. The same limit applies
+/// to the wait for a work queue's ReadIndex round.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
 /// A consumer counts as in use for this long after its creation, an operation, or a pull request
@@ -51,8 +51,8 @@ const MAX_DRAIN: Time = Time::from_secs(1);
 const GIVES_UP_AGAIN_WITHIN: Time = Time::from_secs(120);
 /// A leader that has given up this many times in a row assumes that no replica can serve.
 const QUICK_GIVE_UPS: u8 = 16;
-/// The time between further leadership transfers after `QUICK_GIVE_UPS` is reached. Only such
-/// transfers find a replica that has recovered.
+/// The time between further leadership transfers after `QUICK_GIVE_UPS` is reached. The transfers
+/// continue because they are the only way to find a replica that has recovered.
 const GIVE_UP_INTERVAL: Time = Time::from_secs(5);
 
 /// A step-down that waits until the leader's last proposals are committed. The successor would
@@ -83,13 +83,14 @@ pub(crate) struct ConsumerReplica {
     draining: Option<Draining>,
     /// When this server last transferred the leadership because it could not serve.
     gave_up_at: Option<Time>,
-    /// How many times in a row this server has transferred the leadership for that reason.
+    /// How many times in a row this server has transferred the leadership because it could not
+    /// serve.
     give_ups: u8,
     /// Tracks whether this replica is proposing a steady flow of entries.
     flow: Flow,
     /// A follower's copy of the pull requests that the leader holds.
     requests: Vec<OpenPull>,
-    /// When a pull request last had to wait here since the election.
+    /// The last time since the election at which a pull request had to wait on this server.
     pulled_at: Option<Time>,
     /// When the consumer was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
@@ -244,7 +245,7 @@ impl ConsumerReplica {
         let replica_status =
             cx.engine.stream(stream).map(Stream::replica_status).unwrap_or_default();
         let has_waited = replica_status.is_current && self.elected_at + MAX_PENDING_WAIT <= cx.time;
-        // Where a new consumer starts depends on the stream's last message.
+        // A new consumer's start position depends on the stream's last message.
         let is_ready = self.decoding.is_none()
             && replica_status.is_consistent
             && (has_waited || !cx.engine.entry(id).is_some_and(|entry| entry.lacks_subjects(id)))
@@ -257,7 +258,8 @@ impl ConsumerReplica {
         let needs_read = |entry: &&ConsumerEntry| {
             let is_new = !entry.has_start();
             // A stream replica that has applied nothing since the consumer's creation may still
-            // hold messages whose acknowledgements an earlier consumer has confirmed.
+            // hold messages for which an earlier consumer has already confirmed the
+            // acknowledgements.
             let may_repeat_jobs = cx.engine.stream(stream).is_some_and(|it| {
                 it.confirms_removals()
                     && (is_new || it.may_precede(it.state().last_time, entry.created()))
@@ -372,7 +374,8 @@ impl ConsumerReplica {
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
         }
-        // A pin is valid only for the next leader, because a Go server replaces the pin silently.
+        // Only the next leader may inherit the pinned client of a priority group, because a Go
+        // server replaces the pin silently.
         let term = record.entry.position().term;
         if !ops.is_empty()
             && self.applied_term.replace(term) != Some(term)
@@ -415,8 +418,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Returns whether an optional snapshot is worth writing, which it is not for a quiescent
-    /// consumer with a short log.
+    /// Returns whether an optional snapshot is worth writing. It is not worth writing for a
+    /// quiescent consumer with a short log.
     pub(super) fn is_worth_compacting(&self, cx: &ClusterContext<'_>) -> bool {
         self.operations >= QUIESCENT_OPERATIONS
             || !cx.groups.raft(self.id).is_some_and(|raft| raft.is_quiescent())
@@ -509,8 +512,8 @@ impl ConsumerReplica {
         let Some(Draining { successor, .. }) = self.draining.take() else { return };
         cx.work.draining.remove(&self.id);
         if cx.out.has_stalled_disk() {
-            // This shard may hang before it has ended the pull requests, so let the successor end
-            // them too.
+            // This shard may hang before it has ended the pull requests, so send the requests to
+            // the followers, which lets the successor end them too.
             self.send_requests(cx);
         } else {
             pull_requests::send(self.id, &self.group, &[], cx);
@@ -520,8 +523,8 @@ impl ConsumerReplica {
 
     /// Tells the followers about pull requests that have just arrived; see [`QUIET_AFTER`].
     pub(super) fn share_new_requests(&mut self, cx: &mut ClusterContext<'_>) {
-        // Always schedule the regular list, because a former leader's last list may arrive after
-        // ours.
+        // Always schedule the regular list of pull requests as well, because a former leader's last
+        // list may arrive after this leader's list.
         cx.work.pulls.record(self.id, cx.time);
         if !cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             return;
@@ -578,9 +581,9 @@ impl ConsumerReplica {
         }
 
         self.start_delivering(stream.map(StreamReplica::id), cx);
-        // Resend the waiting requests, because deliveries change what is left of them, and a
-        // restarted follower knows none of them. Both events keep the group awake, so the group is
-        // still checked.
+        // Resend the waiting requests, because deliveries reduce their remaining counts, and
+        // because a restarted follower does not know the requests. Both deliveries and restarts
+        // keep the group awake, so the group is still checked.
         if cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
             cx.work.pulls.record(self.id, cx.time);
         }

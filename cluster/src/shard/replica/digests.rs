@@ -80,7 +80,8 @@ impl Digest {
             }
         }
 
-        // If skipped messages end a part, the part may end elsewhere on another replica.
+        // If the skipped messages reach the size limit of the part, the part may end at a different
+        // sequence on another replica.
         is_sure &= skipped < MAX_PART_BYTES && store.lost().is_none();
         Digest { hash: is_sure.then(|| hasher.digest()), first, last, bytes: hashed + skipped }
     }

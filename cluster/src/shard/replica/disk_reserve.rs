@@ -2,9 +2,9 @@
 //!
 //! Reading a replicated stream needs a leader, and purging the stream needs a log entry, so both
 //! operations need disk space. Each server therefore allocates a file, and deletes the file when
-//! its disk is nearly full ([`DiskReserve`]). Until the server can allocate the file again, its
-//! status says that it is full. A leader rejects messages that it could commit only with the help
-//! of full servers, which leaves the freed space for elections, acknowledgements and removals.
+//! its disk is nearly full ([`DiskReserve`]). Until the server can allocate the file again, the
+//! server's status reports a full disk. A leader rejects messages if it needs servers with full
+//! disks for a quorum. This leaves the freed space for elections, acknowledgements and removals.
 //!
 //! The same check tells the RAFT logs and the journal how much space is free. Both shrink as the
 //! free space shrinks, so that they do not fill a disk that has room for the messages.
@@ -60,7 +60,8 @@ impl DiskReserve {
         if self.bytes == 0 {
             return false;
         }
-        // The gap between the two thresholds keeps a small removal from ending the full state.
+        // The two thresholds differ, so that freeing a small amount of space does not end the full
+        // state.
         let needed = if self.is_allocated { self.bytes / 4 } else { self.bytes / 2 * 3 };
         let is_full = free < needed;
         if is_full && self.is_allocated {

@@ -1,8 +1,8 @@
 //! The file `emptied.db`, which records that a stream has restarted without its messages.
 //!
-//! The next startup finds intact stream files, so only this file keeps the `stream_emptied` problem
-//! on the list. The file is not synced, because a server that has lost its disk writes a file for
-//! each stream while holding the shard's lock. A Go server ignores the file.
+//! The next startup finds intact stream files, so without this file the `stream_emptied` problem
+//! would no longer be reported. The file is not synced, because a server that has lost its disk
+//! writes a file for each stream while holding the shard's lock. A Go server ignores the file.
 
 use crate::shard::ClusterContext;
 use jetstream::shard::{Level, Shard, StreamId};

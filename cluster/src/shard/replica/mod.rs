@@ -77,7 +77,8 @@ pub(crate) struct Worklists {
     draining: BTreeSet<GroupId>,
     stream_drains: StreamDrains,
     standbys: Standbys,
-    /// Stream replicas that cannot read a block, in the order in which they are reported.
+    /// Stream replicas that cannot read a block, in the order in which they are listed in the
+    /// server's status.
     unreadable: VecDeque<GroupId>,
     /// The consumers whose snapshots a job is decoding, by job id.
     decoding: BTreeMap<JobId, GroupId>,
@@ -328,7 +329,7 @@ impl Replicas {
         let of_stream = self.stream(id).map(StreamReplica::account);
         let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
         let Some(owner) = owner else { return false };
-        // A member that has not been heard from does not count: it may never come back.
+        // A member that has not been heard from is ignored here, because it may never come back.
         let objects = |peer| cx.nodes.get(peer).is_some_and(|node| node.needs_system_account);
         let is_owned = cx.engine.accounts().owns_cluster_traffic(owner)
             && !cx.groups.peers(id).iter().copied().filter(|peer| *peer != cx.own).any(objects);
@@ -644,9 +645,9 @@ fn open_group(
     config.parameters = cx.settings.raft.clone();
     config.assigned.clone_from(&group.peers);
     config.initializing = !is_starting;
-    // The preferred peer may have the only copy of the data in its store, while its log is as empty
-    // as the other logs. After a restart the assignment may be old, so wait for that peer only if
-    // it still belongs to the group.
+    // New peers wait for the preferred peer, whose store may hold the only copy of the data even
+    // though its log is as empty as theirs. After a restart the assignment may be outdated, so wait
+    // for the preferred peer only if it still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
     // A Go meta leader begins a change without clearing the `scale_up` of the previous change.
     let is_sole_source = group.peers == [cx.own] && group.source() == Some(cx.own);

@@ -34,10 +34,10 @@ use std::collections::BTreeSet;
 
 /// With this many uncommitted entries in a group, small proposals wait for the next commit.
 const ENTRIES_IN_FLIGHT: u64 = 2;
-/// Proposals of this size gain nothing by waiting for more.
+/// Proposals that have reached this size are sent without waiting for further proposals.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
-/// The maximum time that acknowledgements linger. If the leader crashes meanwhile, the acknowledged
-/// messages are delivered again.
+/// The maximum time that acknowledgements wait for other proposals. If the leader crashes
+/// meanwhile, the acknowledged messages are delivered again.
 const LINGER: Time = Time::from_millis(5);
 
 /// The streams and consumers whose proposals are waiting.
@@ -140,7 +140,7 @@ impl Replicas {
     /// Returns whether a message for a group is a forwarded proposal that must not enter the
     /// group's log. Every member would stop at an entry that it cannot decode, even after a
     /// restart. In addition, only the leader may propose messages and deliveries, because the
-    /// leader counts those in flight.
+    /// leader keeps count of the messages and deliveries in flight.
     pub(crate) fn refuses_forwarded(
         &self,
         id: GroupId,

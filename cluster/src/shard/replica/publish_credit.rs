@@ -5,7 +5,8 @@
 //! has received, as long as the backlog is small. Each server pauses its own publishers when they
 //! have used up their credit (`Host::grant_credit`). Go servers do not subscribe to the grants.
 //!
-//! Invariant: apart from the trickle, a stream grants no more bytes than it has received.
+//! Invariant: apart from the periodic grants of [`TRICKLE_BYTES`], a stream grants no more bytes
+//! than it has received.
 
 use crate::shard::ClusterContext;
 use jetstream::shard::StreamId;
@@ -17,10 +18,12 @@ use std::collections::BTreeMap;
 pub(crate) const SUBJECT: &str = "$JSC.CREDIT";
 /// Credit is granted in units of at least this size.
 const MIN_GRANT_BYTES: u64 = 4 << 20;
-/// While a stream's backlog is larger than this, its publishers get only a trickle of credit.
+/// While a stream's backlog is larger than this, its publishers get only small periodic grants of
+/// [`TRICKLE_BYTES`].
 const MAX_BACKLOG_BYTES: u64 = 16 << 20;
-/// The size of one trickle grant. The trickle keeps publishers from starving behind publishers that
-/// need no credit, and keeps their window from expiring.
+/// The size of the small grant that a stream with a backlog still makes periodically. These grants
+/// prevent publishers from being starved by other publishers that need no credit, and prevent the
+/// publishers' credit window from expiring.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// How often a stream with a backlog grants [`TRICKLE_BYTES`].
 const TRICKLE_INTERVAL: Time = Time::from_millis(250);

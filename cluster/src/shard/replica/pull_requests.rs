@@ -33,16 +33,17 @@ use std::collections::BTreeMap;
 
 /// The subject prefix of the lists of pull requests.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
-/// The subject on which a server that holds a request for a consumer without a leader publishes the
-/// name of the consumer's group.
+/// The subject that wakes a consumer's group. A server that is holding a request for a consumer
+/// without a leader publishes the group's name on this subject.
 pub(crate) const WAKE_SUBJECT: &str = "$JSC.WAKE";
 /// The header with the tags of the requests, and their remaining messages and bytes.
 const DETAILS: &str = "Details";
-/// The minimum time between two lists of a busy consumer. Requests that are served sooner are never
-/// shared.
+/// The minimum time between two lists of pull requests for a busy consumer. Requests that are
+/// served sooner are never shared.
 const INTERVAL: Time = Time::from_millis(50);
-/// After this long without a waiting request, or after an election, the first request that has to
-/// wait is also shared immediately.
+/// If no request has had to wait for this long, or there has just been an election, the next
+/// request that has to wait is shared with the followers immediately, in addition to the regular
+/// list.
 pub(super) const QUIET_AFTER: Time = Time::from_secs(1);
 /// The maximum number of requests that a follower keeps for one consumer.
 pub(crate) const MAX_KEPT: usize = 4_096;
@@ -64,7 +65,7 @@ pub(super) struct NewPulls {
     /// The consumers' groups, each with the time since which its list has been waiting.
     groups: BTreeMap<GroupId, Time>,
     due: Time,
-    /// The time up to which each account has used up its rate.
+    /// The time up to which each account has used up its rate limit.
     spent_until: BTreeMap<String, Time>,
 }
 

@@ -40,8 +40,8 @@ const TOO_MANY: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 pub(crate) enum Read {
     DirectGet(Target, Incoming),
     MessageGet(PendingRequest),
-    /// The rejection of a publish that expected a different stream state, with the term in which
-    /// this server led when it rejected the publish.
+    /// The rejection of a publish whose expectation of the stream's state was not met. The second
+    /// field is the term in which this server was the leader when it rejected the publish.
     Refusal(Outbound, Option<Term>),
     /// The start of a new consumer, with the consumer's group if it is replicated. The consumer
     /// asks again after the wait; see [`Reads::may_start`].
@@ -71,9 +71,9 @@ impl Read {
         }
     }
 
-    /// Returns whether this is a refusal whose leader has changed. A refusal reads the state before
-    /// its ReadIndex round, so the round proves the state current only if the same leader still
-    /// leads.
+    /// Returns whether this is a `Refusal` and the leader has changed since the publish was
+    /// rejected. The rejection is based on state that was read before the ReadIndex round, so the
+    /// round proves that this state was current only if the same leader still leads.
     fn is_outdated(&self, raft: Option<&Raft>) -> bool {
         matches!(self, Read::Refusal(_, term) if term.is_none() || *term != raft.and_then(led_term))
     }
@@ -125,9 +125,9 @@ impl Reads {
     }
 
     /// Returns whether the stream of the group `id` has applied everything that was committed
-    /// before a consumer was created. After a `false` result, the caller is prompted when it is
-    /// worth asking again: the consumer's `own` group is checked or, for an unreplicated consumer,
-    /// the stream's deferred changes are queued again.
+    /// before a consumer was created. If the result is `false`, a retry is triggered when the
+    /// result may have changed. For a replicated consumer, the consumer's group `own` is checked.
+    /// For an unreplicated consumer, the stream's deferred changes are queued again.
     pub(crate) fn may_start(
         id: GroupId,
         (name, created): (&str, Timestamp),
@@ -263,7 +263,8 @@ impl Replicas {
                 continue;
             };
 
-            // A store that is being caught up or repaired may lack what the log has applied.
+            // A store that is being caught up or repaired may lack messages from entries that count
+            // as applied.
             let is_whole =
                 cx.engine.stream(stream).is_some_and(|it| it.replica_status().is_consistent);
             while let Some((read, is_ready)) = cx.work.reads.pop(id, cx.time, |ticket| {

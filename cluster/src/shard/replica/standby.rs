@@ -1,5 +1,5 @@
-//! Makes the successor of a stream's leader stand by, so that no publish fails during a leadership
-//! transfer.
+//! Lets the successor of a stream's leader *stand by* during a leadership transfer: the successor
+//! receives and holds publishes in advance, so that no publish fails.
 //!
 //! A stream's subjects must have a subscriber at every moment, or a publisher gets "no responders".
 //! The successor therefore subscribes while the leader still leads, and holds the publishes that it
@@ -14,12 +14,13 @@
 //!
 //! The reply to the first message is [`ACCEPTED`] or empty. The final message has the digests.
 //!
-//! A server that scales a stream from or to one replica is its own successor. That server holds the
-//! publishes until the stream has its new log or has given up its old log, and needs no digests.
+//! A server that scales a stream from or to one replica uses the same mechanism, and acts as its
+//! own successor. That server holds the publishes until the stream has its new log or has given up
+//! its old log, and needs no digests.
 //!
-//! Invariant: a publish held in a transfer is stored only by the leader of the very next term, and
-//! only if the final message has arrived and does not list the publish. Without this proof, the
-//! publish is dropped without an error reply, because another leader may have stored it.
+//! Invariant: a publish that is held during a transfer is stored only by the leader of the very
+//! next term, and only if the final message has arrived and does not list the publish. Without this
+//! proof, the publish is dropped without an error reply, because another leader may have stored it.
 
 use super::Replicas;
 use super::streams::StreamReplica;
@@ -83,7 +84,8 @@ struct Recording {
 enum Reason {
     /// The leader of this term transfers its leadership.
     Transfer(Term),
-    /// The stream's only server has been starting or giving up a log since this time.
+    /// The stream's only server is scaling the stream from or to one replica, and began at this
+    /// time.
     Scaling(Time),
 }
 
@@ -94,7 +96,8 @@ struct Holding {
     publishes: VecDeque<Incoming>,
     /// Whether the final message has arrived, or the scaling assignment has been carried out.
     is_handed_over: bool,
-    /// In a scale-down, the end of the log when all accepted publishes had been proposed.
+    /// In a scale-down, the log's last index at the time when all accepted publishes had been
+    /// proposed.
     last_publish: Option<Index>,
     /// Whether this server leads and is passing the held publishes to the stream.
     is_releasing: bool,
@@ -166,8 +169,8 @@ impl Standbys {
         true
     }
 
-    /// Returns whether the stream gets a publish. If so, also records the publish for a successor
-    /// that stands by.
+    /// Returns whether a publish should be passed to the stream. If so, also records the publish
+    /// for a successor that stands by.
     fn passes(&mut self, stream: StreamId, publish: &Incoming) -> bool {
         if self.take_duplicate(stream, publish) || self.ignored.contains(&stream) {
             return false;
@@ -232,8 +235,8 @@ pub(crate) fn admit(
     } else {
         report_dropped(stream, &publish, cx);
     }
-    // Release two publishes for each new publish, so that even a flood cannot keep the queue from
-    // emptying.
+    // Release two publishes for each new publish, so that even a flood of publishes cannot prevent
+    // the queue from emptying.
     if is_releasing && release_next(stream, cx) {
         release_next(stream, cx);
     }
@@ -346,8 +349,8 @@ fn start_holding(stream: StreamId, reason: Reason, cx: &mut ClusterContext<'_>) 
     cx.with_stream(stream, |it, cx| it.stand_by(Some(standby), cx));
 }
 
-/// Holds the publishes of a stream that only this server serves, if the stream must start or give up
-/// a log. [`end_scaling`] must follow.
+/// Holds the publishes of a stream that only this server serves, if scaling requires the stream to
+/// create or delete its RAFT log. The caller must call [`end_scaling`] afterwards.
 pub(crate) fn start_scaling(
     stream: StreamId,
     needs_log: bool,

@@ -2,11 +2,13 @@
 //!
 //! A publish that reaches a former leader gets no reply, and its client waits for seconds. The
 //! leader therefore first asks its successor to [stand by](super::standby), and accepts the
-//! publishes that are in transit only to the leader. Then the leader unsubscribes, answers its
-//! queued publishes, and steps down. The successor answers the remaining proposals.
+//! publishes that were sent before the successor subscribed. Then the leader unsubscribes, answers
+//! its queued publishes, and steps down. The successor sends the replies for the proposals that are
+//! still uncommitted.
 //!
 //! A Go server does not stand by. In that case, the leader retracts its subjects from the other
-//! servers. A later publish then fails with "no responders", which its client learns immediately.
+//! servers. A later publish then fails with "no responders", so its client sees the failure
+//! immediately.
 //!
 //! How long a publish is in transit depends on the distance and the load of its client's server.
 //! The leader therefore sends a probe to each server, and waits for replies on these subjects:
@@ -34,7 +36,7 @@ pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
 /// The token in the subject of a successor's answer.
 const STANDBY_TOKEN: &str = "standby";
 /// How long a leader waits for its successor's answer. The leader serves publishers meanwhile, so
-/// the wait needs a limit only for the sake of a shutdown.
+/// the limit is needed only to avoid delaying a shutdown.
 const MAX_ANSWER_WAIT: Time = Time::from_secs(1);
 /// How long a leader waits for the replies to a probe.
 const MAX_PROBE_WAIT: Time = Time::from_millis(250);
@@ -134,8 +136,8 @@ pub(super) fn begin(
     cx.work.stream_drains.by_group.entry(id).or_insert(drain);
 }
 
-/// Takes the next step before the probe: either the successor subscribes, or the leader retracts
-/// its subjects.
+/// Takes the next step that precedes the probe. Either the successor subscribes, or the leader
+/// retracts its subjects.
 fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
     let (id, stream) = (replica.id(), replica.stream());
     let Some(&Drain { successor, since, phase }) = cx.work.stream_drains.by_group.get(&id) else {
@@ -150,7 +152,7 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
         (Phase::Probing(_) | Phase::Listening(_), _) => return,
         (Phase::Unsubscribed | Phase::Applying(_), _) => return,
         (Phase::Asking, _) if may_wait => return,
-        // The publishes held since this leader's own election must be stored first.
+        // The publishes that this server has held since its own election must be stored first.
         (Phase::Unasked, Some(_)) if may_wait && cx.work.standbys.is_holding(stream) => return,
         (Phase::Unasked, Some(successor)) if !cx.work.standbys.is_holding(stream) => {
             let reply = format!("{}.{STANDBY_TOKEN}.{}", inbox(cx), id.get());
@@ -336,7 +338,8 @@ mod tests {
         assert_eq!(replies_to_late_publish(&[0, 1, 2]), [10008]);
     }
 
-    /// The error codes that a former leader sends for a publish that it has not read in time.
+    /// Returns the error codes that a former leader sends for a publish that it did not read before
+    /// stepping down.
     fn replies_to_late_publish(go_servers: &[usize]) -> Vec<u64> {
         let profile =
             |server| Profile { is_like_go: go_servers.contains(&server), ..Profile::default() };

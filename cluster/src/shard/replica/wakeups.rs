@@ -1,12 +1,12 @@
 //! Decides the order in which groups are woken and hold elections, when a server has failed or many
 //! servers start together.
 //!
-//! Tens of thousands of simultaneous elections would keep each other from finishing, so the number
-//! of *places* for running elections is limited. Groups that have clients do not wait for the other
-//! groups. A suspicion is checked only when its turn comes, so after a short outage the groups that
-//! were not reached yet stay quiescent. While the disk is behind, groups without clients get only a
-//! sixteenth of their places, because an election that times out leaves its writes in the disk's
-//! queue.
+//! Tens of thousands of simultaneous elections would keep each other from finishing, so each
+//! election needs one of a limited number of *places*. Groups that have clients do not wait for the
+//! other groups. A group's `Suspicion` is checked only when the group reaches the front of its
+//! queue, so after a short outage the groups that were not reached yet stay quiescent. While the
+//! disk has a backlog, groups without clients get only a sixteenth of their places, because an
+//! election that times out leaves its writes in the disk's queue.
 //!
 //! Invariant: a group is queued at most once, and gets its turn before any other group in its queue
 //! gets a second turn. A group holds its place until it has a leader or [`MAX_ELECTION`] is over.

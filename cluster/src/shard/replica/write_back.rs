@@ -2,8 +2,8 @@
 //! budget](crate::shard::write_budget), and syncs the data while they run. The log entries that a
 //! replica applies before it is current count as part of its catch-up.
 //!
-//! Invariant: while any writer waits for the budget, each granted reservation of a store is either
-//! being synced or is released at the end of the turn.
+//! Invariant: while any writer waits for the budget, each granted reservation of a store either
+//! covers data that is being synced, or is released at the end of the turn.
 
 use crate::shard::ClusterContext;
 use crate::shard::write_budget::{MAX_BYTES, Reservation, Ticket};
@@ -151,7 +151,8 @@ mod tests {
         (all, unsynced)
     }
 
-    /// The second server refills `streams` while its disk hangs. The messages are tiny on the route.
+    /// Returns a cluster in which the second server catches up `streams` while its disk hangs. The
+    /// messages compress to a tiny size on the route.
     fn with_hung_refills(streams: &[&str]) -> TestCluster {
         let profiles = vec![Profile { shards: 2, ..Profile::default() }; 2];
         let mut cluster = TestCluster::of(profiles, Settings::default(), 0);

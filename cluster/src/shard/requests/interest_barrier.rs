@@ -5,7 +5,7 @@
 //! $JSC.INTEREST.<peer id>:  JSON [account, [subjects]]    the reply, if it has interest: its peer id
 //! ```
 //!
-//! Invariant: even if servers do not respond, a barrier opens within [`MAX_OWN_WAIT`] (or
+//! Invariant: even if servers do not respond, a barrier stops waiting within [`MAX_OWN_WAIT`] (or
 //! [`MAX_RESTORE_WAIT`]) plus [`MAX_PEER_WAIT`].
 
 use crate::shard::ClusterContext;
@@ -20,7 +20,8 @@ pub(crate) const PREFIX: &str = "$JSC.INTEREST.";
 const MAX_OWN_WAIT: Time = Time::from_millis(100);
 const MAX_PEER_WAIT: Time = Time::from_millis(250);
 /// Replaces [`MAX_OWN_WAIT`] for a restore, which fails if its first chunk finds no responder. The
-/// value leaves the client more than half of the time that the restore waits for the first chunk.
+/// value is less than half of the restore's timeout for the first chunk, which leaves the client
+/// enough time to send that chunk.
 const MAX_RESTORE_WAIT: Time = Time::from_secs(2);
 /// How often the query is repeated to a server that has not confirmed.
 const REPEAT: Time = Time::from_millis(5);

@@ -10,12 +10,12 @@
 //! $JSC.PASSED.<peer id of the successor>.<subject of the request>    with the header `Leader-Term`
 //! ```
 //!
-//! A server that would not match a copy with its original, such as the Go server, does not
-//! subscribe to this subject.
+//! A server that cannot match a copy with its original, such as the Go server, does not subscribe
+//! to this subject.
 //!
 //! A late purge would remove messages that the client published after it gave up on the purge. A
-//! leader that lost its leadership involuntarily therefore passes nothing on: it may have been
-//! suspended with old requests in its inbox.
+//! leader that lost its leadership involuntarily therefore passes no requests on, because it may
+//! have been suspended with old requests in its inbox.
 //!
 //! Invariant: a copy is served only in the first seconds of the term that follows a leadership
 //! transfer, and only by a leader that remembers all requests of that term.

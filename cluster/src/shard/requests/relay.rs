@@ -264,8 +264,8 @@ impl Relay {
         true
     }
 
-    /// Returns when [`Relay::tick`] must next check the held replies or a repetition is due,
-    /// whichever is earlier.
+    /// Returns the earlier of two times: when [`Relay::tick`] must next check the held replies, and
+    /// when the next request must be repeated.
     pub(crate) fn deadline(&self) -> Option<Time> {
         let check = (!self.held.is_empty()).then_some(self.next_check);
         let repetition = self.repetitions.first().map(|(due, _)| *due);

@@ -80,8 +80,8 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the client to record in an assignment that this request changes; the audit advisory
-    /// names this client. The recorded client also determines the asset's account, so a request
-    /// from another account, such as the system account, keeps the `former` client.
+    /// names this client. The recorded client also determines the asset's account, so the `former`
+    /// client is kept if the request comes from another account, such as the system account.
     pub(crate) fn client_in_place_of(&self, former: &Requester) -> Requester {
         if self.client.owner() == former.owner() { self.client.clone() } else { former.clone() }
     }

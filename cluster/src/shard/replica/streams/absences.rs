@@ -11,11 +11,13 @@
 //! has applied at least as many entries which messages the peer holds:
 //!
 //! * An absent message that a peer holds is missing, and is [repaired](super::repair).
-//! * If a complete peer does not hold the message, the message was removed.
-//! * Without such a peer, the message is missing unless the stream's [`Removals`] can explain it.
+//! * If a complete peer (a peer that lacks no messages) does not hold the message, the message was
+//!   removed.
+//! * Without a complete peer, the message counts as missing, unless the stream's [`Removals`] can
+//!   explain its absence.
 //!
 //! Invariant: a replica with absent messages is not consistent, serves no publisher, takes no
-//! snapshot or backup, and never reports an absent message as removed to a repair.
+//! snapshot or backup, and never tells a peer under repair that an absent message was removed.
 
 use super::StreamReplica;
 use super::catchup::SyncRequest;
@@ -58,17 +60,17 @@ const MAX_WAIT: Time = Time::from_secs(5);
 const RETRY_INTERVAL: Time = Time::from_millis(100);
 /// The initial and the maximum wait for a silent peer, whose state may take a long time to arrive.
 const SILENCE: (Time, Time) = (Time::from_secs(1), Time::from_secs(30));
-/// The maximum number of messages to hand to one repair, because the store lists each lost message
+/// The maximum number of messages to pass to one repair, because the store lists each lost message
 /// in memory.
 const MAX_MARKED: u64 = 1 << 18;
 
-/// The messages that a replica's snapshot has and its store lacks, and the progress in finding out
-/// why.
+/// The messages that a replica's snapshot has and its store lacks, and the progress in determining
+/// why they are absent.
 pub(super) struct Absences {
     runs: Runs,
     removals: Removals,
-    /// Whether a message was applied since the snapshot. Only then can limits or roll-ups have
-    /// removed messages.
+    /// Whether a message was applied since the snapshot. Limits and roll-ups can have removed
+    /// messages only in that case.
     has_messages: bool,
     /// Whether the store ended before the snapshot, which means that no later entry had been
     /// applied to the store.
@@ -84,7 +86,8 @@ enum Step {
     /// The replica applies its log.
     Replaying,
     Asking(Inquiry),
-    /// A job marks missing messages as lost, and returns the messages beyond [`MAX_MARKED`].
+    /// A job marks missing messages as lost, and returns the remaining messages if there are more
+    /// than [`MAX_MARKED`].
     Marking(Arc<OnceLock<Runs>>),
     /// All absent messages are missing, and wait for the end of the running repair.
     Missing,
@@ -108,8 +111,8 @@ impl Removals {
         }
     }
 
-    /// Returns which messages a replica may remove on its own, by its clock or its consumers, as it
-    /// does under a Go leader.
+    /// Returns which messages a replica may remove on its own, because of its own clock or its
+    /// consumers, as it does under a Go leader.
     fn without_entries(stream: &Stream) -> Removals {
         let config = stream.config();
         if config.allow_msg_ttl || config.retention != RetentionPolicy::Limits {
@@ -121,8 +124,9 @@ impl Removals {
         }
     }
 
-    /// Returns which messages a new message may remove under the stream's configuration. A Go
-    /// leader's entries do not name the rules.
+    /// Returns which messages a new message may remove under the stream's configuration. The
+    /// configuration is used because a Go leader's entries do not include the limits and rules that
+    /// applied to them.
     fn of_config(stream: &Stream) -> Removals {
         let config = stream.config();
         if config.allow_rollup_hdrs || config.allow_msg_schedules {
@@ -170,7 +174,7 @@ struct Inquiry {
     /// When to ask again, and how long to wait after that.
     due: Time,
     silence: Time,
-    /// The end of [`MAX_WAIT`].
+    /// The time at which the [`MAX_WAIT`] period ends.
     ends: Time,
 }
 
@@ -186,7 +190,7 @@ impl Absences {
     }
 
     /// Returns the sequence at and above which an absent message counts as missing if no peer can
-    /// tell.
+    /// say whether the message was removed.
     fn missing_from(&self, stream: &Stream) -> u64 {
         let unlogged = Removals::without_entries(stream);
         if self.was_behind && unlogged == Removals::None {
@@ -244,8 +248,9 @@ impl StreamReplica {
         self.progress.absences.as_ref()?.runs.next_from(sequence)
     }
 
-    /// Leaves the lost messages after the store's end to replay or to a catch-up. Both append to
-    /// the store, so a repair would find the messages present and wait for them forever.
+    /// Stops treating the messages after the store's last sequence as lost, because replay or a
+    /// catch-up will restore them. Both append the messages to the store, so a repair would find
+    /// the messages present and wait for them forever.
     pub(super) fn forget_lost_tail(&self, cx: &mut ClusterContext<'_>) {
         if let Some(stream) = cx.engine.replica(self.stream)
             && let Some((_, last_lost)) = stream.lost()
@@ -266,7 +271,8 @@ impl StreamReplica {
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
-        // A leader applies only its own state.
+        // A snapshot entry that a leader applies contains the leader's own state, so no comparison
+        // is needed.
         if stream.config().storage != StorageType::File
             || snapshot.last < stream.position()
             || (is_entry && self.leads())
@@ -296,8 +302,8 @@ impl StreamReplica {
         let Some(snapshot) = self.phase.snapshot() else { return false };
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         let last = stream.last_sequence();
-        // If the snapshot is the state after a loss notice, only entries that all logs have lost
-        // can have removed a message that the snapshot has.
+        // If the snapshot is the leader's state after a loss notice, a message in the snapshot can
+        // have been removed only by an entry that all logs have lost.
         let is_final = self.loss.close_with(snapshot, stream) && last <= snapshot.last;
         let Some(absences) = &mut self.progress.absences else { return false };
 
@@ -363,7 +369,7 @@ impl StreamReplica {
 
     /// Takes the next step in finding out which absent messages are missing.
     pub(super) fn resolve_absences(&mut self, cx: &mut ClusterContext<'_>) {
-        // After a loss notice, the leader's state decides.
+        // After a loss notice, the leader's state determines which messages must exist.
         if !self.has_absences() || self.loss.is_open() || !self.can_apply(cx.engine) {
             return;
         }
@@ -427,7 +433,7 @@ impl StreamReplica {
 
     /// Queries the peers that have not replied, or acts on the replies.
     fn inquire(&mut self, cx: &mut ClusterContext<'_>) {
-        // A Go server has no such request.
+        // A Go server does not support this request.
         let leader = self.leader.filter(|leader| *leader != cx.own && !cx.nodes.is_go(*leader));
         let mut peers = match leader {
             Some(leader) => vec![leader],
@@ -550,8 +556,9 @@ impl StreamReplica {
         let is_complete =
             may_vouch && stream.last_sequence() >= StreamSequence::new(request.last_seq);
 
-        // An incomplete leader sends no state: a follower can wait for its leader, whereas a leader
-        // cannot wait for followers that may be waiting for the leader.
+        // An incomplete leader sends no state, but an incomplete follower does. A follower can wait
+        // for its leader, whereas a leader cannot wait for followers that may be waiting for the
+        // leader.
         let reply = if can_tell && (is_complete || !self.leads()) {
             match stream.committed_state(false) {
                 Ok(state) => [&[if is_complete { COMPLETE } else { INCOMPLETE }], &*state].concat(),

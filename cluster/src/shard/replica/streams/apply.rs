@@ -1,9 +1,9 @@
 //! Applies the committed entries of a stream's group to this server's replica.
 //!
-//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]). This happens
-//! when the store is leased to another thread, a purge is running, earlier messages are being
-//! fetched, the disk is full, or the turn is over. Such a replica is *stalled*, and is checked
-//! again in every turn.
+//! An entry that cannot be applied yet remains the next entry to apply ([`Progress::unfinished`]).
+//! This happens when the store is leased to another thread, a purge is running, earlier messages
+//! are being fetched, the disk is full, or the turn is over. Such a replica is *stalled*, and is
+//! checked again in every turn.
 //!
 //! Invariant: entries are applied in order, and each entry only after the previous entry has
 //! finished.
@@ -37,7 +37,7 @@ use std::time::Duration;
 /// older messages.
 const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
-/// A replica that refills from the log ends its turn after this many bytes of a record.
+/// A replica that is catching up from the log ends its turn after this many bytes of a record.
 const MAX_REFILLED_BYTES: usize = 256 << 10;
 
 /// A stream replica's progress in applying its log.
@@ -59,13 +59,13 @@ pub(super) struct Progress {
     pub absences: Option<Absences>,
     /// A record that is not fully applied, and the position of its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
-    /// The job whose event the next entry waits for.
+    /// The running job whose completion the next entry waits for.
     pub job: Option<StoreJob>,
-    /// The last sequence of the last catch-up. No log on this server has the messages up to this
-    /// sequence, so only a sync of the store makes them durable.
+    /// The last sequence of the last catch-up. This server's log does not contain the messages up
+    /// to this sequence, so only a sync of the store makes them durable.
     pub fetched: StreamSequence,
     /// The bytes of the entries applied since the last snapshot. Messages count with their
-    /// uncompressed size, because a replica that refills from the log stores them without a rate
+    /// uncompressed size, because a replica that catches up from the log stores them without a rate
     /// limit.
     pub bytes: usize,
     /// Like `bytes`, but counted since the replica started.
@@ -78,7 +78,7 @@ pub(super) struct Progress {
     pub current_at: Option<Time>,
     /// Whether the replica has led without a quorum, and has not been up to date since.
     pub is_isolated: bool,
-    /// When `current_at` was last set after a replay, a catch-up or a repair.
+    /// When the replica last became current after a replay, a catch-up or a repair.
     pub whole_since: Time,
     pub digest: ReplicaDigest,
     /// When the meta leader was last known to have no newer configuration.
@@ -88,8 +88,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Returns whether a record refills the replica: the replica missed the record, and has
-    /// received it since startup.
+    /// Returns whether a record is part of a catch-up from the log. This is the case if the replica
+    /// received the record after startup and has not been current yet.
     fn is_refilled_by(&self, record: &Record) -> bool {
         self.current_at.is_none() && record.entry.position().index > self.replayed_through
     }
@@ -255,8 +255,8 @@ impl StreamReplica {
         let Installation { snapshot, followed } = &mut **installation;
         let stream = self.stream;
         if can_fetch_records(self.id, stream, snapshot.last, cx) {
-            // The epochs and message ids arrive with a catch-up, so an empty stream must leave a
-            // sequence to fetch.
+            // The epochs and message ids arrive with a catch-up, so even for an empty stream at
+            // least one sequence must remain to be fetched.
             snapshot.first = snapshot.first.min(snapshot.last);
         }
 
@@ -336,7 +336,7 @@ impl StreamReplica {
     }
 
     /// Applies one entry, and adds the uncompressed size of the entry's message to `message_bytes`.
-    /// An entry that `refills` the replica needs room in the write budget.
+    /// If `refills` is set, the entry is part of a catch-up and needs room in the write budget.
     fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -372,8 +372,8 @@ impl StreamReplica {
         if let (Some(absences), Ok(op)) = (&mut self.progress.absences, &op) {
             absences.record(op);
         }
-        // Decide now which server replies, because the leader may have changed when the store's job
-        // ends.
+        // Decide now which server replies, because the leader may have changed by the time the job
+        // on the store ends.
         if role == Role::Follower
             && let Ok(
                 StreamOp::Delete(Delete { requested, .. })
@@ -451,7 +451,7 @@ impl StreamReplica {
         };
 
         match applied {
-            // The next message must find the stream as the roll-up leaves it, wherever this
+            // The roll-up must finish before the next message is applied, regardless of where this
             // replica's turn ends.
             Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => {
                 EntryOutcome::Began
@@ -492,7 +492,8 @@ impl StreamReplica {
 
         match marker {
             Marker::Limits { limits, first } => {
-                // Like a purge, lower limits must see the store as it was at this entry.
+                // Like a purge, lowered limits must be applied to the store as it was at this
+                // entry.
                 if let Err(why) = replica.begin_purge(cx.now) {
                     return self.not_applied(why, cx);
                 }
@@ -672,7 +673,8 @@ mod tests {
             json!({ "max_msgs_per_subject": 5, "allow_rollup_hdrs": true }),
         );
         cluster.fill(0..5);
-        // What a lowered limit removes has no tombstones, so the roll-up must sync in a job.
+        // Messages that a lowered limit removes get no tombstones, so the roll-up must sync in a
+        // job.
         cluster.edit("S", json!({ "max_msgs_per_subject": 3 }));
         let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
         let id = cluster.running(follower).engine().hosted("A", "S").expect("a replica");

@@ -11,9 +11,9 @@
 //!
 //! Invariants:
 //! * A replica has at most one open request, and takes messages only from that request's inbox.
-//! * The leader's positions in its sources are durable before the last entry is stored. A replica
-//!   that restarts with that entry does not ask again, and the messages from which the positions
-//!   could be derived may no longer be in any store or log.
+//! * The leader's positions in the stream's sources are made durable before the catch-up's last
+//!   entry is stored. A replica that restarts after storing that entry does not ask again, and the
+//!   messages from which the positions could be derived may no longer be in any store or log.
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
@@ -59,23 +59,24 @@ const MAX_KEPT_BYTES: usize = 160 << 20;
 /// The maximum number of catch-ups that one shard requests at a time.
 const MAX_REQUESTED: usize = 32;
 
-/// The header of a catch-up's last entry in which a leader that runs this implementation sends its
-/// positions in its sources, as JSON. The messages from which the positions were derived may have
-/// been removed. The positions may be ahead of that entry, but cover only committed messages, which
-/// the replica applies before it leads.
+/// A header on the last entry of a catch-up, sent only by our servers. It contains the leader's
+/// positions in the stream's sources, as JSON. The header is needed because the messages from which
+/// the positions were derived may have been removed. The positions may be ahead of that entry, but
+/// cover only committed messages, which the replica applies before it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
-/// The header of a catch-up's last entry with the sender's epochs, as JSON.
+/// A header on the last entry of a catch-up that contains the sender's epochs, as JSON.
 pub(crate) const EPOCHS: &str = "Nats-Epochs";
-/// The header of a catch-up's last entry with the sender's commit index. The sender's store lacks
-/// the messages that entries up to that index have replaced, so the replica must not be read before
-/// it has applied those entries.
+/// A header on the last entry of a catch-up that contains the sender's commit index. The sender's
+/// store lacks the messages that entries up to that index have replaced, so the replica must not be
+/// read before it has applied those entries.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 /// The header with the ids of removed messages that are still in the duplicate window, as JSON. The
 /// last entry carries the last page of ids, and zero-length gaps before it carry the earlier pages.
 pub(crate) const REMOVED_IDS: &str = "Nats-Removed-Ids";
 
-/// Returns the bytes that an entry is charged in turns, windows, the rate limit and the count of
-/// unsynced bytes. A large message is sent compressed, but is read and stored at its full size.
+/// Returns the number of bytes that an entry counts for in the limit per turn, the windows, the
+/// rate limit and the count of unsynced bytes. A large message is sent compressed, but is read and
+/// stored at its full size.
 pub(crate) fn weight(op: &StreamOp, entry: &[u8]) -> usize {
     let StreamOp::Message(message) = op else { return entry.len() };
     entry.len().max(message.subject.len() + message.header.len() + message.payload.len())
@@ -103,7 +104,8 @@ pub(crate) struct CatchUp {
     bytes: usize,
     /// Whether a job is applying [`Repairs`], or the replica has not resumed since the job ended.
     has_job: bool,
-    /// The [`SOURCE_POSITIONS`] of the open request were given to a job.
+    /// Whether the [`SOURCE_POSITIONS`] of the open request have been passed to a job that saves
+    /// them.
     has_positions: bool,
     /// The open request is [urgent](SyncRequest::urgent).
     is_urgent: bool,
@@ -111,8 +113,8 @@ pub(crate) struct CatchUp {
     source: Option<PeerId>,
     /// When to ask again.
     due: Time,
-    /// How long a Go server may be silent. The value doubles with each request to one leader, and
-    /// is [`GO_STALLED_AFTER`] once messages have arrived.
+    /// How long a Go server may be silent. The value doubles with each request to the same leader,
+    /// and is [`GO_STALLED_AFTER`] once messages have arrived.
     go_timeout: Time,
     /// A Go server has sent messages for the open request.
     has_go_transfer: bool,
@@ -131,7 +133,7 @@ impl CatchUp {
         !self.messages.is_empty() || self.has_job
     }
 
-    /// Like [`CatchUp::has_messages`], but the mere end of a reply does not count.
+    /// Like [`CatchUp::has_messages`], but ignores the empty message that marks the end of a reply.
     pub(super) fn has_entries(&self) -> bool {
         self.messages.iter().any(|it| !it.payload.is_empty()) || self.has_job
     }
@@ -150,16 +152,16 @@ impl CatchUp {
         self.repair.is_some()
     }
 
-    /// The peer that gets the next request if no leader takes it.
+    /// Returns the peer to which the next request is sent if no leader accepts requests.
     fn next_source(&mut self, now: Time) -> Option<PeerId> {
         let damaged = self.damaged_peer.take();
         self.unserved.as_mut().map_or(damaged, |it| it.ask_next(damaged, now))
     }
 
-    /// Returns the leader's positions in its sources if the next message, which decodes to `op`,
-    /// ends the catch-up of a stream that has sources on this server or on the leader. The replica
-    /// adopts the leader's epochs at that point, and one job saves both the positions and the
-    /// epochs.
+    /// Returns the leader's source positions if the next message, which decodes to `op`, is the
+    /// last message of the catch-up, and the stream has sources on this server or on the leader.
+    /// The replica adopts the leader's epochs at that point, and one job saves both the positions
+    /// and the epochs.
     fn positions_to_save(&self, op: &StreamOp, replica: &mut Stream) -> Option<Repairs> {
         let end = match op {
             StreamOp::Message(committed) => committed.after,
@@ -270,8 +272,8 @@ impl StreamReplica {
             && cx.out.has_literal_interest(&cx.settings.system_account, self.sync.as_bytes())
     }
 
-    /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
-    /// request would be out of order.
+    /// Asks the leader for the messages that are still missing. Each request uses a new inbox,
+    /// because late messages from an earlier request would arrive out of order.
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
@@ -410,7 +412,7 @@ impl StreamReplica {
         }
     }
 
-    /// Ends the current request of a catch-up; the next one follows soon.
+    /// Ends the current request of a catch-up. The next request is sent soon afterwards.
     pub(super) fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.messages = VecDeque::new();
@@ -853,7 +855,7 @@ mod tests {
     #[test]
     #[ignore = "long"]
     fn a_catch_up_transfers_the_ids_of_removed_messages() {
-        // Several pages, in which the longer ids are digests.
+        // These ids need several pages, and the longer ids are sent as digests.
         let headers: Vec<String> =
             (1..=150).map(|n| format!("Nats-Msg-Id: {}", "é".repeat(n))).collect();
         let messages: Vec<_> = headers.iter().map(|it| ("s.a", it.as_str(), "")).collect();

@@ -1,5 +1,5 @@
-//! Fences in the log of an interest stream, which say which consumers the stream's leader must
-//! know.
+//! Fences in the log of an interest stream, which record the consumers that the stream's leader
+//! must know about.
 //!
 //! The leader drops and removes the messages that no consumer wants. However, consumers are created
 //! in the meta group's log, and any server may lag in that log without knowing it. A consumer is
@@ -17,15 +17,15 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 
-/// A fence lapses if a server is current with a meta leader this long after the fence, and has
-/// still not reached the fence's position. The server then has a different meta log, because the
-/// cluster was set up again around the stream's existing log.
+/// A fence is ignored if, this long after the fence, the server is current with a meta leader but
+/// has still not reached the fence's position. The server must then have a different meta log,
+/// because the cluster was rebuilt while the stream kept its existing log.
 const LAPSES_AFTER: Time = Time::from_secs(30);
-/// A snapshot may have replaced fences. Within this many heartbeats, the server either receives the
-/// assignments of those fences or notices that it is behind.
+/// A snapshot may have replaced log entries that contained fences. Within this many heartbeats, the
+/// server either receives the assignments of those fences or notices that it is behind.
 const HEARTBEATS_AFTER_SNAPSHOT: u32 = 3;
-/// A leader repeats a fence that is not committed, because a transfer of leadership refuses
-/// proposals even if the transfer then fails.
+/// A leader repeats a fence that is not committed, because proposals are refused during a
+/// leadership transfer, even if the transfer then fails.
 const REPEAT_AFTER: Time = Time::from_secs(1);
 
 /// The fences of one replica; see the module documentation.
@@ -44,7 +44,7 @@ pub(super) struct Fences {
 /// A leader's finished search for the messages that no consumer wants.
 #[derive(Clone, Copy)]
 struct Review {
-    /// The position of the meta log whose consumers the review knew.
+    /// The position of the meta log whose consumers the review took into account.
     assignments: Position,
     /// The end of the stream's log after the removals were proposed.
     last: Position,

@@ -48,16 +48,17 @@ pub(crate) use state::Condition;
 use state::{Fault, Lead, Phase, Readers};
 use std::collections::BTreeMap;
 
-/// How long a new follower leaves direct gets to its leader, as a follower on a Go server does.
-/// Programs create a bucket, write a key and read it immediately, before followers know of the
-/// commit.
+/// How long a new follower lets its leader answer all direct gets, as a follower on a Go server
+/// does. Programs create a bucket, write a key and read it immediately, before followers know of
+/// the commit.
 const NEW_FOR: Time = Time::from_secs(2);
 
 /// How many heartbeats a new leader waits for the meta leader before it expires messages by the
 /// `max_age` that it knows.
 const AWAIT_META_HEARTBEATS: u32 = 5;
 
-/// No stream has reached this sequence, but a client may ask a consumer to start there.
+/// The highest sequence that a stream skips to. No stream reaches this sequence, but a client may
+/// ask a consumer to start there.
 const MAX_SKIPPED: u64 = 1 << 56;
 
 /// This server's replica of a stream.
@@ -82,7 +83,7 @@ pub(crate) struct StreamReplica {
     loss: LossRecovery,
     fences: Fences,
     read_failure: Option<ReadFailure>,
-    /// The end of [`NEW_FOR`].
+    /// The time at which the [`NEW_FOR`] period ends.
     new_until: Time,
     /// The stream had several peers before this server started, so some log should have entries.
     expects_history: bool,
@@ -91,7 +92,7 @@ pub(crate) struct StreamReplica {
     /// Whether the replica has started without its files, and has not caught up since; see
     /// [`unserved`].
     misses_files: bool,
-    /// The peer that was removed before this new replica got an entry from it.
+    /// The peer that was removed before this new replica received any entry from that peer.
     lost_source: Option<PeerId>,
 }
 
@@ -176,7 +177,8 @@ impl StreamReplica {
 
     /// Returns whether the leadership of a consumer should move off this server. That is the case
     /// if the replica or its log has failed, or if the replica cannot read, is catching up, has a
-    /// stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
+    /// stalled disk, or has not been current for the duration `limit`. Time before `since` is not
+    /// counted.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.fault != Fault::None
@@ -306,9 +308,10 @@ impl StreamReplica {
         }
     }
 
-    /// Makes a stream that starts empty without its source continue after the positions of its
-    /// consumers. The consumers' state may already have arrived, and they would otherwise skip new
-    /// messages up to those positions. A mirror refills instead.
+    /// Advances the stream's sequence past the positions of its consumers, for a stream that starts
+    /// empty because the peer with its data was removed. The consumers' state may already have
+    /// arrived, and the consumers would otherwise skip new messages up to those positions. A mirror
+    /// fetches its messages from its origin again instead.
     fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(entry) = cx.engine.entry(self.stream) else { return };
         let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
@@ -324,8 +327,9 @@ impl StreamReplica {
         }
     }
 
-    /// Reports a stream that has lost all its replicas. Only then is an old stream's leader elected
-    /// with an empty log and an unused store. A stream in memory is expected to start empty.
+    /// Reports a stream that has lost all its replicas. That is the only case in which an existing
+    /// stream elects a leader that has an empty log and an unused store. A stream in memory is
+    /// expected to start empty.
     fn report_if_emptied(&self, cx: &mut ClusterContext<'_>) {
         let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
         if (self.expects_history || self.lost_source.is_some())
@@ -393,7 +397,8 @@ impl StreamReplica {
     /// Returns whether the replica is complete and up to date.
     pub(super) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) -> bool {
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
-        // A snapshot replaces the message that did not fit, and may remove others.
+        // A pending snapshot supersedes the message that did not fit into the store, and may remove
+        // other messages.
         let error =
             if self.phase.snapshot().is_some() { stream.write_error() } else { stream.trouble() };
         match (&mut self.fault, stream.write_error()) {
@@ -437,8 +442,8 @@ impl StreamReplica {
             && self.fault == Fault::None
     }
 
-    /// Aligns the limits in force with the configuration, in the cases where no client's update
-    /// does so.
+    /// Aligns the limits in force with the configuration, in the cases where this is not done as
+    /// part of a client's update.
     pub(super) fn follow_limits(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
         if let Some(lead) = self.lead {
@@ -468,8 +473,8 @@ impl StreamReplica {
         if differs {
             self.enforce_limits(limits, cx);
         } else {
-            // A Go leader's entries carry no rules, so they must not be replayed under the new
-            // configuration.
+            // A Go leader's entries do not record the limits and rules that applied, so take a
+            // snapshot to keep the entries from being replayed under the new configuration.
             self.progress.is_updated = false;
             self.compact(cx);
         }
@@ -524,7 +529,7 @@ impl StreamReplica {
         }
     }
 
-    /// The kinds of consumers that are assigned to `stream`, if it is a work queue.
+    /// Returns the kinds of consumers that are assigned to `stream`, if the stream is a work queue.
     fn queue_readers(&self, stream: &Stream, cx: &ClusterContext<'_>) -> QueueReaders {
         if stream.config().retention != RetentionPolicy::WorkQueue {
             return QueueReaders::Unknown;
@@ -610,8 +615,8 @@ impl StreamReplica {
         }
     }
 
-    /// Takes a snapshot if the log takes too much of the free disk space. Other streams can cause
-    /// that while this stream is idle.
+    /// Takes a snapshot if the log takes too much of the free disk space. Other streams can reduce
+    /// the free space while this stream is idle.
     pub(super) fn compact_if_crowding(&mut self, cx: &mut ClusterContext<'_>) {
         let is_on_disk = |stream: &Stream| stream.config().storage == StorageType::File;
         if crowds_disk(self.progress.bytes, cx)

@@ -1,8 +1,8 @@
 //! Recovers a stream with a `sync_interval` after all its logs may have lost committed entries.
 //!
 //! The effects of the lost entries survive elsewhere: consumers, copies of the stream and clients
-//! know their sequences, and each store may have any part of their changes. The leader therefore
-//! appends the following to the log:
+//! know the sequences of those entries, and each store may contain any part of the entries'
+//! changes. The leader therefore appends the following to the log:
 //!
 //! 1. A [loss notice](cluster_raft::Raft::set_loss_notice), at which replicas truncate their stores.
 //! 2. The leader's [`StoreTail`], and a gap over every sequence that may have been assigned.
@@ -10,8 +10,9 @@
 //!    [repair](super::repair) the rest.
 //!
 //! Invariant: between the notice and the state, a replica serves no client and takes no snapshot. A
-//! leader that is elected in between therefore finds the notice, and begins with step 2. A tail
-//! that may be in no log is [saved](SavedTail) before the store is truncated.
+//! leader that is elected in between therefore finds the notice, and begins with step 2. If a
+//! store's tail may not be in any log, the tail is [saved](SavedTail) before the store is
+//! truncated.
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
@@ -33,8 +34,8 @@ use std::sync::{Arc, OnceLock};
 
 /// How long a follower that has a leader waits for the leader's state. A Go server sends no state.
 const MAX_WAIT: Time = Time::from_secs(20);
-/// The maximum size of a tail, which is more than a stream stores between two snapshots. The store
-/// is synced at each snapshot.
+/// The maximum size of a store's tail. The value is more than a stream stores between two
+/// snapshots. The store is synced at each snapshot.
 const MAX_TAIL_BYTES: usize = 48 << 20;
 
 /// A replica's progress in recovering from a power loss.
@@ -54,14 +55,15 @@ pub(super) struct LossRecovery {
 enum Phase {
     #[default]
     Idle,
-    /// The notice is applied.
+    /// The loss notice has been applied.
     Open {
         /// When the wait for the present leader's state began.
         since: Time,
         /// The term in which this server has proposed the gap.
         skipped_in: Option<Term>,
     },
-    /// The state is applied. A snapshot is due, so that no replay truncates the store again.
+    /// The leader's state has been applied. A snapshot is due, so that no replay truncates the
+    /// store again.
     Closed,
 }
 
@@ -111,9 +113,10 @@ impl StreamReplica {
     }
 
     /// Returns whether a peer may catch up from this replica while the replica does not lead. After
-    /// a power loss, a copy would lack both the tail and the messages that the tail has replaced.
-    /// If the stream replaces no messages, a replica under repair must serve the peer, because the
-    /// replica cannot lead and is waiting for that peer.
+    /// a power loss, the peer's copy would lack both the store's tail and the messages that the
+    /// tail has replaced, so the peer must normally wait. The exception is a replica under repair
+    /// whose stream never replaces messages. That replica must serve the peer, because the replica
+    /// cannot lead and is waiting for that peer.
     pub(crate) fn is_fit_to_copy(&self, stream: &Stream) -> bool {
         let awaits_repair = self.phase.catch_up().is_some_and(CatchUp::is_repair);
         !self.recovers_from_loss() || (awaits_repair && !stream.replaces_messages())
@@ -206,8 +209,8 @@ impl StreamReplica {
         let saved = self.loss.is_suspect.then(|| self.saved_tail(cx));
         if let Some(saved) = saved.filter(SavedTail::may_exist) {
             let retire = move |store: &mut dyn Store| {
-                // The store records its own error, and the next startup retires a saved tail that
-                // remains.
+                // The store records its own error, and the next startup removes a saved tail that
+                // is left over.
                 let _ = saved.retire(store);
                 None
             };

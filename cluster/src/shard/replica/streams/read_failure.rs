@@ -1,8 +1,8 @@
 //! Handles a replica whose disk fails to read a block. The replica still applies its log and counts
 //! towards the quorum, but leaves consumers, gets and catch-ups to the other replicas.
 //!
-//! No reader then remains to notice that the disk works again, so the replica itself retries the
-//! block.
+//! No reader is then left that could notice when the disk works again, so the replica itself
+//! retries the block.
 //!
 //! Invariant: a single failed read never causes a leadership transfer.
 
@@ -18,8 +18,8 @@ use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 
 /// The amount by which each retry lengthens the delay before the next retry, up to
-/// `MAX_RETRY_INTERVAL`. A bad disk may take seconds to fail, during which the replica applies
-/// nothing.
+/// `MAX_RETRY_INTERVAL`. A bad disk may take seconds to fail a read, during which the replica
+/// applies nothing.
 const RETRY_STEP: Time = Time::from_millis(1_500);
 const MAX_RETRY_INTERVAL: Time = Time::from_secs(20);
 /// A failure counts as persistent when this many retries have begun, which means that all but the

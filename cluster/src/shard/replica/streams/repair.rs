@@ -9,12 +9,12 @@
 //! different places can therefore repair each other without a leader.
 //!
 //! A lagging peer may itself be waiting for this replica, which does not lead while it is damaged.
-//! Such a peer therefore reports which messages it cannot supply, however much of its log it
-//! applies. If the peer is catching up and the group has no leader, the peer continues from this
+//! Such a peer therefore reports which messages it cannot supply, even after it has applied its
+//! whole log. If the peer is catching up and the group has no leader, the peer continues from this
 //! replica's store, and can then supply the rest.
 //!
-//! Invariant: a sequence counts as unrecoverable only when every other member or assigned peer, if
-//! there is any, has also lost the sequence or has not fetched it yet.
+//! Invariant: a sequence counts as unrecoverable only when none of the other members and assigned
+//! peers has the message, because each of them has also lost it or has not fetched it yet.
 
 use super::StreamReplica;
 use super::catchup::SyncRequest;
@@ -84,8 +84,8 @@ impl RepairCounts {
 pub(crate) struct Repair {
     /// The peer that was asked last.
     pub peer: Option<PeerId>,
-    /// The first sequence of the last request. When that sequence is settled, the next request is
-    /// due.
+    /// The first sequence of the last request. When that message has been restored or given up, the
+    /// next request is due.
     pub asked_from: StreamSequence,
     /// For each lost sequence, the peers that have also lost it.
     also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
@@ -176,9 +176,9 @@ pub(crate) fn also_lost(sequence: StreamSequence) -> Bytes {
     [&[ALSO_LOST][..], &sequence.get().to_le_bytes()].concat().into()
 }
 
-/// Returns the range of lost messages that a replica requests next, if any. Unless the replica
-/// `is_up_to_date`, the range ends at the replica's position, because replay restores the lost
-/// messages after that position.
+/// Returns the range of lost messages that a replica requests next, if any. If `is_up_to_date` is
+/// false, the range ends at the replica's position, because replay restores the lost messages after
+/// that position.
 pub(crate) fn wanted(
     stream: &Stream,
     is_up_to_date: bool,
@@ -280,8 +280,8 @@ impl StreamReplica {
         let raft = cx.groups.raft(self.id)?;
         let group = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment.group;
 
-        // Only a leader removes such peers from the members, and the group may have no leader
-        // before the repair.
+        // A peer that an operator has removed remains a RAFT member until a leader commits its
+        // removal, and the group may have no leader before the repair.
         let is_removed = |peer: &PeerId| {
             !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
         };

@@ -8,9 +8,10 @@
 //!                          +--> Fetching ----+
 //! ```
 //!
-//! A [`Fault`] stops the work of any phase. Two questions can stay open through several phases:
-//! why messages are [absent](super::absences), and what a [power loss](super::power_loss) has
-//! taken. [`Condition`] sums up what the store lacks, and every permission follows from there:
+//! A [`Fault`] stops the work of any phase. Two investigations can continue across several phases:
+//! why messages are [absent](super::absences), and which entries were lost in a [power
+//! loss](super::power_loss). [`Condition`] summarizes what the store lacks, and determines
+//! everything that the replica is allowed to do:
 //!
 //! | The replica may | if |
 //! |---|---|
@@ -20,7 +21,8 @@
 //! | answer direct gets | it is whole, has not stopped, and was up to date a moment ago; or it is the only copy and is being scaled |
 //! | serve publishers and requests | it leads, and has settled both questions |
 //!
-//! The replica is healthy if it has not stopped, is whole and up to date, and can read its store.
+//! The replica is healthy if it has not stopped, is in the condition `Whole`, is up to date, and
+//! can read its store.
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
@@ -34,8 +36,8 @@ use jetstream_store::error::StoreResult;
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 
-/// How long a replica still counts as current: a busy follower is often an entry behind, and a
-/// change of leader takes a moment.
+/// How long a replica still counts as current after it was last up to date. A busy follower is
+/// often an entry behind, and a change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
 /// Replaces [`CURRENT_FOR`] while a peer is unreachable, to cover the election after a crash.
 const CURRENT_IN_FAILOVER_FOR: Time = Time::from_secs(2);
@@ -65,7 +67,7 @@ impl Phase {
     /// Moves on to `next`.
     ///
     /// # Panics
-    /// The transition would drop work without which the store lacks messages.
+    /// The transition would abandon work that is needed to restore messages that the store lacks.
     pub(super) fn enter(&mut self, next: Phase) {
         use Phase::{Applying, Fetching, Installing, Opening};
         let is_allowed = match (&*self, &next) {
@@ -119,13 +121,14 @@ pub(super) enum Fault {
     Retrying { error: String },
 }
 
-/// A leader's term of office. It begins when the leader has applied its whole log.
+/// The period in which this server leads the stream. The period begins when the leader has applied
+/// its whole log.
 #[derive(Clone, Copy)]
 pub(super) struct Lead {
     pub term: Term,
     pub since: Time,
-    /// Whether the leader serves no client until it has skipped the sequences that its consumers
-    /// have passed.
+    /// Whether the leader must first skip the sequences that its consumers have already passed. The
+    /// leader serves no client until then.
     pub must_skip: bool,
 }
 
@@ -140,8 +143,9 @@ pub(crate) enum Condition {
     CatchingUp,
     /// The replica does not know yet whether the store lacks messages.
     InDoubt,
-    /// The store lacks only entries of the log. Until those are applied, the store may be truncated,
-    /// hold messages that were removed long ago, or lack both the old and the new value of a key.
+    /// The store lacks only the changes of entries that are still in the log. Until those entries
+    /// are applied, the store may be truncated, hold messages that were removed long ago, or lack
+    /// both the old and the new value of a key.
     Replaying,
     /// The store holds the exact state of the stream at some entry.
     Whole,
@@ -184,9 +188,9 @@ impl StreamReplica {
         self.fault == Fault::None && !self.is_catching_up()
     }
 
-    /// Returns whether every message that the applied entries have stored, and that the store
-    /// lacks, is known to be removed. Only then may the store's state become a snapshot, or answer
-    /// a peer's query about absent messages.
+    /// Returns whether the store has every message of the applied entries, apart from messages that
+    /// are known to be removed. Only in that case may the store's state become a snapshot, or
+    /// answer a peer's query about absent messages.
     pub(super) fn may_vouch(&self, cx: &ClusterContext<'_>) -> bool {
         let condition = cx.engine.stream(self.stream).map(|it| self.condition(it, cx.groups));
         self.failure().is_none()
@@ -199,8 +203,9 @@ impl StreamReplica {
         if !self.progress.is_replayed && self.is_idle() {
             self.progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
                 let applied = raft.progress().1;
-                // The end of the log may never be committed. However, a new leader knows what is
-                // committed only after an entry of its own term is committed.
+                // The last entries of the log may never be committed, so replay cannot always wait
+                // for them. However, a new leader knows which entries are committed only after an
+                // entry of its own term is committed.
                 (applied >= self.progress.replayed_through && !stream.is_ahead_of_log())
                     || (is_up_to_date && (self.leads() || raft.is_of_current_term(applied)))
             });
@@ -247,7 +252,7 @@ impl StreamReplica {
         self.phase.is_applying() && self.progress.unfinished.is_none()
     }
 
-    /// Panics if a permission that the stream holds does not follow from the replica's state.
+    /// Panics if the stream is allowed to do something that the replica's state does not permit.
     pub(in crate::shard::replica) fn check_invariants(&self, stream: &Stream, work: &Worklists) {
         let is_in_doubt = self.has_absences() || self.loss.is_open();
         if stream.is_replicated() && stream.leads() {

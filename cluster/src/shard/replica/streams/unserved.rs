@@ -6,9 +6,9 @@
 //! and learn that no replica has the rest.
 //!
 //! The stream then reports the loss and continues, unless a replica has started without its files.
-//! Such files may come back, for example when a forgotten volume is mounted, and the snapshots of a
-//! stream that had continued would empty them. The side file `refilling.db` records across restarts
-//! that the files are missing.
+//! Such files may come back, for example when a forgotten volume is mounted, and if the stream had
+//! continued in the meantime, its snapshots would then remove the messages from those files. The
+//! side file `refilling.db` records across restarts that the files are missing.
 //!
 //! Invariant: messages are given up only when no other member or assigned peer has fetched them
 //! either. In addition, either no files can come back, or an operator has removed a peer or
@@ -52,8 +52,8 @@ pub(super) struct Unserved {
 struct Loss {
     first: u64,
     last: u64,
-    /// The value of [`loss_acceptance`] when this loss became known. That value refers to an
-    /// earlier loss.
+    /// The value of [`loss_acceptance`] when this loss became known. That value accepted an earlier
+    /// loss, so it does not apply to this loss.
     earlier: Option<String>,
     consent: Option<Consent>,
 }
@@ -69,8 +69,8 @@ enum Consent {
 
 impl Unserved {
     /// Chooses the peer for the next request: `preferred`, or else the next peer in turn. Returns
-    /// `None` if no peer is to be asked now. A replica that is waiting for the operator leaves the
-    /// shard's requests to other streams.
+    /// `None` if no peer is to be asked now. A replica that is waiting for the operator sends no
+    /// requests, so that other streams can use the shard's limited number of requests.
     pub(super) fn ask_next(&mut self, preferred: Option<PeerId>, now: Time) -> Option<PeerId> {
         let asks =
             self.asks_from <= now && self.loss.as_ref().is_none_or(|it| it.consent.is_some());
@@ -156,7 +156,8 @@ impl StreamReplica {
         if !self.is_unserved(cx) || cx.groups.has_events() {
             return None;
         }
-        // A snapshot counts as applied only after its catch-up, but its removals come first.
+        // A snapshot counts as applied only after its catch-up, but the snapshot's removals are
+        // made before the catch-up starts.
         let raft = cx.groups.raft(self.id)?;
         let followed = raft.progress().1.max(raft.log_start().index);
         let last = cx.engine.stream(self.stream)?.last_sequence().get().min(request.last_seq);
@@ -340,7 +341,8 @@ mod tests {
         assert_eq!(cluster.content("S"), [numbers(0..9), numbers(10..11)].concat());
     }
 
-    /// Three stopped servers with ten messages. From server `first` on, the last message is cut off.
+    /// Three stopped servers with ten messages. On the servers numbered `first` and higher, the
+    /// last message is truncated.
     fn with_torn_ends(first: usize) -> TestCluster {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..10);
