@@ -53,8 +53,8 @@ pub enum Incoming {
         message: Extension,
         /// The inbox for a reply.
         reply: Inbox,
-        /// The driver's record of the sender's shard, for the two kinds of extension that name a
-        /// shard. Without this record, the group stays awake.
+        /// The driver's record of the sender's shard, for the two kinds of extension message that
+        /// name a shard. Without this record, the group does not become quiescent.
         shard: Option<Liveness>,
     },
 }
@@ -83,7 +83,7 @@ pub enum Input {
     Message(Incoming),
     /// The log reports a sync, a read or a failure.
     Log(LogEvent),
-    /// All committed entries up to this one are applied.
+    /// All committed entries up to this index are applied.
     Applied(Index),
     /// The server of this member cannot be reached any more: all its connections are closed and it
     /// refuses new ones.
@@ -139,11 +139,11 @@ pub enum Outgoing {
     },
 }
 
-/// An event for the layer above.
+/// An event for the layer above the engine, which is the code that applies the group's entries.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Entries up to this one are committed. They are read from the log and applied in order; then
-    /// the engine is given [`Input::Applied`].
+    /// The entries up to this index are committed. The layer above reads them from the log, applies
+    /// them in order, and then gives the engine [`Input::Applied`].
     Committed(Index),
     /// The replicated state must be replaced by the leader's snapshot. Report [`Input::Applied`]
     /// afterwards.
@@ -170,7 +170,7 @@ pub enum Event {
 /// A condition to log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Another server has this server's name, and therefore sends messages with the same id.
+    /// Another server has this server's name, and therefore sends messages with the same peer id.
     SameId,
     /// A leader's log contradicts what this member knows to be committed. Confirmed entries were
     /// lost somewhere. This member accepts no entries from that leader.
@@ -180,14 +180,15 @@ pub enum Notice {
         /// The leader.
         leader: Option<PeerId>,
     },
-    /// This member's log is damaged. It waits for a leader, and for each of these members.
+    /// This member's log is damaged. The member is waiting to hear from a leader and from each of
+    /// the listed members.
     WaitsFor(Vec<PeerId>),
     /// This member was elected with the votes of damaged members, and without the votes of these
     /// dropped members. Entries that only the dropped members still had are lost.
     ElectedWithout(Vec<PeerId>),
     /// The member has recovered from the damage.
     Sound,
-    /// The member has fetched the entries that it lacked, up to this one.
+    /// The member has fetched the entries that it lacked, up to this index.
     CaughtUp(Index),
     /// The leader hears from too few members.
     LostQuorum,
@@ -209,13 +210,13 @@ pub enum Notice {
 /// The effects of a step. The log must get `writes` in order; everything else is unordered.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// For the log.
+    /// Writes for the log.
     pub writes: Vec<LogWrite>,
     /// Reads for the log. The driver may delay the results until there is room to send the entries.
     pub reads: Vec<LogRead>,
     /// Messages for the other members.
     pub messages: Vec<Outgoing>,
-    /// For the layer above.
+    /// Events for the layer above.
     pub events: Vec<Event>,
 }
 

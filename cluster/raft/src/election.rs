@@ -1,13 +1,13 @@
 //! Elections: campaigning, voting, rescue.
 //!
-//! Unlike in the Go server, a candidate repeats its request within the term, and gives up early on
-//! a term that can no longer be won or has two candidates. A lost message or a split vote therefore
-//! costs less than a second.
+//! Unlike in the Go server, a candidate repeats its request within the term, and gives up early if
+//! it can no longer win the term or there is a second candidate. A lost message or a split vote
+//! therefore costs less than a second.
 //!
 //! Before a member raises its term, a majority must confirm that they have no leader either. This
 //! is the pre-vote of Ongaro's thesis, section 9.6. A server that returns from a partition or a
-//! pause therefore does not depose the leader. Logs are compared only in the election itself, whose
-//! requests also tell damaged members how long the other logs are.
+//! pause therefore does not depose the leader. Logs are compared only in the election itself,
+//! because the vote requests also tell damaged members how long the other logs are.
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing};
@@ -27,8 +27,8 @@ use jetstream_util::time::Time;
 /// single failed election does not show that the members need the server.
 const REFUSED_TERMS: u64 = 2;
 /// A new cluster serves no client before its first election, so its election timeouts are divided
-/// by this number. Later terms have the usual timeouts, which distant servers need to avoid split
-/// votes.
+/// by this number. Later terms have the usual timeouts, because servers that are far apart need
+/// them to avoid split votes.
 const QUICK_DIVISOR: u32 = 6;
 const QUICK_TERMS: Term = Term(4);
 
@@ -39,7 +39,7 @@ pub(super) struct Candidate {
     approvals: Vec<PeerId>,
     /// Whether the candidate's own vote is durable. The candidate cannot win before that.
     is_saved: bool,
-    /// When the request is repeated. `Time::MAX` until it may be sent.
+    /// When the vote request is repeated. The value is `Time::MAX` until the request may be sent.
     pub(super) repeat_due: Time,
 }
 
@@ -70,8 +70,8 @@ impl Raft {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
 
-    /// Does not campaign for one election timeout. The layer above thereby leaves the first
-    /// election to a member that it prefers.
+    /// Postpones this member's campaign by one election timeout. The layer above calls this so that
+    /// its preferred member can win the first election.
     pub fn postpone_campaign(&mut self, now: Time) {
         self.election_due = now + self.random.between(self.parameters.election_timeout);
     }
@@ -124,14 +124,16 @@ impl Raft {
         self.dropped = peers.to_vec();
     }
 
-    /// Removes members without writing a log entry, from a managed group that cannot elect a leader
-    /// because of them. The meta layer must have removed them already. If no member is left, this
-    /// server becomes the only one. Returns the peers that were evicted.
+    /// Removes members from a managed group without writing a log entry, when these members prevent
+    /// the group from electing a leader. The meta layer must already have removed them from the
+    /// assignment. If no member is left, this server becomes the only member. Returns the peers
+    /// that were evicted.
     ///
     /// The next election needs the votes of all [assigned](Raft::assign) peers, whether or not they
-    /// are members. The evicted members may have committed entries together with any one of these
-    /// peers, or each peer may believe that it is the only member. Neither case matters if each
-    /// quorum of the remaining members was also a quorum before, as with two of three members.
+    /// are members. There are two reasons: the evicted members may have committed entries together
+    /// with any one of these peers, and each peer may believe that it is the only member. The
+    /// additional votes are not needed if every quorum of the remaining members was also a quorum
+    /// before the eviction, for example if two of three members remain.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -144,7 +146,8 @@ impl Raft {
         if self.leader().is_some() {
             return Err(RaftError::NotLeaderless);
         }
-        // An uncommitted change counts in elections too, and a restart forgets what is committed.
+        // Check both memberships, because an uncommitted membership change counts in elections too,
+        // and the commit index is lost in a restart.
         let committed = self.members.at(self.commit);
         let before = self.members.current().clone();
         let others_are_quorum = |voters: &[PeerId]| {
@@ -200,7 +203,8 @@ impl Raft {
 
     /// Lets this member campaign before it has applied all committed entries, until the group has a
     /// leader. Call this for a group that has been leaderless for a long time: the member may need
-    /// a leader to continue applying, while its log is the only log that can win.
+    /// a leader before it can continue applying entries, and may at the same time be the only
+    /// member that can win an election.
     pub fn campaign_unapplied(&mut self) {
         self.campaigns_unapplied = self.leader().is_none();
     }
@@ -210,7 +214,8 @@ impl Raft {
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
-                // The layer above helps a group only once the group is known to have no leader.
+                // The layer above intervenes in a group only once the group is known to have no
+                // leader.
                 if self.managed && self.leader().is_some() {
                     self.become_follower(now, effects);
                 }
@@ -227,9 +232,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether a campaign begins with a pre-vote. There is no pre-vote with Go servers,
-    /// which would not reply; for a successor, which is meant to depose its leader; or in the first
-    /// term, which has no leader to depose.
+    /// Returns whether a campaign begins with a pre-vote. The pre-vote is skipped if the group has
+    /// Go servers, because they would not reply. It is also skipped by a named successor, which is
+    /// meant to replace its leader, and in the first term, which has no leader to depose.
     fn needs_pre_vote(&self) -> bool {
         self.has_extensions
             && !self.transfer
@@ -237,7 +242,8 @@ impl Raft {
             && self.hard_state.term > Term(0)
     }
 
-    /// Whether this member leads a quorum, or has lately heard from a leader.
+    /// Whether this member is a leader that is in contact with a quorum, or has recently heard from
+    /// a leader.
     pub fn has_live_leader(&self, now: Time) -> bool {
         match &self.role {
             Role::Leader(_) => !self.is_isolated_leader(now),
@@ -372,18 +378,19 @@ impl Raft {
     /// without it. A server outside the group does not count its own vote, and transfers the
     /// leadership as soon as it has committed an entry.
     fn is_needed_as_candidate(&self) -> bool {
-        // A member that is being removed may be the only one with the removal entry. Then no other
-        // member can be elected, and the removal completes only if this member leads once more. The
-        // Go server waits forever.
+        // A member that is being removed may be the only one with the removal entry. In that case
+        // no other member can be elected, and the removal completes only if this member leads once
+        // more. A Go server waits forever in this situation.
         let is_member = self.may_be_member(self.id);
         // The commit index is lost in a restart, so the server may not know that other members
-        // still rely on it. In addition, a damaged member votes for no candidate whose log is less
-        // up to date than the log of any server that the member has heard from.
+        // still rely on it. In addition, a damaged member refuses a candidate if the member has
+        // heard from any server with a more up-to-date log.
         is_member || self.blocks_elections()
     }
 
-    /// Returns whether several terms have passed without a leader since this server refused a
-    /// candidate whose log was less up to date, and the server has not campaigned itself.
+    /// Returns whether this server is blocking elections: it refused a candidate whose log was less
+    /// up to date, several terms have since passed without a leader, and the server has not
+    /// campaigned itself.
     pub fn blocks_elections(&self) -> bool {
         self.refusing_since.is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS)
     }
@@ -392,8 +399,8 @@ impl Raft {
         self.become_follower(now, effects);
         self.refusing_since = None;
         self.overrun = false;
-        // A client waits for a new group's first leader, so its voters sync at the same time as the
-        // candidate.
+        // A client waits for a new group's first leader, so the request is sent immediately, and
+        // the voters sync their votes in parallel with the candidate.
         let repeat_due = if self.initializing { now } else { Time::MAX };
 
         self.role = Role::Candidate(Candidate {
@@ -428,8 +435,9 @@ impl Raft {
         }
     }
 
-    /// Counts the candidate's own vote once it is durable. A damaged candidate inquires like any
-    /// damaged voter: its log may have lost the entry that added a member.
+    /// Counts the candidate's own vote once it is durable. Like any damaged voter, a damaged
+    /// candidate must first ask the other servers about their logs, because its own log may have
+    /// lost the entry that added a member.
     pub(super) fn count_own_vote(&mut self, now: Time, effects: &mut Effects) {
         let Role::Candidate(candidate) = &self.role else { return };
         let voters: Vec<PeerId> = candidate.votes.granted().collect();
@@ -520,8 +528,8 @@ impl Raft {
             self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
         } else if self.outranks_rival(&request) {
-            // The member that could decide between the two candidates may be the leader that has
-            // just died.
+            // Retry soon, because the member that could break the tie between the two candidates
+            // may be the leader that has just died.
             self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
@@ -553,8 +561,8 @@ impl Raft {
             let vote = match (response.granted, response.empty) {
                 (false, _) => Vote::Refused,
                 (true, false) if !self.missed_the_beginning() => Vote::Full,
-                // New members vote for a candidate with an empty log. They must not elect a
-                // candidate that restarted while it was joining.
+                // New members vote for a candidate with an empty log. However, they must not elect
+                // a candidate that restarted while it was joining.
                 (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);

@@ -72,8 +72,8 @@ pub struct Raft {
     /// Whether this member campaigns even if it has not applied all committed entries. Applies
     /// until the member knows a leader.
     pub(super) campaigns_unapplied: bool,
-    /// The first term since the last leader in which this member refused a candidate whose log was
-    /// less up to date.
+    /// The first term, since the group last had a leader, in which this member refused a candidate
+    /// whose log was less up to date.
     pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     pub(super) joining: bool,
@@ -274,7 +274,8 @@ impl Raft {
         if index > self.applied || index <= self.log.start().index {
             return Err(RaftError::NoSnapshot);
         }
-        // After a restart, the members in that snapshot would hold an election by themselves.
+        // Take no snapshot while an election needs the votes of all assigned peers. After a
+        // restart, the members in the snapshot would hold an election without the other peers.
         if self.leader().is_none() && self.required_voters().next().is_some() {
             return Err(RaftError::NoSnapshot);
         }
@@ -293,15 +294,16 @@ impl Raft {
         self.admitted.insert(peer);
     }
 
-    /// Sets whether the group may use [`Extension`]s: no member is known to be a Go server.
+    /// Sets whether the group may use [`Extension`]s, which is the case if no member is known to be
+    /// a Go server.
     pub fn set_extensions(&mut self, has_extensions: bool) {
         self.has_extensions = has_extensions;
     }
 
-    /// Sets an operation that a leader adds to its first entry if it was not elected by a majority
-    /// of undamaged members, in which case committed entries may be lost. Members count as
-    /// undamaged again once they have that entry, so only the log can inform the next leader. A
-    /// group with a Go member gets no notice.
+    /// Sets the loss notice, an operation that announces that committed entries may have been lost.
+    /// A leader adds the notice to its first entry if it was not elected by a majority of undamaged
+    /// members. Members count as undamaged again once they have that entry, so the next leader can
+    /// learn of the loss only from the log. No notice is added in a group with a Go member.
     pub fn set_loss_notice(&mut self, operation: Option<&'static [u8]>) {
         self.loss_notice = operation;
     }
@@ -415,7 +417,8 @@ impl Raft {
         }
     }
 
-    /// The leader that this member follows, and where answers to its entries go.
+    /// Returns the leader that this member follows, and the inbox for responses to that leader's
+    /// entries.
     pub fn leader_inbox(&self) -> Option<(PeerId, &Inbox)> {
         match &self.role {
             Role::Follower(follower) => follower.leader_inbox(),
@@ -428,9 +431,9 @@ impl Raft {
         self.observer
     }
 
-    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that
-    /// was durable before. Damage that this member already knows of is kept, because the failure
-    /// may have prevented the damage from being recorded on disk.
+    /// After a failed log has been reopened, marks the log as damaged if it lacks a vote or entry
+    /// that was durable before. Damage that this member already knows of is kept, because the
+    /// failure may have prevented the damage from being recorded on disk.
     pub fn record_losses(&self, recovered: &mut Recovered) {
         let (last, hard_state) = self.log.promised();
         let votes_lost = recovered.hard_state.is_older_than(hard_state);
@@ -592,7 +595,7 @@ impl Raft {
         }
     }
 
-    /// Whether a term that a message claims can be true.
+    /// Returns whether the term in a received message is plausible.
     pub(super) fn is_plausible(&self, term: Term, effects: &mut Effects) -> bool {
         let is_plausible = term.0 <= self.hard_state.term.0.saturating_add(TERMS_AHEAD)
             && term.0 < u64::MAX - TERMS_AHEAD;
@@ -613,7 +616,7 @@ impl Raft {
     pub(super) fn set_hard_state(&mut self, hard_state: HardState, effects: &mut Effects) {
         let HardState { term, vote } = self.hard_state;
         debug_assert!(hard_state.term >= term, "the term goes back");
-        // Only a damaged file has the highest term, which a campaign cannot raise.
+        // Only a corrupt file can contain the maximum term, which a campaign cannot increment.
         let may_vote = vote.is_none() || hard_state.term > term || term.0 == u64::MAX;
         debug_assert!(may_vote, "a second vote in one term");
 
@@ -698,7 +701,7 @@ impl Raft {
         }
     }
 
-    /// Panics if an invariant is broken. No input from peers or files can cause that.
+    /// Panics if an invariant is broken. No input from peers or files can break an invariant.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         let (start, last) = (self.log.start().index, self.log.last().index);

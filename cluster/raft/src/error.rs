@@ -3,7 +3,7 @@
 /// The reason why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
-    /// This member does not lead, or not in the term that the request is for.
+    /// This member is not the leader, or is not the leader in the term that the request names.
     #[error("raft: not leader")]
     NotLeader,
     /// The engine is closed.

@@ -18,26 +18,27 @@ use jetstream_util::time::Time;
 /// A disk counts as stalled after this many heartbeats without a finished write, while a quorum is
 /// ahead.
 const STALLED_AFTER: u32 = 5;
-/// [`STALLED_AFTER`] grows by this multiple of the time that writes take. When all disks are slow,
-/// chance alone can put one disk seconds behind the others.
+/// [`STALLED_AFTER`] is extended by the recent duration of a write multiplied by this factor. When
+/// all disks are slow, chance alone can put one disk seconds behind the others.
 const WRITE_TIME_FACTOR: u32 = 10;
 /// The maximum number of heartbeats to which [`STALLED_AFTER`] grows.
 const MAX_STALLED_AFTER: u32 = 30;
-/// The number of heartbeats for which a former leader that could not reach a member makes no offers
-/// itself. Otherwise a member that no leader can reach would keep the leadership moving.
+/// The number of heartbeats for which a former leader that could not reach a member does not itself
+/// offer to lead. Otherwise a member that no leader can reach would cause endless leadership
+/// transfers.
 const NO_OFFERS_FOR: u32 = 300;
 /// [`NO_OFFERS_FOR`] ends early after this many heartbeats without a pre-vote request. The member
 /// has then found its leader, and its next request concerns a different fault.
 const SETTLED_AFTER: u32 = 10;
 
-/// What a member knows of its fitness to lead.
+/// The facts from which a member judges whether it is fit to lead.
 #[derive(Default)]
 pub(super) struct Fitness {
-    /// Since when the disk has lacked committed entries without finishing a write.
+    /// The time since which the disk has lacked committed entries and has not finished a write.
     behind_since: Option<Time>,
-    /// Since when the disk has had entries to write without finishing a write.
+    /// The time since which the disk has had entries to write and has not finished a write.
     writing_since: Option<Time>,
-    /// The longest of the disk's recent writes. Each further write halves it.
+    /// The duration of the slowest recent write. The value is halved with each further write.
     write_time: Time,
     /// The times of the first and the latest offer in a series of offers that this leader has
     /// received.
@@ -62,14 +63,15 @@ impl Fitness {
 
 impl Raft {
     /// Sets whether the layer above would be unable to serve as the leader, even if the log is
-    /// current. An unfit member declines transfers and makes no offers. Unlike an observer, it
-    /// still campaigns, because its log may be the only log that can win.
+    /// current. An unfit member declines leadership transfers and does not offer to lead. Unlike an
+    /// observer, an unfit member still campaigns, because it may be the only member that can win an
+    /// election.
     pub fn set_unfit(&mut self, is_unfit: bool) {
         self.fitness.is_unfit = is_unfit;
     }
 
     /// Returns whether this member's disk has finished no write for seconds, while the disks of a
-    /// quorum have.
+    /// quorum have kept finishing writes.
     pub fn has_stalled_disk(&self, now: Time) -> bool {
         let Some((writing, behind)) = self.fitness.writing_since.zip(self.fitness.behind_since)
         else {
@@ -121,8 +123,9 @@ impl Raft {
         }
     }
 
-    /// Accepts the offer that a `Wake` may carry, once offers have kept arriving for a while. The
-    /// delay is needed because the routes of a returning server do not all come up at once.
+    /// Accepts a follower's offer to lead, which a `Wake` message may carry, once offers have kept
+    /// arriving for a while. The delay is needed because the routes of a returning server do not
+    /// all come up at once.
     pub(super) fn on_offer(&mut self, offer: Extension, now: Time, effects: &mut Effects) {
         let Role::Leader(leader) = &self.role else { return };
         let peer = PeerId(offer.id.to_le_bytes());

@@ -1,9 +1,9 @@
 //! The follower role: appending the leader's entries, confirming them, and requesting missing ones.
 //!
-//! The log changes only after an entry that the follower and the leader share. A reordered,
-//! duplicate or stale message therefore changes nothing: either it does not connect to the log, or
-//! its entry is already there. In such cases, the Go server truncates its log and asks again
-//! seconds later.
+//! The follower changes its log only at a position that directly follows an entry which both its
+//! log and the leader's log contain. A reordered, duplicate or stale message therefore changes
+//! nothing: either the message does not connect to the log, or the log already has the message's
+//! entry. In such cases, the Go server truncates its log and asks again seconds later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ struct CatchUp {
     inbox: Inbox,
     /// The last entry that the leader was seen to have.
     target: Index,
-    /// The last received entry that connects to the log; initially the entry that the request
-    /// named.
+    /// The last received entry that connects to the log; initially the entry that was named in the
+    /// request.
     reached: Index,
     /// Bytes received since the request.
     received: usize,
@@ -72,7 +72,7 @@ struct CatchUp {
     progress: Time,
     /// See [`Raft::record_transfers`].
     others_progress: Time,
-    /// The leader is known to send all entries for one request.
+    /// Whether the leader is known to send all missing entries in response to a single request.
     is_continuous: bool,
 }
 
@@ -180,8 +180,8 @@ impl CatchUp {
 }
 
 impl Raft {
-    /// Tells a member that catches up when bytes of any transfer to its server last arrived, and
-    /// whether its leader sends all entries for one request.
+    /// Gives a member that is catching up two facts: when its server last received bytes of any
+    /// transfer, and whether its leader sends all missing entries in response to a single request.
     pub fn record_transfers(&mut self, received_at: Time, is_continuous: bool) {
         if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
             catch_up.others_progress = received_at;
@@ -189,8 +189,9 @@ impl Raft {
         }
     }
 
-    /// Tells a member that messages of its snapshot have arrived from `source`. If that server is
-    /// the leader, its heartbeats may wait behind those messages, so the election timer restarts.
+    /// Tells a member that stream messages which its snapshot covers have arrived from `source`. If
+    /// that server is the leader, its heartbeats may wait behind those messages, so the election
+    /// timer restarts.
     pub fn record_fetched_from(&mut self, source: PeerId, now: Time) {
         if self.leader() == Some(source) {
             self.restart_election_timer(now);
@@ -206,7 +207,8 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let entry = &record.entry;
-        // An older entry names the leader that wrote it, not the leader that sends it.
+        // An entry in a catch-up names the leader that originally wrote it, not the leader that is
+        // sending it.
         let caught_up = by.is_some();
         if entry.leader == Some(self.id) && !caught_up {
             return effects.notice(Notice::SameId);
@@ -245,8 +247,8 @@ impl Raft {
         if term > self.hard_state.term {
             self.adopt_term(term, now, effects);
             if caught_up {
-                // The leader is in a new term, but was asked in an old term. It will send further
-                // messages.
+                // The leader is in a new term, but received the catch-up request in an old term. It
+                // will send further messages.
                 return;
             }
         }
@@ -337,7 +339,7 @@ impl Raft {
             None if previous.index > self.log.last().index => {
                 return self.wait_for_predecessor(record, reply, caught_up, now, effects);
             }
-            // Covered by the snapshot.
+            // The entry is covered by the snapshot.
             None => return,
             Some(term) if term != previous.term => {
                 return self.conflict(previous, caught_up, now, effects);
@@ -503,8 +505,8 @@ impl Raft {
     }
 
     /// Handles a conflict, in which the leader's log has a different entry at `previous`. Requests
-    /// the entries from before the conflicting term; they replace this member's entries once they
-    /// connect.
+    /// the leader's entries, starting before the conflicting term. These entries replace this
+    /// member's entries once they connect to the log.
     fn conflict(&mut self, previous: Position, caught_up: bool, now: Time, effects: &mut Effects) {
         if previous.index <= self.commit {
             return self.diverge(previous, effects);
@@ -620,8 +622,8 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Returns whether to refuse entries because applying lags far behind. The leader's next
-    /// snapshot lets the member catch up faster than so many entries would.
+    /// Returns whether to refuse entries because applying lags far behind. The member catches up
+    /// faster from the leader's next snapshot than by applying that many entries.
     fn overrun_by_commits(&mut self, effects: &mut Effects) -> bool {
         let behind = self.commit.0 - self.applied.max(self.log.start().index).0;
         let bound =

@@ -240,8 +240,8 @@ impl Raft {
     }
 
     /// Returns whether a majority of the other members has confirmed an entry of this term. A
-    /// server that is new to `_meta_` votes only once it has the log, so a group that needed its
-    /// vote earlier could never elect another leader.
+    /// server that is new to `_meta_` does not vote until it has the log. If the group needed that
+    /// server's vote earlier, the group could never elect another leader.
     fn has_quorum_without(&self, removed: PeerId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let has_confirmed = |peer: &&PeerId| {
@@ -325,7 +325,8 @@ impl Raft {
         for peer in &members.peers {
             leader.progress(*peer, now);
         }
-        // A new group may know only its size. The voters supply the missing ids.
+        // A new group may know its size but not the ids of all its members. The voters supply the
+        // missing ids.
         for voter in voters {
             if members.peers.len() < members.cluster_size as usize && !members.peers.contains(voter)
             {
@@ -506,8 +507,8 @@ impl Raft {
     }
 
     /// Commits the last entry that a quorum has on disk, if that entry is from the leader's own
-    /// term. An older entry is committed only with the first entry of this term, because until then
-    /// a later leader may still replace it.
+    /// term. An older entry is committed only together with the first entry of this term, because
+    /// until then a later leader may still replace the older entry.
     pub(super) fn try_commit(&mut self, now: Time, effects: &mut Effects) {
         let quorum = self.quorum();
         let votes_lost = self.votes_lost();
@@ -639,8 +640,8 @@ impl Raft {
     }
 
     /// Allows one change of members at a time, and no change before the leader has committed an
-    /// entry of its own term. Otherwise, a change that an earlier leader left behind could have a
-    /// majority that does not overlap with the new majority.
+    /// entry of its own term. Otherwise, a change that an earlier leader left uncommitted could
+    /// have a majority that does not overlap with the new majority.
     fn may_change_members(&self) -> Result<(), RaftError> {
         let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
         let settled = leader.first <= self.commit && !self.members.changed_after(self.commit);
@@ -670,7 +671,8 @@ fn next_tick(now: Time, interval: Time) -> Time {
 }
 
 impl PeerState {
-    /// A membership of known size with possibly unknown ids, as a new `_meta_` group has.
+    /// Creates a membership whose size is known but whose ids may not all be known, as in a new
+    /// `_meta_` group.
     pub fn expecting(cluster_size: u32, known: &[PeerId]) -> PeerState {
         PeerState { cluster_size, peers: known.to_vec(), domain_extension: 0 }
     }

@@ -36,29 +36,29 @@
 //! 1. A member sends a confirmation or a vote only after the entry or vote is durable (`durable`).
 //! 2. A later leader needs votes from a majority. One of those voters has the entry and votes only
 //!    for a log that is at least as up to date, which therefore has the entry too.
-//! 3. A follower changes its log only after an entry that it shares with the leader, and never at
-//!    or below the commit index (`follower`). So a member that has a leader's last entry has that
-//!    leader's whole log.
+//! 3. A follower changes its log only at a position that follows an entry which it shares with the
+//!    leader, and never at or below the commit index (`follower`). So a member that has a leader's
+//!    last entry has that leader's whole log.
 //! 4. Members change one at a time, and not before the leader has committed an entry of its own
 //!    term (`leader`). So the majorities before and after a change have a member in common.
 //!    Reverting an uncommitted addition creates no third membership.
 //! 5. A member that has lost entries or votes is not treated like a member that never had them
 //!    (`recovery`).
 //!
-//! This holds while a majority keeps its disks. We assume that synced data either survives a crash
-//! or is detectably damaged. Restoring a directory from an older copy is not detected: empty it
-//! instead. Go servers confirm before they sync, so a power loss can lose entries that only they
-//! had.
+//! This guarantee holds as long as a majority of the members keep their disks. We assume that
+//! synced data either survives a crash or is detectably damaged. Restoring a directory from an
+//! older copy is not detected, so empty the directory instead of restoring it. Go servers confirm
+//! before they sync, so a power loss can lose entries that only Go servers had.
 //!
 //! When a majority is damaged or permanently gone, the group waits, and [`Notice::WaitsFor`] names
 //! the missing members. An operator can remove them ([`Raft::record_dropped`], [`Raft::evict`]) or
 //! rescue the meta group ([`Raft::rescue`]).
 //!
 //! `_meta_` has no layer above that names its members, so it relies on the operator to follow two
-//! rules. First, add servers one at a time: new servers that reach only each other, and are as many
-//! as their routes list, would form a second group. Second, keep at least two members: a group of
-//! one whose leader restarts while it adds a second member may need a rescue, because the new
-//! member waits for servers that are gone.
+//! rules. First, add servers one at a time. If several new servers reach only each other, and their
+//! number matches their configured routes, they form a second group. Second, keep at least two
+//! members. If the leader of a single-member group restarts while it is adding a second member, the
+//! group may need a rescue, because the new member waits for servers that are gone.
 //!
 //! # Beyond the Go server
 //!

@@ -1,8 +1,9 @@
 //! The engine's view of its log: first and last position, the term of each entry, and how much is
 //! durable. It holds no entries.
 //!
-//! Invariants: `terms` ascends in term and index; `last` is `start` or in the last run of `terms`;
-//! the writes in flight are newer than the durable state, and no entry in flight was truncated.
+//! Invariants: `terms` is in ascending order of term and index. `last` either equals `start` or
+//! belongs to the last term in `terms`. The writes in flight are newer than the durable state, and
+//! no entry in flight was truncated.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(super) struct LogView {
     durable_hard_state: HardState,
     in_flight: VecDeque<(WriteId, InFlight)>,
     last_write: WriteId,
-    /// Safeguard `TruncationVoidsSyncs`.
+    /// Whether the safeguard `TruncationVoidsSyncs` is disabled.
     keeps_truncated: bool,
 }
 
@@ -130,7 +131,7 @@ impl LogView {
         self.start
     }
 
-    /// The last entry before the term of the entry at `index`.
+    /// Returns the last entry that precedes the term of the entry at `index`.
     pub(super) fn before_term_of(&self, index: Index) -> Position {
         let run = self.terms.partition_point(|run| run.index <= index);
         let Some(begin) = run.checked_sub(1).and_then(|run| self.terms.get(run)) else {
@@ -168,8 +169,8 @@ impl LogView {
         self.in_flight.push_back((id, InFlight::Entry { position, response }));
     }
 
-    /// Removes the entries after `end`. Syncs in flight no longer confirm them: a late sync would
-    /// otherwise confirm the new entries at the same indexes.
+    /// Removes the entries after `end`. Syncs in flight no longer confirm the removed entries,
+    /// because a late sync would otherwise confirm the new entries at the same indexes.
     pub(super) fn truncate(&mut self, end: Index, effects: &mut Effects) {
         let Some(term) = self.term_at(end) else { return };
         self.last = Position { term, index: end };

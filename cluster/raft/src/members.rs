@@ -114,7 +114,7 @@ impl Members {
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
-    /// them or removes `own`. If no member is left, `own` becomes the only member.
+    /// one of these peers or removes `own`. If no member is left, `own` becomes the only member.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);

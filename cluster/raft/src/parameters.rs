@@ -22,8 +22,8 @@ pub struct Config {
     /// Whether this member joins an existing group. A joining member does not campaign before its
     /// log has an entry.
     pub joining: bool,
-    /// Whether only this member has the state from before the log began. Such a member votes for no
-    /// candidate with an empty log.
+    /// Whether only this member has the data from before the log was created. Such a member does
+    /// not vote for a candidate with an empty log.
     pub has_only_state: bool,
     /// See [`Raft::set_extensions`](super::Raft::set_extensions).
     pub has_extensions: bool,
@@ -79,8 +79,8 @@ pub struct Parameters {
     /// How often a leader checks whether it hears from a quorum, and also how long a reply counts
     /// towards that check.
     pub quorum_check: Duration,
-    /// How long an entry ahead of the log waits for the ones before it. The Go server does not
-    /// wait.
+    /// How long an entry that arrived early waits for its missing predecessors. The Go server does
+    /// not wait.
     pub reorder_wait: Duration,
     /// How long a catch-up may make no progress.
     pub catch_up_stall: Duration,
@@ -91,12 +91,12 @@ pub struct Parameters {
     pub catch_up_window: usize,
     /// The number of bytes that are read at once for a member that is catching up.
     pub catch_up_chunk: usize,
-    /// How many bytes of entries ahead of the log are kept.
+    /// The maximum total size of the entries that arrived early and are buffered.
     pub ahead_bytes: usize,
     /// The maximum bytes and the maximum number of proposals in one append entry.
     pub batch: (usize, usize),
-    /// The number of entries that are committed but not applied, or written but not committed, at
-    /// which a leader steps down and a follower accepts no more entries.
+    /// The maximum backlog of entries that are committed but not applied, or written but not
+    /// committed. At this backlog, a leader steps down and a follower accepts no more entries.
     pub overrun: u64,
     /// The backlog at which an overrun follower accepts entries again.
     pub overrun_end: u64,
@@ -154,7 +154,7 @@ pub enum Safeguard {
     EntriesAreSaved,
     /// A sync that ends after a truncation confirms nothing that was truncated.
     TruncationVoidsSyncs,
-    /// Only entries of the leader's own term are committed by counting.
+    /// Only entries of the leader's own term are committed by counting confirmations.
     OnlyOwnTermCommits,
     /// The vote of a damaged member counts as empty. Without this rule, a damaged member votes like
     /// a sound member.
@@ -164,10 +164,11 @@ pub enum Safeguard {
     DamagedVotersInquire,
     /// A member that lost its votes confirms nothing until the others have reported their terms.
     LostVotesAreInquired,
-    /// A damaged member is sound only once it matches a state of the leader's log from after the
-    /// damage.
+    /// A damaged member becomes sound only once its log matches the leader's log as it was at some
+    /// time after the damage.
     SoundnessIsFresh,
-    /// One change of members at a time, and the first one after an entry of the leader's own term.
+    /// Only one membership change is in progress at a time, and a leader makes its first change
+    /// only after committing an entry of its own term.
     OneMembershipChange,
     /// A member votes only for a log that is at least as up to date as its own.
     BetterLogsWin,
@@ -177,9 +178,9 @@ pub enum Safeguard {
     ReadsNeedQuorum,
     /// A read waits for the first entry of the leader's term.
     ReadsAwaitOwnTerm,
-    /// A read waits for a round that began after it.
+    /// A read waits for a round that began after the read arrived.
     ReadRoundsAreFresh,
-    /// A member that lost its votes confirms no leader's term.
+    /// A member that lost its votes does not confirm a leader's term for a read.
     LostVotesConfirmNoReads,
 }
 

@@ -3,9 +3,9 @@
 //! When nothing was appended for a while and every responding peer has the whole log, the leader
 //! sends `Quiesce` after a heartbeat. A follower that has applied everything replies `Quiesced`.
 //! From then on, each side treats the heartbeats of the other side's shard ([`Liveness`]) as the
-//! member's heartbeats, so the time at which a member was last seen stays accurate. The leader
-//! stops its heartbeats when all responding peers have replied, so a peer that is down does not
-//! keep the group awake.
+//! member's heartbeats, so each member's last-seen time stays accurate. The leader stops its
+//! heartbeats when all responding peers have replied, so a peer that is down does not keep the
+//! group awake.
 //!
 //! Any append entry wakes the followers. A member that lacks a leader wakes the leader with a
 //! pre-vote, an inquiry, or `Wake`. The driver wakes the members that have lost their partners, at
@@ -73,7 +73,8 @@ impl Liveness {
         self.is_connected() && now < self.last_seen() + silence
     }
 
-    /// The later of the times at which a member and its shard were heard from.
+    /// Returns the later of two times: when a member was last heard from, and when the member's
+    /// shard was last heard from.
     pub(super) fn latest(shard: &Option<Liveness>, member: Time) -> Time {
         shard.as_ref().map_or(member, |shard| shard.last_seen().max(member))
     }
@@ -134,7 +135,8 @@ impl Raft {
 
     /// Returns whether this member is quiescent and must be woken, because its leader or its quorum
     /// is gone, or a Go server has joined. Only the liveness of shards counts, not the members'
-    /// last messages, because the driver asks only once, when a shard is lost.
+    /// last messages, because the driver calls this function only once, at the time when a shard is
+    /// lost.
     pub fn is_orphaned(&self, now: Time) -> bool {
         let is_live = |shard: &Liveness| shard.is_live(self.parameters.silence(), now);
         let has_partners = || match &self.role {
@@ -172,7 +174,7 @@ impl Raft {
         self.wake_as_leader(now);
     }
 
-    /// Keeps a leader's heartbeats going for long enough to learn who answers them.
+    /// Keeps a leader's heartbeats going for long enough to learn which peers respond.
     pub(super) fn wake_as_leader(&mut self, now: Time) {
         if let Role::Leader(leader) = &mut self.role {
             leader.end_quiescence(self.parameters.quorum_check, now);
@@ -202,7 +204,8 @@ impl Raft {
         }
     }
 
-    /// Whether this member has nothing left to write, apply or repair, and may rely on shards.
+    /// Whether this member has nothing left to write, apply or repair, and may rely on the
+    /// heartbeats between shards.
     fn is_idle(&self) -> bool {
         let last = self.log.last();
         self.has_extensions
@@ -218,7 +221,7 @@ impl Raft {
         self.has_quorum_of(|peer| leader.is_live(peer, self.parameters.silence(), now))
     }
 
-    /// Whether this member and the peers that are `live` are a quorum.
+    /// Whether this member and the peers for which `live` returns `true` form a quorum.
     fn has_quorum_of(&self, live: impl Fn(PeerId) -> bool) -> bool {
         let is_there = |peer: &&PeerId| **peer == self.id || live(**peer);
         self.members.current().peers.iter().filter(is_there).count() >= self.quorum()

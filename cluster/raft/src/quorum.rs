@@ -12,7 +12,8 @@ pub(super) struct Tally(BTreeMap<PeerId, Vote>);
 pub(super) enum Vote {
     /// A vote from a member whose log has all entries that the member ever confirmed.
     Full,
-    /// From a member whose log is empty or damaged: confirmed entries may be missing from it.
+    /// A vote from a member whose log is empty or damaged, and may therefore lack entries that the
+    /// member has confirmed.
     Empty,
     Refused,
 }
@@ -35,8 +36,9 @@ impl Tally {
     }
 
     /// Returns the outcome of the election. A majority of full votes wins. Otherwise every member
-    /// must have granted its vote, so that the most up-to-date of all logs wins, whatever else is
-    /// lost. The `dropped` members need not answer, as long as a majority does.
+    /// must have granted its vote, so that the most up-to-date of all logs wins, no matter which
+    /// entries the other logs have lost. The `dropped` members need not answer, as long as a
+    /// majority does.
     pub(super) fn outcome(&self, majority: usize, members: usize, dropped: &[PeerId]) -> Outcome {
         let count = |vote| self.0.values().filter(|cast| **cast == vote).count();
         let full = count(Vote::Full);
@@ -51,8 +53,9 @@ impl Tally {
         if refused > 0 && full + open < majority { Outcome::Lost } else { Outcome::Open }
     }
 
-    /// Whether the winner may lack committed entries: the members without a full vote are a
-    /// majority, which may have committed them alone.
+    /// Returns whether the winner may lack committed entries. This is the case if the members that
+    /// did not cast a full vote form a majority, because that majority may have committed entries
+    /// on its own.
     pub(super) fn may_lack_entries(&self, majority: usize, members: usize) -> bool {
         let full = self.0.values().filter(|vote| **vote == Vote::Full).count();
         members.saturating_sub(full) >= majority

@@ -1,10 +1,10 @@
 //! Linearizable reads by ReadIndex (Ongaro's thesis, section 6.4), without the disk and without
 //! clocks.
 //!
-//! A read waits for a **round** that begins after the read. In a round, a quorum shows that it is
-//! still in the leader's term, so no later leader had been elected when the round began. The read
-//! is served when its member has applied the entries that this leader has committed. All reads that
-//! arrive during a round share the next round.
+//! A read waits for a **round** that begins after the read. In a round, a quorum of members
+//! confirms that they are still in the leader's term, which proves that no later leader had been
+//! elected when the round began. The read is served when its member has applied the entries that
+//! this leader has committed. All reads that arrive during a round share the next round.
 //!
 //! The leader asks with `Probe`. A follower asks the leader with `ReadRequest`, which also shows
 //! the follower's own term. If the follower and the leader form a quorum, the leader replies
@@ -20,8 +20,8 @@ use super::parameters::Safeguard;
 use super::types::{Extension, ExtensionKind, Inbox, Index, PeerId, Term};
 use jetstream_util::time::Time;
 
-/// The maximum number of confirmed rounds that wait for their entries. At the limit, a new round
-/// replaces the last round.
+/// The maximum number of confirmed rounds that wait for their entries to be applied. At the limit,
+/// a new round replaces the last round.
 const MAX_UNAPPLIED: usize = 8;
 
 /// What a read waits for; see [`Raft::read`].
@@ -43,7 +43,7 @@ pub(super) struct Reads {
     readable: u64,
     confirmed: u64,
     started: u64,
-    /// The round that the newest read waits for, and until when it is retried.
+    /// The round that the newest read waits for, and the time until which the round is retried.
     wanted: u64,
     wanted_until: Time,
     /// When a round that is not confirmed is replaced by a new one.
@@ -123,8 +123,8 @@ impl Raft {
         Some(ReadTicket(self.want_round(now)))
     }
 
-    /// Whether this member has applied everything that was committed anywhere before that read
-    /// began.
+    /// Whether this member has applied everything that was committed anywhere before the ticket's
+    /// read began.
     pub fn can_read(&self, ReadTicket(round): ReadTicket) -> bool {
         self.reads.as_ref().is_some_and(|reads| reads.base < round && round <= reads.readable)
     }
@@ -177,7 +177,7 @@ impl Raft {
         Some(self.commit.max(first.unwrap_or_default()))
     }
 
-    /// Whether this leader and the members that `has_replied` are a quorum.
+    /// Whether this leader and the members for which `has_replied` returns `true` form a quorum.
     fn is_quorum(&self, has_replied: impl Fn(PeerId) -> bool) -> bool {
         let counts = |peer: &&PeerId| {
             if **peer == self.id { self.knows_its_term() } else { has_replied(**peer) }

@@ -11,30 +11,30 @@
 //! - The entry comes from a leader whose term began after the damage. That leader has all committed
 //!   entries.
 //! - The leader of the old term has answered an *inquiry* sent after the damage, and the log has
-//!   reached the index in that answer. The leader already had everything that the member had
-//!   confirmed, provided that it still led when it answered: a leader sends entries before it syncs
-//!   them, so after a restart it may lack them.
+//!   reached the index in that answer. That leader had every entry that the member had confirmed,
+//!   provided that it was still the leader when it answered. This condition is needed because a
+//!   leader sends entries before it syncs them, so after a restart it may lack those entries.
 //!
 //! An inquiry is a heartbeat in term 0 without a leader. Every member, including a Go server,
 //! rejects it with the member's own term and last index. Our followers add the reply subject
 //! [`AS_FOLLOWER`]. Go servers send no inquiries, so they never see that subject. Go servers also
 //! write an entry before they send it, so they lose a sent entry only in a power loss.
 //!
-//! Empty votes count only if all members vote. But a candidate may not know all members: it may
-//! lack the entry that added one, and that member may hold entries committed since. So a damaged
-//! member queries all members it knows before it votes, even for itself, and votes only for the
-//! most up-to-date log.
+//! Empty votes count only if all members vote. However, a candidate may not know all members. The
+//! candidate may lack the entry that added a member, and that member may hold entries that were
+//! committed later. A damaged member therefore queries all members that it knows before it votes
+//! (even for itself), and votes only for the most up-to-date log.
 //!
 //! A member that has lost `tav.idx` has also forgotten its term and vote. If it confirmed an old
 //! leader's entries now, they could be committed in conflict with a later leader's entries. The
 //! member therefore confirms nothing until every other member has answered an inquiry, because any
-//! member that it voted for reports that term or a later one. If a member is permanently gone, an
-//! operator has to remove it, or rescue the meta group.
+//! candidate that received its vote reports the term of that vote or a later term. If a member is
+//! permanently gone, an operator has to remove it, or rescue the meta group.
 //!
 //! A new server in `_meta_` cannot distinguish an empty disk from a wiped disk. The server learns
-//! from the log that it is new: the entry that adds the server comes after the leader's reply to
-//! its inquiry, so the server cannot have voted before. To rule out a stale leader, the server also
-//! needs answers from a majority of the previous members.
+//! from the log that it is new. If the entry that adds the server comes after the index in the
+//! leader's reply to the server's inquiry, the server cannot have voted before. To rule out a stale
+//! leader, the server also needs answers from a majority of the previous members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,14 +50,14 @@ use super::types::{
 };
 use jetstream_util::time::Time;
 
-/// The reply subject of a reply to an inquiry from a member that does not lead its term, or no
-/// longer does.
+/// The reply subject with which a member marks its answer to an inquiry if the member is not, or is
+/// no longer, the leader of its term.
 pub(super) const AS_FOLLOWER: Inbox = Inbox(Bytes::from_static(b"$NRG.F"));
 
 /// The recovery state of a damaged member.
 pub(super) struct Recovery {
     damage: Damage,
-    /// Leaders of later terms were elected after the damage.
+    /// Any leader of a term after this term was elected after the damage.
     lost_term: Term,
     /// Replies to inquiries.
     last_seen: BTreeMap<PeerId, PeerReport>,
@@ -65,11 +65,13 @@ pub(super) struct Recovery {
     assigned: Vec<PeerId>,
     /// Members that `peers.idx` names and the log does not: the entries that added them are lost.
     lost_members: Vec<PeerId>,
-    /// The leader's term and the last index at which its log was seen to agree.
+    /// The leader's term and the last index at which the leader's log is known to match this
+    /// member's log.
     matched: Option<Position>,
     /// Whether all members have answered and none has an entry, which means that the group is new.
     nothing_written: bool,
-    /// The leader that was asked, so that a new leader is asked immediately.
+    /// The leader to which the last inquiry was sent. Recorded so that a new leader gets an inquiry
+    /// immediately.
     requested: Option<(PeerId, Term)>,
     pub(super) inquiry_due: Time,
 }
@@ -88,8 +90,8 @@ struct PeerReport {
 }
 
 impl PeerReport {
-    /// Returns whether this member's log may have confirmed entries that a log ending at `last`
-    /// lacks.
+    /// Returns whether the reporting member's log may have confirmed entries that a log ending at
+    /// `last` lacks.
     fn may_have_more_than(&self, last: Position) -> bool {
         match self.last.filter(|own| own.index == self.latest.index) {
             Some(own) => own > last,
@@ -134,8 +136,8 @@ impl Recovery {
         self.damage
     }
 
-    /// Stops waiting for the entries of members that were removed. Their terms still count: a
-    /// forgotten vote may have been for one of them.
+    /// Stops waiting for the entries of members that were removed. The terms that they have
+    /// reported still count, because this member's forgotten vote may have gone to one of them.
     pub(super) fn forget(&mut self, removed: &[PeerId]) {
         self.assigned.retain(|peer| !removed.contains(peer));
         for (_, last_seen) in self.last_seen.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
@@ -193,8 +195,8 @@ impl Raft {
         silent.chain(self.silent_lost_members(recovery)).collect()
     }
 
-    /// In `_meta_`, which has no assignment: the members that the log has lost, and that have not
-    /// answered.
+    /// Returns the members that have not answered and whose addition the log has lost. Applies only
+    /// to `_meta_`, which has no assignment.
     fn silent_lost_members<'a>(
         &'a self,
         recovery: &'a Recovery,
@@ -253,8 +255,9 @@ impl Raft {
         self.count_own_vote(now, effects);
     }
 
-    /// Whether this member may respond to `leader`. A member that may be new must get a reply to
-    /// its inquiry first, because a response would make the leader add it.
+    /// Whether this member may respond to `leader`. A server that may be new to the group must
+    /// first get a reply to its inquiry, because any response from the server would make the leader
+    /// add it as a member.
     pub(super) fn may_reply(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
         let term = self.hard_state.term;
         let votes_lost = self.votes_lost();
@@ -338,8 +341,8 @@ impl Raft {
 
         if sound || recovery.nothing_written {
             if recovery.nothing_written && !self.managed {
-                // The first timeout leaves time for a leader's heartbeat, but this group is known
-                // to have no leader.
+                // The first election timeout leaves time for an existing leader's heartbeat. This
+                // group is known to have no leader, so campaign without that wait.
                 self.campaign(now);
             }
             self.recovery = None;

@@ -11,12 +11,12 @@
 //!   restart the group from the disk.
 //!
 //! After a crash, the log holds the result of some prefix of the writes, with two exceptions.
-//! Appended entries may be lost from the end, one by one. And a [`LogWrite::HardState`] is durable
-//! *before* a later `Append` may reach the disk, so that the log never has a term which `tav.idx`
-//! does not know.
+//! Appended entries may be lost from the end, one by one. In addition, a [`LogWrite::HardState`] is
+//! durable *before* a later `Append` may reach the disk, so that the log never has a term that is
+//! later than the term in `tav.idx`.
 //!
-//! A confirmation names the write and not the index. A sync that ends after a truncation therefore
-//! cannot confirm a new entry at the same index.
+//! A `Synced` event identifies a write and not a log index. A sync that ends after a truncation
+//! therefore cannot confirm a new entry at the same index.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -111,8 +111,8 @@ pub enum ExtensionKind {
     /// A follower on the shard `id` has applied the entry `index`, and expects no more heartbeats.
     Quiesced,
     /// The sender wants to hear from the leader, or from a candidate. If `id` is the id of a
-    /// member, then that member wants to hear from the leader, and the sender offers to lead
-    /// because it hears both.
+    /// member, the message is an offer to lead: that member does not hear from the leader, while
+    /// the sender hears from both.
     Wake,
     /// The entry `index` names the sender as the successor, but the sender is an observer or unfit.
     TransferDeclined,
@@ -159,7 +159,7 @@ pub struct AppendEntry {
     pub leader: Option<PeerId>,
     /// The term in which the entry was written.
     pub term: Term,
-    /// The leader's commit index when it sent this.
+    /// The leader's commit index when it sent this message.
     pub commit: Index,
     /// The position of the preceding append entry.
     pub previous: Position,
@@ -191,7 +191,7 @@ pub struct PeerState {
     pub cluster_size: u32,
     /// The members known.
     pub peers: Vec<PeerId>,
-    /// Whether JetStream's domain extends another one: 0 unknown, 1 yes, 2 no.
+    /// Whether JetStream's domain extends another domain: 0 unknown, 1 yes, 2 no.
     pub domain_extension: u16,
 }
 
@@ -200,7 +200,7 @@ pub struct PeerState {
 pub struct HardState {
     /// The latest term this member has seen.
     pub term: Term,
-    /// The candidate it voted for in that term.
+    /// The candidate that this member voted for in that term.
     pub vote: Option<PeerId>,
 }
 
@@ -266,15 +266,15 @@ pub enum LogWrite {
     /// needed; later entries stay.
     Compact(Arc<Snapshot>),
     /// Record that the log is damaged, or sound again. The condition must survive a restart: a
-    /// damaged log that is restarted before it has caught up is still damaged, whatever mark was
-    /// written since.
+    /// damaged log that is restarted before it has caught up is still damaged, even if a newer mark
+    /// has been written in the meantime.
     Condition(Condition),
 }
 
 /// What the log tells the engine.
 #[derive(Clone, Debug)]
 pub enum LogEvent {
-    /// All writes up to this one are durable.
+    /// All writes up to this id are durable.
     Synced(WriteId),
     /// The log has failed and accepts no more writes.
     Failed(String),
@@ -312,7 +312,8 @@ pub enum Found {
     Entries(Vec<Arc<Record>>),
     /// The log begins after `from`, so this snapshot must be sent first.
     Snapshot(Arc<Snapshot>),
-    /// Neither the entries nor a snapshot that covers them can be read. A leader steps down then.
+    /// Neither the entries nor a snapshot that covers them can be read. A leader that gets this
+    /// result steps down.
     Nothing,
 }
 
@@ -324,7 +325,8 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// `peers.idx`, or the snapshot's members if there is a snapshot.
     pub peers: PeerState,
-    /// `peers.idx` alone: the members as of the last change known to be committed.
+    /// The content of `peers.idx`, regardless of any snapshot. These are the members as of the last
+    /// change that is known to be committed.
     pub committed_peers: Vec<PeerId>,
     /// The snapshot's last entry; (0, 0) without one.
     pub snapshot: Position,
@@ -349,7 +351,7 @@ pub struct LogSummary {
 }
 
 impl HardState {
-    /// Whether `other` has a later term, or a vote that this one lacks.
+    /// Whether `other` has a later term, or a vote that `self` lacks.
     pub fn is_older_than(self, other: HardState) -> bool {
         (self.term, self.vote.is_some()) < (other.term, other.vote.is_some())
     }
@@ -432,15 +434,15 @@ impl AppendEntry {
         Position { term: self.term, index: self.previous.index.next() }
     }
 
-    /// The term of the leader that sent this.
+    /// The term of the leader that sent this message.
     pub fn leader_term(&self) -> Term {
         if self.sender_term == Term(0) { self.term } else { self.sender_term }
     }
 }
 
 impl Record {
-    /// Returns the bytes that the record is charged in queues: the size of its operations, plus an
-    /// allowance for each.
+    /// Returns the bytes that the record is charged in queues: the size of its operations, plus a
+    /// fixed overhead per operation.
     pub fn weight(&self) -> usize {
         self.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
     }
@@ -479,8 +481,8 @@ impl LogSummary {
         LogSummary { start, last: start, terms: Vec::new(), memberships: Vec::new() }
     }
 
-    /// Adds the next entry. Returns `false` and changes nothing if it does not follow the last one
-    /// or has a lower term.
+    /// Adds the next entry. Returns `false` and changes nothing if the entry does not follow the
+    /// last entry or has a lower term.
     pub fn push(&mut self, entry: &AppendEntry) -> bool {
         let position = entry.position();
         if entry.previous != self.last

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the
-//! input's length. They are lenient where the Go server is: trailing bytes, a missing sender's
-//! term, a missing extension.
+//! input's length. Like the Go server's decoders, they accept trailing bytes, a missing sender's
+//! term and a missing extension field.
 
 use bytes::{BufMut, Bytes};
 use jetstream_util::varint::{put_uvarint, take_uvarint, uvarint_len};
@@ -230,7 +230,7 @@ impl AppendEntry {
     /// Encodes the entry, for both the wire and the log.
     ///
     /// # Errors
-    /// Too many entries, or one that is too long.
+    /// There are too many entries, or one entry is too long.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         let count = u16::try_from(self.entries.len()).map_err(|_| WireError::TooManyEntries)?;
         if self.entries.iter().any(|entry| entry.data.len() > MAX_ENTRY_DATA) {
@@ -298,7 +298,7 @@ impl Record {
     /// Returns the entry's bytes, encoding them on first use. These bytes are both stored and sent.
     ///
     /// # Errors
-    /// As [`AppendEntry::encode`]; never for an entry that was received.
+    /// The same errors as [`AppendEntry::encode`]. Never fails for an entry that was received.
     pub fn bytes(&self) -> Result<&Bytes, WireError> {
         if let Some(bytes) = self.encoded().get() {
             return Ok(bytes);
@@ -317,7 +317,7 @@ impl Record {
 }
 
 impl PeerState {
-    /// The members as `peers.idx`, snapshots and [`EntryKind::PeerState`] have them.
+    /// Encodes the members in the format of `peers.idx`, snapshots and [`EntryKind::PeerState`].
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(10 + 8 * self.peers.len());
         out.put_u32_le(self.cluster_size);

@@ -1,5 +1,5 @@
-//! `cache.idx` names the [page cache](jetstream_disk::Disk::cache_id) that holds a log's unsynced
-//! entries. It distinguishes a killed process, which has lost nothing, from a power loss.
+//! `cache.idx` identifies the [page cache](jetstream_disk::Disk::cache_id) that holds a log's
+//! unsynced entries. It distinguishes a killed process, which has lost nothing, from a power loss.
 //!
 //! The file is never synced, and its errors are harmless: without the file, the unsynced entries
 //! count as lost.
@@ -16,7 +16,8 @@ fn current(location: &LogLocation) -> Option<String> {
     Some(location.disk.cache_id(&location.dir)? + "\n")
 }
 
-/// Records the present cache. Any earlier loss must be recorded durably by now.
+/// Records the id of the current page cache. The caller must already have recorded any earlier loss
+/// durably.
 pub(super) fn record(location: &LogLocation) {
     if let Some(name) = current(location)
         && let Ok(file) = location.disk.open(&location.dir.join(FILE), OpenMode::Create)
@@ -26,10 +27,10 @@ pub(super) fn record(location: &LogLocation) {
     }
 }
 
-/// Removes the record, because after an I/O error a cache can show bytes that it will never write.
+/// Removes the record, because after an I/O error the page cache can return bytes that it will
+/// never write to the disk.
 pub(super) fn forget(location: &LogLocation) {
-    // A disk on which the removal fails too has to be mounted again, which gives its cache a new
-    // name.
+    // If the removal fails too, the disk has to be remounted, which gives its page cache a new id.
     let _ = location.disk.remove_file(&location.dir.join(FILE));
 }
 

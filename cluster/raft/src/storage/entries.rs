@@ -1,5 +1,5 @@
-//! The entries of one group in a message store: each append entry, as it was sent, is a message
-//! without subject whose sequence is the entry's index.
+//! Stores the log entries of one group in a message store. Each append entry is stored exactly as
+//! it was sent, as a message without a subject. The message's sequence is the entry's index.
 //!
 //! A log needs only the contiguous entries after its snapshot. Older entries are kept for lagging
 //! members as long as that is cheap.
@@ -38,7 +38,7 @@ pub(super) struct Entries {
     store: Option<Stored>,
     /// The retained state of a closed store that had one block.
     suspended: Option<Box<SuspendedLog>>,
-    /// The entries up to this one may hold an erased message.
+    /// The entries up to this index may contain a message that was erased from its stream.
     erased_through: Index,
     warnings: Vec<String>,
 }
@@ -107,7 +107,7 @@ impl Entries {
 
     /// The store, opened again if it was closed.
     fn store(&mut self, now: Timestamp) -> StoreResult<&mut Stored> {
-        // Labels are written once.
+        // The labels are written only when the store is created, so none are passed here.
         if let Some(suspended) = self.suspended.take() {
             let config = store_config(&self.location, Metadata::default());
             let store =
@@ -187,7 +187,7 @@ impl Entries {
         }
 
         let end = log.last().index;
-        // A crash while a leader's snapshot was installed leaves entries of another history.
+        // A crash during the installation of a leader's snapshot leaves entries of another history.
         let is_obsolete = !follows && self.read(end.next(), now)?.is_some();
         let is_incomplete = end < last && !is_obsolete;
         let last = if is_headless { self.read(last, now)? } else { None };
@@ -222,7 +222,7 @@ impl Entries {
         if !is_entry {
             return Ok(None);
         }
-        // A slice would keep the whole piece of the file that was read in memory.
+        // Copy the payload, because a slice would keep the whole read buffer in memory.
         let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok();
         Ok(record.filter(|record| record.entry.previous.index.next() == index))
     }
@@ -267,9 +267,9 @@ impl Entries {
         self.erased_through = last;
     }
 
-    /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks,
-    /// to keep entries for lagging members, unless the snapshot covers the whole log and it exceeds
-    /// `MAX_STALE` or holds an erased message.
+    /// Drops the entries up to `last`, which a snapshot covers. A file store normally removes only
+    /// whole blocks, which keeps some entries for lagging members. The exception is a snapshot that
+    /// covers the whole log, if the log exceeds `MAX_STALE` or holds an erased message.
     pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let (first, end) = self.bounds(now)?;
         let holds_erased = first.max(Index(1)) <= self.erased_through;

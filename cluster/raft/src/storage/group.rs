@@ -30,10 +30,10 @@ pub(super) struct GroupFiles {
     entries: Entries,
     snapshots: SnapshotFiles,
     votes: VoteFiles,
-    /// The content that `votes` must hold.
+    /// The content that the files in `votes` must hold.
     promised: Content,
     mark: MarkFile,
-    /// The position of the last entry, or the snapshot's.
+    /// The position of the last entry, or of the snapshot if the log has no entries.
     end: Position,
 }
 
@@ -78,8 +78,8 @@ impl GroupFiles {
         GroupFiles::open_with(options, None, now)
     }
 
-    /// Like [`GroupFiles::open`], but a log in memory that has failed gets back its `kept` entries,
-    /// and keeps its snapshot.
+    /// Like [`GroupFiles::open`], but for reopening an in-memory log after a failure: the log gets
+    /// back its `kept` entries and keeps its snapshot.
     pub(super) fn open_with(
         options: LogOptions,
         kept: Option<&[Record]>,
@@ -144,7 +144,8 @@ impl GroupFiles {
             files.entries.rest();
         }
 
-        // A log in memory is lost with every restart, and a new member has nothing to lose.
+        // Do not warn about an in-memory log, which is lost with every restart, or about a new
+        // member, which has nothing to lose.
         if condition != Condition::Sound && hard_state != HardState::default() && is_in_files {
             files
                 .entries
@@ -170,8 +171,8 @@ impl GroupFiles {
 
     /// Takes writes from the front of `writes` and performs them, stopping at a write that must
     /// wait until the earlier writes are durable. The caller must run the returned jobs, and then
-    /// call [`GroupFiles::end_sync`]. If `lazy` is set, entries are not synced, once it is durably
-    /// recorded that the log has unsynced entries.
+    /// call [`GroupFiles::end_sync`]. If `lazy` is set, the function first records durably that the
+    /// log has unsynced entries, and from then on does not sync entries.
     pub(super) fn write(
         &mut self,
         writes: &mut VecDeque<LogWrite>,
@@ -199,7 +200,7 @@ impl GroupFiles {
                 LogWrite::HardState(state) => self.promised.hard_state = Some(*state),
                 LogWrite::Peers(peers) => self.promised.peers = Some(peers.clone()),
                 LogWrite::Condition(condition) => self.promised.condition = *condition,
-                // The log must never have a term that `tav.idx` does not know.
+                // The log must never have a term that is later than the term in `tav.idx`.
                 _ if self.promised != *self.votes.content() => break,
                 LogWrite::Append(record) => {
                     self.append(record, now)?;
@@ -350,13 +351,14 @@ impl GroupFiles {
             Rest::Unsettled => {}
             Rest::Open | Rest::Closed => return self.entries.close(now),
         }
-        // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
+        // Without a mark, a later loss goes unnoticed. A failure to write the mark is no reason to
+        // stop the group.
         let _ = self.mark.write(self.end);
         self.entries.rest();
         Ok(())
     }
 
-    /// Reads for a member that catches up.
+    /// Reads entries for a member that is catching up.
     pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
         let mut found = Vec::new();
         let mut next = read.from;
@@ -403,8 +405,9 @@ impl GroupFiles {
     }
 }
 
-/// Returns the entry up to which a mark proves the log durable. The mark proves nothing if those
-/// entries may have been truncated and written again since, in a later term or after damage.
+/// Returns the index up to which the mark proves that the log is durable. The mark proves nothing
+/// if the entries may have been truncated and rewritten since the mark was written, either in a
+/// later term or after damage.
 fn synced_through(votes: &Content, mark: Position) -> Option<Index> {
     let is_same_term = votes.hard_state.is_some_and(|state| state.term == mark.term);
     let is_sound = votes.condition == Condition::Sound && !votes.has_unsynced;
@@ -419,6 +422,7 @@ fn prepare_memory_group(location: &LogLocation) -> io::Result<()> {
     let missing: Vec<&Path> =
         dir.ancestors().take(jetstream_disk::missing_levels(disk.as_ref(), dir)?).collect();
     disk.create_dir_all(dir)?;
-    // Sync the outermost first: a durable entry is lost if its parent directory is not durable.
+    // Sync the outermost directory first, because a synced directory entry is lost if its parent
+    // directory is not durable.
     missing.iter().rev().filter_map(|made| made.parent()).try_for_each(|above| disk.sync_dir(above))
 }

@@ -4,9 +4,9 @@
 //! two slots of 32 bytes: 0 number · 8 term · 16 index · 24 XXH64 of what is before
 //! ```
 //!
-//! The mark is written within a second after a sync, never before it, and is not synced itself: a
-//! stale or missing mark only means that a later loss goes undetected. Writes alternate between the
-//! slots, so a torn write leaves the previous mark intact.
+//! The mark is written within a second after a sync, never before the sync. The mark itself is not
+//! synced, because a stale or missing mark only means that a later loss goes undetected. Writes
+//! alternate between the slots, so a torn write leaves the previous mark intact.
 
 use std::io;
 use std::sync::Arc;

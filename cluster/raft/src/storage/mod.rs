@@ -3,16 +3,16 @@
 //! A [`GroupLog`] belongs to the engine's thread and never waits for the disk. It queues the
 //! engine's writes and reads. [`GroupLog::begin`] moves them and the group's files into a
 //! [`LogJob`], which any thread can run; [`GroupLog::finish`] takes the files back and reports what
-//! is durable. So a leader sends an entry while it syncs it, and writes that arrive meanwhile share
-//! the next sync.
+//! is durable. A leader can therefore send an entry while the entry is being synced, and writes
+//! that arrive during a sync share the next sync.
 //!
 //! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the
 //! store's [journal](jetstream_disk::Journal).
 //!
 //! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported as soon as
-//! they are written. From before the first such entry until the next sync, `checked.idx` records
-//! that the log has unsynced entries. A log that is opened in that state counts as damaged, unless
-//! the page cache has survived.
+//! they are written. Before the first such entry is written, `checked.idx` records that the log has
+//! unsynced entries, and the record stays until the next sync. A log that is opened in that state
+//! counts as damaged, unless the page cache has survived.
 //!
 //! A group's directory has the following files. A Go server can take over the directory, and our
 //! server can take it back.
@@ -28,8 +28,8 @@
 //!
 //! We assume that synced data either survives a crash or is detectably damaged. Checksums on
 //! entries, snapshots and our own files detect damage. A member marks its votes as empty if its log
-//! ends below the mark, or at an unreadable entry. Only a final write that is cut short, or ends in
-//! zeros, counts as torn, and therefore as never confirmed.
+//! ends below the position in `mark.idx`, or at an unreadable entry. Only a final write that is cut
+//! short, or ends in zeros, counts as torn, and therefore as never confirmed.
 
 mod audit;
 mod cache;
@@ -75,8 +75,8 @@ pub use self::recovery::{LOGS_DIR, StoredLogs};
 pub const MAX_UNSYNCED_OPERATIONS: u64 = 65_536;
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// Maintenance falls due on these ticks, so that a thousand logs do not wake the server a thousand
-/// times a second.
+/// Maintenance deadlines are rounded to multiples of this interval, so that a thousand logs do not
+/// wake the server a thousand times a second.
 const MAINTENANCE_TICK_NANOS: i64 = 50_000_000;
 /// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
@@ -90,8 +90,8 @@ pub struct LogOptions {
     pub dir: PathBuf,
     /// The group's name.
     pub group: String,
-    /// Where entries are kept. In memory they are gone after a restart, and the member counts as
-    /// damaged.
+    /// Where entries are kept. Entries in memory are lost in a restart, after which the member
+    /// counts as damaged.
     pub storage: StorageType,
     /// Encryption at rest.
     pub keys: Option<Keys>,
@@ -164,7 +164,7 @@ pub struct GroupLog {
     warnings: Vec<String>,
     state: StreamState,
     last_snapshot: Timestamp,
-    /// See [`GroupLog::mark_erased`]; the next job tells the files.
+    /// See [`GroupLog::mark_erased`]; the next job passes the flag to the group's files.
     has_erased: bool,
 }
 
@@ -225,8 +225,8 @@ impl GroupLog {
         self.taken
     }
 
-    /// Records that an entry may hold a message that has been erased from its stream. Snapshots then
-    /// remove the entries that they cover, however few those are.
+    /// Records that an entry may hold a message that has been erased from its stream. Snapshots
+    /// then remove the entries that they cover, even if there are only a few.
     pub fn mark_erased(&mut self) {
         self.has_erased = true;
     }
@@ -259,8 +259,8 @@ impl GroupLog {
     }
 
     /// Like [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued
-    /// entries, and at least one entry. The job is a refill, and syncs its entries despite a sync
-    /// interval.
+    /// entries, and at least one entry. The job counts as part of a catch-up, and syncs its entries
+    /// despite a sync interval.
     pub fn begin_part(&mut self, max_bytes: usize, now: Timestamp) -> Option<LogJob> {
         let (count, _) = self.part(max_bytes);
         let later_writes = self.writes.split_off(count);
@@ -387,12 +387,13 @@ impl GroupLog {
         }
     }
 
-    /// The store of the entries as of the last job, for monitoring.
+    /// The state of the entries' store as of the last job, for monitoring.
     pub fn state(&self) -> &StreamState {
         &self.state
     }
 
-    /// When the last snapshot was written; zero if none was since the log was opened.
+    /// When the last snapshot was written; zero if no snapshot has been written since the log was
+    /// opened.
     pub fn last_snapshot(&self) -> Timestamp {
         self.last_snapshot
     }
@@ -403,7 +404,8 @@ impl GroupLog {
     }
 
     /// Returns the entries of a log in memory after a transient failure to write its votes or its
-    /// snapshot. The log must be reopened with those entries, because its owner keeps its state.
+    /// snapshot. The log must be reopened with those entries, because the replica that applies the
+    /// log keeps its state.
     pub fn kept_entries(&self) -> Option<Arc<[Record]>> {
         self.kept.clone()
     }
@@ -471,7 +473,7 @@ impl LogJob {
         let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
         let room = if self.is_refill { self.files.room_for_refill() } else { MAX_JOB_BYTES };
-        // The other half is for the headers of entries and records.
+        // The other half of the room is reserved for the headers of entries and records.
         total.is_some_and(|total| total <= room / 2) && !is_slow && !only_reads
     }
 
@@ -503,7 +505,7 @@ impl LogJob {
         self.written.is_ok() && !self.writes.is_empty()
     }
 
-    /// Settles the log if that is due, reports the sync or failure, and runs the reads.
+    /// Runs the log's maintenance if it is due, reports the sync or failure, and runs the reads.
     fn conclude(&mut self) {
         if self.settles && self.written.is_ok() {
             self.written = self.files.settle(self.now);
@@ -521,8 +523,8 @@ impl LogJob {
         if let Some(write) = self.through {
             self.events.push(LogEvent::Synced(write));
         }
-        // Release memory here, because a busy log's files are always in a job when a round of the
-        // memory budget tries to release them.
+        // Release memory here, because the memory budget cannot release the caches of a busy log:
+        // such a log's files are always held by a job.
         if self.files.is_memory_tight() {
             self.files.release_memory();
         }

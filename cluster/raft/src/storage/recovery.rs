@@ -26,7 +26,7 @@ pub struct StoredLogs {
     pub disk: SharedDisk,
     /// The store directory.
     pub store_dir: PathBuf,
-    /// Encryption at rest, as the logs have it.
+    /// The keys with which the logs are encrypted at rest.
     pub keys: Option<Keys>,
     /// Randomness for keys and nonces.
     pub secrets: Secrets,
@@ -61,7 +61,8 @@ impl StoredLogs {
             for group in self.names_in(&logs)? {
                 let group = group?;
                 let dir = logs.join(&group);
-                // Do not test for `msgs`, which is briefly absent while a log is being emptied.
+                // Test for `meta.inf` and not for `msgs`, because `msgs` is briefly absent while a
+                // log is being emptied.
                 let is_in_files = self
                     .disk
                     .try_exists(&dir.join("meta.inf"))

@@ -37,7 +37,8 @@ pub(super) struct SnapshotFiles {
 pub(super) struct FoundSnapshot {
     /// The latest sound snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The position in the name of the latest damaged snapshot, if it is later than `snapshot`.
+    /// The position in the file name of the latest corrupt snapshot, if that position is later than
+    /// `snapshot`.
     pub damaged: Option<Position>,
 }
 
@@ -45,7 +46,7 @@ impl SnapshotFiles {
     /// Looks for the latest snapshot.
     ///
     /// # Errors
-    /// A directory or file that cannot be read now, which does not mean that it is damaged.
+    /// A directory or file cannot be read at the moment. This does not mean that it is corrupt.
     pub(super) fn open(location: &Arc<LogLocation>) -> StoreResult<(SnapshotFiles, FoundSnapshot)> {
         let mut files = SnapshotFiles { location: location.clone(), last: Position::START };
         let mut found = FoundSnapshot { snapshot: None, damaged: None };
@@ -64,7 +65,7 @@ impl SnapshotFiles {
                     break;
                 }
                 Some(_) => {
-                    // After an error, the next startup skips the file again.
+                    // If the removal fails, the next startup skips the file again.
                     let _ = location.disk.remove_file(&files.path(position));
                 }
                 None => found.damaged = found.damaged.or(Some(position)),
@@ -151,7 +152,7 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    /// Removes every snapshot. It is durable when this returns.
+    /// Removes every snapshot. The removal is durable when this call returns.
     pub(super) fn clear(&mut self) -> StoreResult<()> {
         self.last = Position::START;
         for position in self.listed()? {

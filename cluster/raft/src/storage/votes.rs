@@ -11,10 +11,10 @@
 //! 18 u32 length of term and vote · these · u32 length of members · these · XXH64 of what is before
 //! ```
 //!
-//! Files that change together are replaced together, the copy first. If the copy and a plain file
-//! differ, then a Go server has used the directory in between, a crash happened between the two
-//! writes, or one of the files is corrupt. [`settle_hard_state`] and [`settle_peers`] decide which
-//! file counts.
+//! Files that change together are replaced together, starting with `checked.idx`. If `checked.idx`
+//! differs from one of the Go server's plain files, then a Go server has used the directory in
+//! between, a crash happened between the two writes, or one of the files is corrupt.
+//! [`settle_hard_state`] and [`settle_peers`] decide which file counts.
 
 use std::io;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(super) struct Content {
     pub peers: Option<PeerState>,
     /// The recorded condition of the log.
     pub condition: Condition,
-    /// Entries may have been confirmed that are not synced.
+    /// Whether entries may have been confirmed without being synced.
     pub has_unsynced: bool,
 }
 
@@ -81,7 +81,7 @@ impl VoteFiles {
         };
 
         files.content = Content {
-            // If the two differ, both are written again.
+            // If the plain file and the copy differ, both files are written again.
             hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             ..settled
@@ -130,7 +130,7 @@ impl VoteFiles {
         Some(job)
     }
 
-    /// Runs the job for `content`, unless it has run.
+    /// Runs the job for `content`, unless the job has already run.
     pub(super) fn end_write(&mut self, job: &DiskJob, content: Content) -> StoreResult<()> {
         job.run().map_err(|failure| disk_error("write", &failure.path, &failure.error()))?;
         self.content = content;
@@ -151,9 +151,9 @@ fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Op
     })
 }
 
-/// Reconciles the members from both files. The Go server changes several bytes when a member joins
-/// or leaves, and a change of the cluster size alone is also in its log or snapshot. A difference
-/// of one byte is therefore corruption.
+/// Reconciles the members from both files. A difference of a single byte is treated as corruption
+/// of the plain file. A Go server changes several bytes when a member joins or leaves, and if it
+/// changes only the cluster size, that change is also recorded in its log or snapshot.
 fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<PeerState> {
     let decoded = plain.and_then(|plain| PeerState::decode(plain).ok());
     let (Some(plain), Some(copy)) = (plain, checked.as_ref().map(PeerState::encode)) else {
