@@ -10,7 +10,8 @@ use std::fmt;
 
 /// The first bytes of a backup, once it is decompressed.
 pub const MAGIC: &[u8; 8] = b"NATSARC1";
-/// The first bytes of a [partial](super::partial) backup. They differ so that no server restores it.
+/// The first bytes of a [partial](super::partial) backup. They differ from the first bytes of a
+/// complete backup, so that no server restores a partial backup.
 pub(super) const PARTIAL_MAGIC: &[u8; 8] = b"NATSINC1";
 /// The longest name.
 const MAX_NAME_LEN: u64 = 1 << 20;
@@ -40,7 +41,7 @@ impl BackupError {
 /// The header of an entry, which describes its content.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EntryHeader {
-    /// The subject of a message, else the name of the entry.
+    /// The subject if the entry is a message, and otherwise the name of the entry.
     pub name: Vec<u8>,
     /// When a message was stored, in nanoseconds since 1970.
     pub timestamp: i64,
@@ -83,7 +84,8 @@ impl EntryHeader {
         let mut fields = [0u64; 4];
         let mut timestamp = 0;
         for number in 0..5 {
-            // With enough input for any varint, a failed read means that it is malformed.
+            // If the input is long enough for any varint, a failed read means that the varint is
+            // malformed.
             let is_whole = rest.len() >= MAX_LEN;
             let read = match number {
                 1 => take_varint(&mut rest).map(|time| timestamp = time),

@@ -31,7 +31,7 @@ pub struct BackupState {
     pub sources: Option<ExportedPositions>,
     /// The epochs of the stream and of its sources, if it has recorded any.
     pub epochs: Option<EpochRecord>,
-    /// What the client sends in its next request to get a partial backup.
+    /// The position that the client sends in its next request to get a partial backup.
     pub position: Option<String>,
     /// Set in a partial backup.
     pub omitted: Option<Omitted>,

@@ -5,9 +5,10 @@
 //! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
 //! restored as a memory stream. [`TarReader`] decodes the format of earlier versions.
 //!
-//! We add fields that the Go server ignores: the creation times of the stream and its consumers,
-//! the stream's epochs, and its positions in its own sources. The epochs tell mirrors and sources
-//! of the stream where to resume, and the positions let a restored stream resume its own sources.
+//! Our backups have additional fields that the Go server ignores: the creation times of the stream
+//! and its consumers, the stream's epochs, and its positions in its own sources. The epochs tell
+//! mirrors and sources of the stream where to resume, and the positions let a restored stream
+//! resume its own sources.
 
 mod entry;
 mod manifest;

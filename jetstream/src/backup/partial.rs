@@ -19,7 +19,7 @@ pub struct Omitted {
     pub live: SequenceRanges,
 }
 
-/// What identifies the messages of a stream.
+/// The data that identifies the history of a stream's messages.
 pub(crate) struct History<'a> {
     /// A mirror has the epochs of its origin. Only the creation time distinguishes the mirror from
     /// an earlier mirror with other transforms.

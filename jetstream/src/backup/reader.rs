@@ -74,7 +74,8 @@ impl BackupReader {
         reader
     }
 
-    /// The JSON of the last state or consumer, with the fields that this version does not know.
+    /// Takes the JSON of the last stream state or consumer that was read, including the fields that
+    /// this version does not know.
     pub fn take_json(&mut self) -> Bytes {
         std::mem::take(&mut self.entries.json)
     }
@@ -165,7 +166,7 @@ impl EntryReader {
         self.expected == Expected::Nothing
     }
 
-    /// The memory that the unfinished entry takes once it has arrived.
+    /// Returns the memory that the unfinished entry will use once it has arrived completely.
     pub(crate) fn memory_bytes(&self) -> u64 {
         match &self.entry {
             Some(entry) => entry.content_len() + entry.name.len() as u64,

@@ -5,8 +5,8 @@
 //! meta.inf | meta.sum | msgs/N.blk, ascending | msgs/index.db | obs/NAME/{meta.inf,meta.sum,o.dat}
 //! ```
 //! Blocks also hold the records of removed messages. Later tombstones and the index show which
-//! messages were removed, so this is known only at the end ([`Removals`]). The index can only mark
-//! messages as removed: none of its counts is used.
+//! messages were removed, so the removed messages are known only at the end of the archive
+//! ([`Removals`]). The index can only mark messages as removed: none of its counts is used.
 
 use super::{BackupError, BackupMessage, ConsumerBackup};
 use bytes::{Bytes, BytesMut};
@@ -97,7 +97,7 @@ pub struct TarReader {
 #[derive(Debug)]
 pub struct Removals {
     evidence: Evidence,
-    /// The index shows that the stream had a first sequence. A new stream has none.
+    /// The index shows that the stream had a first sequence. A new stream has no first sequence.
     pub has_first: bool,
     /// The stream's last sequence.
     pub last: StreamSequence,
@@ -196,7 +196,8 @@ impl TarReader {
         let has_first = index.as_ref().is_some_and(|index| index.first_seq > 0);
 
         // Use the index only if it matches the last block. An index that was written after the
-        // blocks were read may mark messages as removed whose successors are not in the archive.
+        // blocks were read may mark messages as removed although the messages that replaced them
+        // are not in the archive.
         let end = (self.last_block, self.last_checksum);
         let evidence = match index {
             Some(mut index) if (index.last_block, index.last_checksum) == end => {

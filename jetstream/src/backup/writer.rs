@@ -66,8 +66,9 @@ impl BackupWriter {
         }
     }
 
-    /// Tells the client the stream's `position`. The backup is partial if the store was frozen
-    /// `after` a sequence.
+    /// Adds the stream's `position` to the backup, for the client's next request. If `after` is
+    /// given, the store was frozen with only the messages after that sequence, and the backup is
+    /// partial.
     pub(crate) fn incremental(self, position: Option<String>, after: Option<u64>) -> BackupWriter {
         BackupWriter { position, after, ..self }
     }

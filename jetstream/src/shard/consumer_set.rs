@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
-/// The maximum number of distinct counts in one job. Each count may search the whole stream, and
-/// the long jobs of other accounts can run only between two jobs.
+/// The maximum number of distinct counts of pending messages in one job. Each count may search the
+/// whole stream, and the long jobs of other accounts can run only between two jobs.
 const MAX_COUNTS_PER_JOB: usize = 16;
 
 /// A consumer and the engine's state for it.
@@ -31,9 +31,9 @@ pub struct ConsumerEntry {
     pub(super) queued: bool,
     /// API replies that wait for the consumer's state to be written.
     pub(super) responses: ThinVec<PendingReply>,
-    /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not
-    /// read before it has the reply, and messages that are not acknowledged in time are
-    /// redelivered.
+    /// The reply to the consumer's creation has not been sent, so the consumer delivers nothing
+    /// yet. The client may not read deliveries before it has the reply, and messages that are not
+    /// acknowledged in time would be redelivered.
     pub(super) unannounced: bool,
     /// The consumer's state during a change of its role in the cluster.
     pub(super) handover: Handover,
@@ -51,12 +51,12 @@ pub struct ConsumerEntry {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     None,
-    /// A job has created the consumer. It delivers nothing until
+    /// A job has created the consumer. The consumer delivers nothing until
     /// [`StreamEntry::host_consumer`](crate::shard::StreamEntry::host_consumer) has returned it.
     Created,
-    /// The consumer is elected, and sleeps until a job has found its start.
+    /// The consumer has been elected leader, and sleeps until a job has found its start position.
     Elected,
-    /// The replica's state is in no log and no file yet, so it must not join its group.
+    /// The replica's state is in no log and no file yet, so the replica must not join its group.
     Unsaved,
     /// The consumer leads only until its proposals are committed, and takes no further work.
     Draining,
@@ -91,7 +91,7 @@ impl ConsumerEntry {
         self.consumer.created().to_timestamp()
     }
 
-    /// Whether its info must wait for a job that counts its messages.
+    /// Whether the consumer's info must wait for a job that counts its messages.
     pub fn is_counting(&self) -> bool {
         self.consumer.wanted_count().is_some()
     }
@@ -129,7 +129,7 @@ pub struct ConsumerSet {
     last_needed_by: ConsumerId,
     /// The consumers whose pending messages must be counted or indexed, which takes long.
     uncounted: BTreeSet<ConsumerId>,
-    /// New replicas that lead once a job has found their start.
+    /// New replicas that lead once a job has found their start position.
     elected: VecDeque<ConsumerId>,
     /// The consumers on other servers, for the next backups.
     remote: Vec<ConsumerBackup>,
@@ -150,8 +150,9 @@ impl ConsumerSet {
         }
         if config.mem_storage && !config.direct {
             self.volatile.insert(id);
-            // MQTT recreates its consumers before any client can acknowledge, but never recreates
-            // the consumers of a session that has ended in the meantime.
+            // MQTT consumers are excluded. MQTT recreates its consumers before any client can
+            // acknowledge, but never recreates the consumers of a session that has ended in the
+            // meantime.
             let is_mqtt = config.is_mqtt();
             if config.is_durable() && config.deliver_policy != DeliverPolicy::New && !is_mqtt {
                 self.volatile_durables.insert(id);
@@ -231,19 +232,21 @@ impl ConsumerSet {
         !self.volatile.is_empty()
     }
 
-    /// The durables with `mem_storage` that deliver stored messages when they are created again.
+    /// Returns the durable consumers with `mem_storage` that deliver stored messages when they are
+    /// created again.
     pub(crate) fn volatile_durables(&self) -> impl Iterator<Item = &Consumer> {
         self.volatile_durables.iter().filter_map(|id| self.get(*id)).map(|entry| &entry.consumer)
     }
 
-    /// The names of the durables that mirrors and sources have yet to ask for, after a change of
-    /// retention.
+    /// Returns the names of the durable consumers that mirrors and sources still have to request
+    /// after a change of the stream's retention.
     pub(crate) fn awaited_durables(&self) -> impl Iterator<Item = &str> {
         let direct = self.direct.intersection(&self.sourcing);
         direct.filter_map(|id| self.get(*id)?.consumer.awaited_durable())
     }
 
-    /// Whether a mirror or source has a consumer that may share the jobs of a worker.
+    /// Whether a mirror or source has a consumer on this stream. In a work queue, such a consumer
+    /// may receive the same messages as a worker.
     pub(crate) fn has_sourcing(&self) -> bool {
         !self.sourcing.is_empty()
     }
@@ -297,8 +300,8 @@ impl ConsumerSet {
         &self.offline
     }
 
-    /// Records the reason why a consumer could not be opened, or with `None` that it is not
-    /// offline. A running consumer is never offline.
+    /// Records the reason why a consumer could not be opened. `None` records that the consumer is
+    /// not offline. A running consumer is never offline.
     pub(crate) fn set_offline(
         &mut self,
         name: &str,
@@ -357,7 +360,7 @@ impl ConsumerSet {
         }
     }
 
-    /// Queues an elected replica until a job can search for its start.
+    /// Queues an elected replica until a job can search for the replica's start position.
     pub(crate) fn push_elected(&mut self, id: ConsumerId) {
         if let Some(entry) = self.get_mut(id) {
             entry.handover = Handover::Elected;
@@ -365,12 +368,12 @@ impl ConsumerSet {
         }
     }
 
-    /// Whether a consumer is an elected replica that still waits for its start.
+    /// Whether a consumer is an elected replica that still waits for its start position.
     pub(crate) fn is_elected(&self, id: ConsumerId) -> bool {
         self.get(id).is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
     }
 
-    /// Takes the next elected replica that still waits for its start.
+    /// Takes the next elected replica that still waits for its start position.
     pub(crate) fn pop_elected(&mut self) -> Option<ConsumerId> {
         loop {
             let id = self.elected.pop_front()?;
@@ -380,7 +383,8 @@ impl ConsumerSet {
         }
     }
 
-    /// Calls [`Consumer::set_moved`] for the consumer of that name, or for all.
+    /// Calls [`Consumer::set_moved`] for the consumer of that name, or for all consumers if `name`
+    /// is `None`.
     pub fn set_moved(&mut self, name: Option<&str>) {
         if name.is_none() {
             self.by_id.values_mut().for_each(|entry| entry.consumer.set_moved());

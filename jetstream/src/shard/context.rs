@@ -54,8 +54,8 @@ impl ShardContext<'_> {
         self.jobs.spawn(JobClass::Short, "", write, |_, (), _, _| {});
     }
 
-    /// Sets whether the unreplicated file streams of all shards refuse messages, because the disk
-    /// space that is left is reserved. Reports a change.
+    /// Sets whether the unreplicated file streams of all shards refuse messages, because the
+    /// remaining disk space is reserved. Logs any change of this state.
     pub fn set_disk_full(&mut self, is_full: bool) {
         if self.catalog.usage.is_disk_full.swap(is_full, std::sync::atomic::Ordering::Relaxed)
             == is_full

@@ -1,12 +1,14 @@
 //! The engines of one server and the messages between them.
 //!
-//! A server runs one [`Shard`] engine for each shard. Account and name decide which shard holds a
-//! stream, with its consumers, and the driver hands every request about a stream to that shard
-//! ([`shard_of_request`]). So a client's publishes and requests for one stream keep their order.
+//! A server runs one [`Shard`] engine for each shard. A stream's account and name determine which
+//! shard holds the stream and its consumers. The driver hands every request about a stream to that
+//! shard ([`shard_of_request`]). A client's publishes and requests for one stream therefore keep
+//! their order.
 //!
-//! A shard never accesses another shard. For a reply that needs all shards, it sends each a
-//! [`ShardMessage`] and continues; their parts come back the same way. This is called a *gathering*
-//! ([`Exchange::gather`]). The driver must deliver the messages from one shard to another in order.
+//! A shard never accesses another shard. For a reply that needs all shards, a shard sends a
+//! [`ShardMessage`] to every other shard and continues with other work. The other shards send their
+//! parts of the reply back in the same way. This is called a *gathering* ([`Exchange::gather`]).
+//! The driver must deliver the messages from one shard to another in order.
 
 use super::scheduler::job::Continuation;
 use super::{Host, Shard};
@@ -22,7 +24,8 @@ use std::sync::Arc;
 /// The maximum number of one shard's gatherings that the other shards work on at the same time.
 /// Each part can be as large as a page of stream infos.
 const MAX_ACTIVE: usize = 16;
-/// Bytes of requests that may wait for a gathering on one shard; further ones are dropped.
+/// The maximum total size of the requests that may wait for a gathering on one shard. Further
+/// requests are dropped.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
 /// The position of a shard among those of its server.
@@ -57,12 +60,12 @@ impl ShardId {
     }
 }
 
-/// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at
-/// each start.
+/// Returns which of `count` shards holds a stream. Nothing on disk depends on the result, so
+/// `count` may differ at each startup.
 ///
 /// Names that end in consecutive numbers, such as the names of partitions, go to consecutive
-/// shards. With two shards and eight such streams, a plain hash would put seven or more streams on
-/// the same shard in one case out of fourteen.
+/// shards. A plain hash would be uneven: with two shards and eight such streams, it would put seven
+/// or more streams on the same shard in one case out of fourteen.
 pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     if count <= 1 {
         return 0;
@@ -72,8 +75,8 @@ pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     let (stem, number) = number.map_or((stream, 0), |number| (stem, number));
     let (round, place) = (number / count as u64, number % count as u64);
     let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stem.as_bytes());
-    // Each round starts at a different shard. Otherwise numbers in steps of ten could all map to
-    // the same shard.
+    // Each run of `count` consecutive numbers starts at a different shard. Otherwise numbers in
+    // steps of ten could all map to the same shard.
     let first = super::Random::new(u64::from(sum).wrapping_add(round << 32)).next() % count as u64;
     usize::try_from((first + place) % count as u64).unwrap_or(0)
 }
@@ -93,7 +96,8 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
     Some(call.stream()).filter(|name| !name.is_empty())
 }
 
-/// Adds a shard's part to the results of a gathering, which its completion shares.
+/// Adds a shard's part to the results of a gathering. The results are shared with the gathering's
+/// completion handler.
 type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
 
 /// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the
@@ -116,7 +120,7 @@ struct Gathering {
     /// The shards that have added their part.
     parts: usize,
     completion: Continuation,
-    /// Memory of the request that waits for it.
+    /// The memory used by the request that waits for this gathering.
     bytes: usize,
 }
 

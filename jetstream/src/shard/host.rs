@@ -21,7 +21,7 @@ impl ClientId {
     /// Set in the ids of RAFT groups.
     pub(super) const GROUP_BIT: u64 = 1 << 63;
 
-    /// Whether it is the client of a RAFT group, which alone may publish RAFT messages.
+    /// Whether this is the client of a RAFT group. Only such clients may publish RAFT messages.
     pub fn is_group(self) -> bool {
         self.0 & ClientId::GROUP_BIT != 0
     }
@@ -44,7 +44,8 @@ pub enum Target {
     Source(StreamId, SubscriptionId),
     /// Acknowledgements for a consumer.
     Ack(ConsumerId),
-    /// Acknowledgements for any consumer of a stream, which their subjects name.
+    /// Acknowledgements for any consumer of a stream. The subject of each acknowledgement names the
+    /// consumer.
     StreamAck(StreamId),
     /// Replies to a consumer's flow control.
     FlowControl(ConsumerId),
@@ -82,7 +83,7 @@ impl Target {
         }
     }
 
-    /// The stream or consumer that takes its messages.
+    /// Returns the stream or consumer that receives the target's messages.
     pub(super) fn asset(self) -> Option<AssetId> {
         use Target::*;
         match self {
@@ -119,8 +120,9 @@ pub enum Level {
 
 /// The driver, as the engine sees it. Nothing here may call the engine back.
 pub trait Host {
-    /// Sends a message in an account. Returns false if it had no receiver. The driver may defer
-    /// the messages of an account whose matches are costly, in order, and then returns true.
+    /// Sends a message in an account. Returns false if it had no receiver. If matching
+    /// subscriptions is expensive in an account, the driver may defer that account's messages,
+    /// keeping their order, and returns `true` for a deferred message.
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
 
     /// Like [`Host::send`] for a large RAFT message, which the server need not copy.
@@ -153,12 +155,13 @@ pub trait Host {
 
     /// Like [`Host::has_interest`], but ignores subscriptions behind a suspect link. Messages for
     /// clients are still sent on a suspect link, because it may recover. Any wildcard subscriber
-    /// counts, so this says nothing about another server.
+    /// counts, so the result does not show that a particular server is reachable.
     fn reaches(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
     }
 
-    /// The meter that the account's connections charge too. A driver without connections has none.
+    /// Returns the account's meter of working memory, which the account's connections also charge.
+    /// A driver without connections returns `None`.
     fn working_memory(&self, _account: &str) -> Option<Arc<WorkingMemory>> {
         None
     }
@@ -182,12 +185,13 @@ pub trait Host {
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
     /// Sets whether leafnodes are told of interest in a subject even while nobody subscribes to it,
-    /// so that their messages reach a [fallback](Host::set_fallback), which must be set first.
+    /// so that the leafnodes' messages reach a [fallback](Host::set_fallback). The fallback must be
+    /// set first.
     fn announce_to_leafnodes(&mut self, _account: &str, _subject: &str, _is_wanted: bool) {}
 
-    /// Tells the other servers that a target's subscriptions have ended. On this server, they stay
-    /// active until they are unsubscribed, for the messages in transit. A driver without links
-    /// ignores this call.
+    /// Tells the other servers that a target's subscriptions have ended. On this server, the
+    /// subscriptions stay active until they are unsubscribed, so that messages in transit are still
+    /// received. A driver without links ignores this call.
     fn retract(&mut self, _target: Target) {}
 
     /// Records whether other servers have replicas of an asset, which can serve its clients while
@@ -236,13 +240,14 @@ pub trait Host {
     /// Changes go to [`Shard::interest_changed`](super::Shard::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: Watcher) -> bool;
 
-    /// Requests the claims of an account that is not loaded. Returns whether they may arrive.
+    /// Requests the claims of an account that is not loaded. Returns whether the claims can be
+    /// expected to arrive.
     fn load_account(&mut self, _account: &str) -> bool {
         false
     }
 
-    /// The clusters that this server has a gateway connection to, the one with the shortest round
-    /// trip first.
+    /// The clusters that this server has a gateway connection to, ordered by round-trip time,
+    /// shortest first.
     fn nearest_clusters(&self) -> Vec<String> {
         Vec::new()
     }

@@ -52,7 +52,7 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// Whether no shard is partly visited.
+    /// Whether the inspection is between two shards, meaning that no shard is only partly visited.
     pub fn is_between_shards(&self) -> bool {
         self.streams.is_empty() && self.consumers.is_empty()
     }

@@ -1,4 +1,5 @@
-//! A shard's part in the rounds of the [memory budget](jetstream_store::memory_budget).
+//! Releases a shard's memory during the rounds of the [memory
+//! budget](jetstream_store::memory_budget).
 //!
 //! Invariant: the order in which stores release memory does not depend on a hash table.
 
@@ -14,7 +15,7 @@ const MIN_STORES_PER_TURN: usize = 32;
 pub(super) struct Evictions {
     /// The last round for which the stores were listed.
     round: u64,
-    /// The next stream is the last element.
+    /// The streams whose stores still have to release memory. The next stream is the last element.
     pending: Vec<StreamId>,
 }
 
@@ -30,7 +31,8 @@ pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
     let Shard { shard: id, files, exchange, streams, evictions, .. } = shard;
     let budget = &files.settings().memory_budget;
     if budget.begin_round(now) {
-        // An idle shard has no turn in which to notice the round.
+        // Notify the other shards, because an idle shard has no turn in which it could notice the
+        // round.
         for other in (0..id.count).filter(|other| *other != id.index) {
             exchange.send(other, evict);
         }

@@ -9,16 +9,17 @@
 //!    changes of the interest that it watches ([`Shard::interest_changed`]);
 //! 3. calls [`Shard::start_commit`] after handing in all pending input, runs every job from
 //!    [`Shard::next_job`] on any thread, and passes it to [`Shard::finish`]: stored messages become
-//!    durable with one sync per stream, and are then acknowledged and delivered. Or it calls
-//!    [`Shard::commit`], which does all this synchronously;
+//!    durable with one sync per stream, and are then acknowledged and delivered. Alternatively, the
+//!    driver calls [`Shard::commit`], which does all this synchronously;
 //! 4. calls [`Shard::tick`] once [`Shard::next_deadline`] has passed, and
 //!    [`Shard::work`] as long as [`Shard::has_work`];
 //! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives
 //!    all shards the same accounts in the same order ([`Shard::admit_account`]), and delivers their
 //!    messages to each other ([`Shard::take_shard_messages`]).
 //!
-//! A shard only routes input, and does what concerns several streams or a stream's name. The work
-//! on one stream is done by its [`StreamEntry`], with the services of a [`ShardContext`].
+//! A shard only routes input, and handles the work that concerns several streams or a stream's
+//! name. The work on one stream is done by its [`StreamEntry`], with the services of a
+//! [`ShardContext`].
 //!
 //! Invariant: accounts, entries and the catalog agree on which streams run
 //! ([`Shard::check_invariants`]).
@@ -154,8 +155,8 @@ impl Shard {
         Shard::at(ShardId::ONLY, catalog, Files::new(settings, disk, secrets), seed)
     }
 
-    /// The shards of a server, without accounts: `count` that hold streams, and in a cluster one
-    /// before them for the meta group.
+    /// Creates the shards of a server, without accounts. `count` shards hold streams. In a cluster,
+    /// they are preceded by one more shard for the meta group.
     pub fn shards(
         count: usize,
         settings: &Settings,
@@ -308,7 +309,8 @@ impl Shard {
         self.entry_mut(id)?.consumers.get_mut(id)
     }
 
-    /// Calls `f` with the entry of a stream, or of a consumer's stream, unless that is gone.
+    /// Calls `f` with the entry of a stream, or of a consumer's stream, unless the stream no longer
+    /// exists.
     #[inline]
     pub fn with_stream<R>(
         &mut self,
@@ -370,7 +372,7 @@ impl Shard {
     /// Checks that accounts, streams, consumers, counters and assignments agree with each other.
     ///
     /// # Panics
-    /// If they disagree, which is a defect of the engine.
+    /// Panics if they disagree, which is a defect of the engine.
     pub fn check_invariants(&self) {
         let running = self.accounts.hosted_streams();
         for StreamKey { account, name } in &running {

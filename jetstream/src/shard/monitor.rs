@@ -1,7 +1,7 @@
 //! The data for the monitoring endpoints.
 //!
-//! Invariant: the parts of a report together show each consumer that existed throughout, and each
-//! part is bounded.
+//! Invariant: each part of a report has a bounded size, and the parts together show every consumer
+//! that existed while the report was being built.
 
 use super::StoredStreams;
 use super::accounts::usage;
@@ -70,7 +70,7 @@ pub struct DetailOptions {
     pub led_streams_only: bool,
     /// Where the page of accounts starts.
     pub offset: usize,
-    /// How many accounts fit; `None` for all of them.
+    /// The maximum number of accounts on the page; `None` for all accounts.
     pub limit: Option<usize>,
 }
 
@@ -103,13 +103,13 @@ pub struct AccountDetail {
     /// The account's streams by name, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
-    /// Where the next part begins, if this one is cut short.
+    /// Where the next part begins, if this part is incomplete.
     #[serde(skip)]
     pub rest: Option<DetailCursor>,
 }
 
 impl AccountDetail {
-    /// Adds the next step of the same account.
+    /// Appends the next part of the same account's details.
     pub fn append(&mut self, part: AccountDetail) {
         for mut next in part.stream_detail {
             match self.stream_detail.last_mut().filter(|last| last.name == next.name) {
@@ -182,9 +182,9 @@ pub struct Unhealthy {
     pub missing: bool,
     /// The account.
     pub account: String,
-    /// The stream; empty if it is about the account.
+    /// The stream; empty if the problem concerns the account.
     pub stream: String,
-    /// The consumer; empty if it is about the stream.
+    /// The consumer; empty if the problem concerns the stream.
     pub consumer: String,
     /// The error text.
     pub error: String,
@@ -204,7 +204,7 @@ impl Unhealthy {
         Unhealthy::new(true, names, text)
     }
 
-    /// A problem of an account, stream or consumer, named in this order.
+    /// Creates a problem. `names` has the account, the stream and the consumer, in this order.
     pub fn new(missing: bool, names: [&str; 3], error: String) -> Unhealthy {
         let [account, stream, consumer] = names.map(str::to_owned);
         Unhealthy { missing, account, stream, consumer, error }
@@ -263,8 +263,8 @@ impl Shard {
     }
 
     /// The requested details of an account, with a bounded part of its streams and consumers on
-    /// this shard, beginning at `from`. The caller asks for the [`rest`](AccountDetail::rest), so
-    /// that the engine can serve others in between.
+    /// this shard, beginning at `from`. The caller requests the [`rest`](AccountDetail::rest) in
+    /// further calls, so that the engine can serve other clients in between.
     pub fn account_detail(
         &mut self,
         name: &str,
@@ -313,8 +313,8 @@ impl Shard {
         Some(detail)
     }
 
-    /// The streams of one part, each with its consumers in that part, and where the next part
-    /// begins.
+    /// Returns the streams of one part, each with those of its consumers that belong to the part.
+    /// Also returns where the next part begins.
     fn page_of_details(
         &self,
         streams: &BTreeMap<String, StreamId>,

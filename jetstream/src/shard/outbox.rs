@@ -18,10 +18,11 @@ pub enum ShardEvent {
     Inactive(ConsumerId),
     /// A mirror asks to start over. The meta group replaces it.
     StartOver(StreamId),
-    /// A request must wait for the next leader of the stream's consumer of that name.
+    /// A request must wait for the next leader of a consumer. The fields are the stream, the
+    /// consumer's name and the request.
     Unserved(StreamKey, String, Box<Unserved>),
-    /// A mark of [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream), and whether
-    /// the stream's files have everything up to it.
+    /// Reports a mark from [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream),
+    /// and whether the stream's files have all changes up to that mark.
     Reached(GroupId, bool),
     /// The outcome of [`StreamEntry::start_scrub`](crate::shard::StreamEntry::start_scrub).
     Scrubbed(StoreResult<Option<Scrubbed>>),
@@ -29,14 +30,14 @@ pub enum ShardEvent {
     Encoded(GroupId, Vec<u8>),
     /// See [`ShardContext::spawn_decode`](crate::shard::ShardContext::spawn_decode).
     Decoded(JobId, DecodedState),
-    /// The consumer with this id could not find its start: see
+    /// The consumer with this id could not find its start position; see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
     /// A job has read a block of this group's stream, whose other replicas are about to be removed.
     Verified(GroupId, StoreResult<Option<Scrubbed>>),
-    /// Whether a job has written what an asset needs before it loses this group's log.
+    /// Whether a job has written the files that an asset needs before this group's log is deleted.
     Saved(GroupId, bool),
-    /// A job has ended that a change of the assignments of this account's stream waits for.
+    /// A job has ended, and an assignment change of this stream was waiting for that job.
     Ready(StreamKey),
     /// A job for a change of assignments has failed, for the stream or for the consumer of that
     /// name.

@@ -49,16 +49,16 @@ pub struct Settings {
     pub max_ack_pending: i64,
     /// The maximum number of messages in one pull request; 0 or less for no limit.
     pub max_request_batch: i64,
-    /// The consumer limit of a stream for which neither it nor its account sets one; no limit if
-    /// zero or less.
+    /// The consumer limit of a stream if neither the stream nor its account sets a limit; no limit
+    /// if zero or less.
     pub default_max_consumers: i64,
-    /// Messages of one stream that may wait to be taken in; 0 for any number.
+    /// The maximum number of messages that may wait for one stream; 0 for no limit.
     pub max_buffered_messages: u64,
-    /// Bytes of one stream's messages that may wait to be taken in; 0 for any number.
+    /// The maximum total size of the messages that may wait for one stream; 0 for no limit.
     pub max_buffered_bytes: u64,
-    /// Requests that change something and may wait to be served; 0 for any number.
+    /// The maximum number of waiting requests that change something; 0 for no limit.
     pub request_queue_limit: u64,
-    /// Info and list requests that may wait to be served; 0 for any number.
+    /// The maximum number of waiting info and list requests; 0 for no limit.
     pub info_queue_limit: u64,
     /// The lowest and the highest limit of an account's [working memory](jetstream_api::working_memory).
     pub working_memory: RangeInclusive<u64>,

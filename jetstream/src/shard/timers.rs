@@ -1,7 +1,7 @@
 //! The deadlines of streams and consumers.
 //!
-//! A deadline that moves later keeps its old entry: the asset wakes too early, and arms again. A
-//! deadline that moves earlier gets a new entry.
+//! A deadline that moves later keeps its old entry, so the asset wakes too early and then sets its
+//! deadline again. A deadline that moves earlier gets a new entry.
 
 use super::{ConsumerId, RestoreId, SnapshotId, StreamId};
 use jetstream_util::clock::ClockStep;

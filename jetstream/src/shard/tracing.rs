@@ -7,14 +7,15 @@ use jetstream_api::message::Traced;
 use jetstream_stream::{Inbound, Stream};
 use jetstream_util::time::Timestamp;
 
-/// The header that asks for traces, and its value where a message is not traced any further.
+/// The header that requests traces, and the header value that disables further tracing of a
+/// message.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
 const TRACE_DISABLED: &[u8] = b"trace disabled";
 
 type Report = Box<dyn FnOnce(&str, &Traced) + Send>;
 
-/// The trace of a message. It is reported exactly once: with an empty outcome if the message is
-/// dropped.
+/// The trace of a message. A trace is reported exactly once. If the message is dropped, the trace
+/// is reported with an empty outcome.
 pub struct Trace {
     only: bool,
     report: Option<Report>,

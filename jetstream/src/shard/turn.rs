@@ -18,8 +18,8 @@ use jetstream_disk::Journal;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 
-/// The most due streams and consumers that one call handles. Thousands of streams may be due at
-/// once, and writing a stream's index waits for the disk.
+/// The maximum number of due streams and consumers that one call handles. Thousands of streams may
+/// be due at once, and writing a stream's index waits for the disk.
 const MAX_DUE: usize = 16;
 
 impl Shard {
@@ -71,12 +71,12 @@ impl Shard {
             (Target::Restore(id), _) => {
                 _ = self.with_restore(id, now, out, |it, cx| it.receive_chunk(&message, cx))
             }
-            // The cluster layer around this shard handles the others.
+            // The cluster layer around this shard handles the other targets.
             _ => {}
         }
     }
 
-    /// Like [`Shard::received`], for a traced message. Only streams handle those.
+    /// Like [`Shard::received`], for a traced message. Only streams handle traced messages.
     pub fn received_traced(
         &mut self,
         target: Target,
@@ -197,7 +197,7 @@ impl Shard {
             self.context(now, out).advise_dropped(dropped);
         }
 
-        // Collect first, so that deadlines armed during this call wait for the next one.
+        // Collect first, so that deadlines armed during this call wait for the next call.
         let due: Vec<_> =
             std::iter::from_fn(|| self.schedule.take_due(now)).take(MAX_DUE).collect();
         for (served, (deadline, asset)) in due.into_iter().enumerate() {

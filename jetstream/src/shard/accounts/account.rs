@@ -1,4 +1,4 @@
-//! An account: its limits, its streams by name.
+//! An account, with its limits and its streams by name.
 
 use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes};
 use crate::shard::catalog::validate::CatalogView;
@@ -28,11 +28,11 @@ pub struct AccountSpec {
     pub limits: Option<Tiers>,
     /// Whether this is the system account.
     pub is_system: bool,
-    /// The account imports another account's API, or has a `default_js_domain`. Unless it may use
-    /// JetStream itself, this server offers it no API.
+    /// The account imports another account's API, or has a `default_js_domain`. This server does
+    /// not serve the API in such an account, unless the account has JetStream enabled itself.
     pub asks_elsewhere: bool,
-    /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the
-    /// system account.
+    /// `cluster_traffic: owner`: the account's streams and consumers replicate in this account, not
+    /// in the system account.
     pub owns_cluster_traffic: bool,
 }
 
@@ -203,7 +203,8 @@ impl Accounts {
         std::mem::replace(&mut self.by_name.get_mut(name)?.recovery, new)
     }
 
-    /// Records the stream that runs under a name, or with `None` that no stream does.
+    /// Records the stream that runs under a name. `None` records that no stream runs under that
+    /// name.
     pub(crate) fn set_stream(&mut self, account: &str, name: &str, id: Option<StreamId>) {
         let Some(Account { streams, .. }) = self.by_name.get_mut(account) else { return };
         let was_empty = streams.is_empty();
@@ -381,8 +382,8 @@ impl Accounts {
         })
     }
 
-    /// This server's usage for the accounts that have used JetStream here, and for those that
-    /// `also` accepts.
+    /// This server's usage for the accounts that have used JetStream here, and for the accounts for
+    /// which `also` returns `true`.
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
         let in_use = self.by_name.iter().filter(|(name, account)| {
             account.enabled

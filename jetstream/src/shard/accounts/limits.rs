@@ -27,12 +27,12 @@ impl Shard {
         verdict
     }
 
-    /// The part of [`Shard::set_account`] that one shard runs on behalf of all shards: it asks the
-    /// catalog whether the server can cover the account's limits. Reservations can change at any
-    /// time, so shards that decided separately could disagree.
+    /// The part of [`Shard::set_account`] that one shard runs on behalf of all shards. The function
+    /// asks the catalog whether the server can cover the account's limits. Reservations can change
+    /// at any time, so shards that decided separately could disagree.
     ///
     /// # Errors
-    /// When the limits exceed what a single server has.
+    /// The limits exceed the capacity of a standalone server.
     pub fn admit_account(
         &mut self,
         spec: &AccountSpec,
@@ -63,7 +63,7 @@ impl Shard {
     }
 
     /// Like [`Shard::apply_account`], with the streams that [`Shard::account_opener`] has opened.
-    /// They are started by [`Shard::recover_account_step`].
+    /// These streams are started by [`Shard::recover_account_step`].
     pub fn apply_opened_account(
         &mut self,
         spec: AccountSpec,
@@ -125,7 +125,7 @@ impl Shard {
         Some(closing)
     }
 
-    /// Whether applying `spec` makes a single server recover the account's stored streams.
+    /// Whether applying `spec` makes a standalone server recover the account's stored streams.
     fn recovers(&self, spec: &AccountSpec) -> bool {
         let is_running = self.accounts.get(&spec.name).is_some_and(|known| known.enabled)
             || self.has_streams(&spec.name);
@@ -148,7 +148,7 @@ impl Shard {
     }
 
     /// Returns the opener of this shard's streams of an account, if applying `spec` would recover
-    /// them. In a cluster the assignments decide that instead.
+    /// them. In a cluster, the assignments decide which streams are opened instead.
     pub fn account_opener(&self, spec: &AccountSpec) -> Option<AccountOpener> {
         let (name, limits) = (&spec.name, spec.limits.as_ref()?);
         let opens = self.recovers(spec) && self.catalog.check_promise(name, limits).is_ok();
@@ -207,8 +207,8 @@ mod tests {
         let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
         engine.apply_opened_account(global(), true, Some(opened), *now, world);
         loop {
-            // The stream's name is not yet taken before its turn, but the creation must still be
-            // refused.
+            // The stream has not been recovered yet, so its name is not taken, but the creation
+            // must still be refused.
             assert_eq!(code(&bench.create("t99", r#","subjects":["other"]"#)), 10039);
             let (engine, world) = (&mut bench.engine, &mut bench.world);
             let (taken, has_more) =

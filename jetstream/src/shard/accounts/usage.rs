@@ -1,15 +1,16 @@
 //! Usage, limits and reservations of accounts and the server.
 //!
 //! Every stored message changes these numbers and is checked against them, on all shards
-//! concurrently. Each shard therefore counts in its own cache line, and takes a *lease* on somewhat
-//! more than it holds. While the sum of the leases is within a limit, a check reads only that sum,
-//! which changes once every [`LEASE_BYTES`]. Close to the limit, a check adds up the exact counts.
-//! Shards that store at the same moment can exceed a limit by one message each.
+//! concurrently. Each shard therefore counts in its own cache line, and takes a *lease*: it adds
+//! somewhat more than the bytes that it holds to a shared sum. While the sum of the leases is
+//! within a limit, a check reads only that sum, which changes once every [`LEASE_BYTES`]. Close to
+//! the limit, a check adds up the exact counts. Shards that store at the same moment can exceed a
+//! limit by one message each.
 //!
 //! Other servers report their usage with a delay, so a check also counts the bytes that the other
 //! replicas of this server's streams must hold.
 //!
-//! Invariant: a shard's lease is never less than what it holds.
+//! Invariant: a shard's lease is never less than the bytes that the shard holds.
 
 use crate::shard::ShardId;
 use jetstream_api::config::{StorageType, StreamConfig};
@@ -25,8 +26,8 @@ use std::sync::{Arc, OnceLock};
 /// The name of the limits of an account without tiers.
 pub const UNTIERED: &str = "";
 
-/// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews
-/// the lease.
+/// How many bytes a shard leases beyond its usage, and also by how much its usage must change
+/// before it renews the lease.
 pub const LEASE_BYTES: i64 = 256 << 10;
 
 /// One number for memory and one for files.
@@ -65,12 +66,12 @@ struct Share {
     held: ByStorage,
     /// The bytes that the other replicas of the shard's streams hold once they have caught up.
     copies: ByStorage,
-    /// At least `held` and `copies` together.
+    /// The shard's lease, which is at least the sum of `held` and `copies`.
     leased: ByStorage,
 }
 
-/// Bytes in memory and in files. Every shard reads it for every message, so it shares its cache
-/// lines with nothing.
+/// Bytes in memory and in files. Every shard reads this value for every message, so the value has
+/// its own cache lines.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Bytes {
@@ -189,7 +190,8 @@ impl Bytes {
         share.copies.of(storage).store(copies, Ordering::Relaxed);
     }
 
-    /// Panics unless the calling shard's lease covers its bytes. Limits are checked by the leases.
+    /// Panics unless the calling shard's lease covers its bytes. This matters because limit checks
+    /// rely on the leases.
     pub(crate) fn check_invariants(&self, shard: ShardId) {
         let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
         for storage in [StorageType::Memory, StorageType::File] {
@@ -254,8 +256,8 @@ impl ServerUsage {
 }
 
 /// An account's usage and limits, by tier. The limits may change while its streams read them. Each
-/// shard has its own instance, because even a read writes to the lock; the shards share the tiers'
-/// [`Bytes`].
+/// shard has its own instance, because even taking the read lock writes to the lock's cache line;
+/// the shards share the tiers' [`Bytes`].
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct AccountUsage {
@@ -492,8 +494,8 @@ impl StreamResources {
     }
 }
 
-/// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all
-/// replicas.
+/// Returns the bytes that a stream reserves in its account. The reservation covers one replica if
+/// the account has tiers, and all replicas otherwise.
 pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
     // A stream without a limit still needs at least one byte.
     let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };

@@ -1,10 +1,11 @@
 //! Requests about a whole account: its usage, lists of its streams, its purge.
 //!
 //! The shard that receives such a request validates it, gathers the data from all shards
-//! ([`Exchange::gather`]), and then answers. It serves other requests meanwhile.
+//! ([`Exchange::gather`]), and then answers. The shard serves other requests while it waits for the
+//! data.
 //!
-//! Invariant: a reply covers all shards, and a purge keeps the files of a stream that was created
-//! after the purge had finished on its shard.
+//! Invariant: a reply covers all shards, and a purge does not delete the files of a stream that was
+//! created after the purge had finished on the stream's shard.
 
 use super::info::InfoOptions;
 use super::request::{ApiResult, PendingRequest, Request, Served};
@@ -139,8 +140,8 @@ impl Shard {
         online.map(|entry| (entry.name.clone(), Ok(entry.id))).chain(offline).collect()
     }
 
-    /// Removes all streams of an account and its directory, and replies later. An
-    /// unknown account has at most a directory.
+    /// Removes all streams of an account and its directory, and replies later. For an unknown
+    /// account, only the directory may be left to remove.
     pub(crate) fn purge_account(
         &mut self,
         account: &str,
@@ -166,7 +167,7 @@ impl Shard {
     /// Deletes this shard's streams of an account, one in each turn, and then passes the purge to
     /// the next shard.
     fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
-        // Streams that do not run yet would be missed.
+        // The purge would miss streams that are still being opened.
         let is_settled = check_not_opening(&self.catalog, &purge.account);
         let state = self.accounts.get(&purge.account).filter(|_| is_settled.is_ok());
         purge.outcome = purge.outcome.and(is_settled);
@@ -202,7 +203,7 @@ impl Shard {
 
         self.end_creation(StreamKey::new(&purge.account, &name), now, out);
         self.delete_by_name(&purge.account.clone(), &name, now, out, |shard, deleted, _, _| {
-            // Another request may have deleted it first.
+            // Another request may have deleted the stream first.
             let failure = deleted.err().filter(|error| !error.is(ErrorKind::StreamNotFound));
             purge.outcome = purge.outcome.and(failure.map_or(Ok(()), Err));
             shard.ready.push_call(|shard, now, out| shard.purge_streams(purge, names, now, out));
@@ -226,7 +227,7 @@ fn check_not_opening(catalog: &Catalog, account: &str) -> ApiResult<()> {
 }
 
 /// Removes the directory of a purged account. The directory stays if a shard has created a stream
-/// since its part of the purge, because that stream's messages have been acknowledged.
+/// after finishing its part of the purge, because that stream's messages have been acknowledged.
 fn remove_account_directory(
     account: &str,
     cx: &mut ShardContext<'_>,

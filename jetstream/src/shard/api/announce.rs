@@ -1,5 +1,5 @@
-//! The replies to requests that a cluster's meta group has committed, sent by a server that has the
-//! asset.
+//! Replies to requests that a cluster's meta group has committed. A server that hosts the stream or
+//! consumer sends the reply.
 //!
 //! Invariant: a success is sent only once the change survives a power loss.
 
@@ -97,7 +97,8 @@ impl<'a> ReplyTo<'a> {
         };
         cx.record_response(&replied);
 
-        // A source learns which stream of this name it reads.
+        // The reply tells a source which stream it is reading, because different streams can have
+        // had this name.
         let is_sourcing =
             |id: &_| entry.consumers.get(*id).is_some_and(|c| c.consumer.config().sourcing);
         let sourcing = id.consumer().filter(is_sourcing);

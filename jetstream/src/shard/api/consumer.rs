@@ -173,8 +173,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
         // The sync is needed even with a `sync_interval`, or the journal would restore the consumer
-        // after a process kill. It is also needed for a consumer without a durable name, which may
-        // have any `inactive_threshold`.
+        // after a process kill. The sync is also needed for a consumer without a durable name,
+        // which may have any `inactive_threshold`.
         let outlives = entry.consumers.get(id).is_some_and(|it| it.consumer.store().is_in_files());
         if let Err(error) = entry.remove_consumer(id, cx) {
             // A restart may restore the consumer, so keep it as offline. The request can then be
@@ -238,8 +238,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 }
 
-/// Returns the header that describes the origin to a mirror or source, in the reply to its request
-/// for the consumer `id`.
+/// Returns the header that describes the origin stream to a mirror or source. The header is part of
+/// the reply to the mirror's or source's request for the consumer `id`.
 fn origin_header(entry: &mut StreamEntry, id: ConsumerId, requested: &ConsumerConfig) -> Vec<u8> {
     if requested.sourcing {
         source_consumers::tell_history(entry, id)
@@ -306,7 +306,8 @@ pub(super) fn reset(
 
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
-        // The reset repeats this lookup, and then finds its block loaded or gets the same error.
+        // The result is ignored. The reset repeats this lookup, and then either finds the block
+        // already loaded or gets the same error.
         if let Some(time) = time {
             let _ = store.sequence_from_time(time);
         }

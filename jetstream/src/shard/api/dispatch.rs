@@ -3,8 +3,9 @@
 //! Each request is parsed into a [`Command`] and handled once. Most handlers get only the entry of
 //! their stream. A handler that needs a job passes the rest of its work to [`Request::on_store`].
 //!
-//! Invariant: a request passes the queue limits and the parser before any handler sees it. Only the
-//! reset of a consumer that runs here goes straight to that consumer.
+//! Invariant: a request passes the queue limits and the parser before any handler sees it. The only
+//! exception is the reset of a consumer that runs on this shard, which goes straight to that
+//! consumer.
 
 use super::stream::StreamApi;
 use super::{account, consumer};
@@ -214,7 +215,7 @@ fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
         Command::StepDown(_) | Command::RemovePeer(_) | Command::CancelMove => {
             Err(ErrorKind::ClusterRequired.into())
         }
-        // `Shard::execute` has handled these.
+        // `Shard::execute` has already handled these commands.
         Command::AccountInfo
         | Command::PurgeAccount(_)
         | Command::StreamNames(_)

@@ -34,15 +34,16 @@ impl InfoOptions {
     pub(crate) const UPDATED: Self = Self { domain: true, ..Self::RESTORED };
     pub(crate) const REQUESTED: Self = Self { cluster: true, ..Self::UPDATED };
     pub(crate) const LISTED: Self = Self { domain: true, ..Self::BARE };
-    /// In the lists of a cluster, and in monitoring.
+    /// The options for the lists of a cluster, and for monitoring.
     pub(crate) const REPORTED: Self = Self { cluster: true, ..Self::BARE };
 
-    /// In a cluster's reply to a creation or an update.
+    /// Returns the options for a cluster's reply to a creation or an update.
     pub(crate) fn announced(did_create: bool) -> Self {
         Self { cluster: true, did_create, ..Self::RESTORED }
     }
 
-    /// A stream with its state. `consumers` counts those on this server.
+    /// Returns a stream's info with its state. `consumers` is the number of the stream's consumers
+    /// on this server.
     pub(crate) fn stream_info(
         self,
         stream: &Stream,
@@ -103,7 +104,7 @@ pub struct StreamView {
     pub consumers: u64,
     /// The stream and its mirrors.
     pub alternates: Vec<Alternate>,
-    /// The placement that was requested; the stream runs with the old one while it moves.
+    /// The placement that was requested; the stream runs with the old placement while it moves.
     pub placement: Option<Placement>,
     /// The retention policy that was requested, which may not be in force yet.
     pub retention: RetentionPolicy,
@@ -114,10 +115,11 @@ pub struct StreamView {
 /// A subject with the number of its messages.
 type SubjectTotal = (Box<[u8]>, u64);
 
-/// The number of subjects on a page, so that none exceeds [`MAX_SUBJECTS_PAGE_BYTES`].
+/// Returns the number of subjects per page, chosen so that no page exceeds
+/// [`MAX_SUBJECTS_PAGE_BYTES`].
 ///
 /// The number is the same at every offset, because nats.js asks for multiples of the first page's
-/// limit. It is reduced by halving, so that it does not change with every new subject.
+/// limit. The number is reduced by halving, so that it does not change with every new subject.
 pub(crate) fn subjects_per_page(all: &[SubjectTotal]) -> usize {
     // The byte offset of each subject, and the total size.
     let (mut starts, mut bytes) = (vec![0_usize], 0_usize);

@@ -1,10 +1,11 @@
-//! Dropping messages and requests when more arrive at once than may wait.
+//! Drops messages and requests when more of them arrive at once than the queue limits allow.
 //!
-//! The limits count the input that has waited together: everything that is dispatched to a shard at
-//! the same time, or as one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A
+//! The limits apply to a *burst* of input, which is everything that is dispatched to a shard at the
+//! same time, or as one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A
 //! stream has limits only if the operator has set them, because the shard's inbox is already
 //! bounded: it pauses clients, and refuses messages from routes and gateways. Requests always have
-//! limits. We serve the requests within the limit, whereas the Go server drops those too.
+//! limits. When a limit is exceeded, this server still serves the requests that fit within the
+//! limit, whereas the Go server drops those requests too.
 
 use crate::shard::Settings;
 use crate::shard::advisory::DroppedRequests;
@@ -22,7 +23,7 @@ pub(crate) struct Burst {
     bytes: u64,
 }
 
-/// The most that may arrive at one time; 0 for no limit.
+/// The limit on the size of one burst; 0 for no limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct BurstLimit {
     count: u64,
@@ -30,7 +31,7 @@ struct BurstLimit {
 }
 
 impl Burst {
-    /// Counts a message for a stream; false if it exceeds the operator's limits.
+    /// Counts a message for a stream. Returns `false` if the message exceeds the operator's limits.
     pub(crate) fn takes_message(
         &mut self,
         message: &Incoming,
@@ -42,7 +43,7 @@ impl Burst {
         self.takes(size as u64, BurstLimit { count, bytes }, now)
     }
 
-    /// Counts one more message; false if it exceeds the limit.
+    /// Counts one more message. Returns `false` if the message exceeds the limit.
     fn takes(&mut self, bytes: u64, max: BurstLimit, now: Timestamp) -> bool {
         if self.at != now {
             *self = Burst { at: now, ..Burst::default() };
@@ -71,7 +72,7 @@ struct RequestBurst {
 const SPARED_REQUESTS: u64 = 64;
 
 impl RequestBurst {
-    /// Counts one more request; false if it exceeds `limit`.
+    /// Counts one more request. Returns `false` if the request exceeds `limit`.
     fn takes(&mut self, account: &str, limit: u64, now: Timestamp) -> bool {
         if self.all.at != now {
             self.by_account.clear();
@@ -88,8 +89,8 @@ impl RequestBurst {
 /// Invariant: each dropped request is reported once.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// The time at which the driver took the current backlog, if it needs several turns to dispatch
-    /// it.
+    /// The time at which the driver took the current backlog, if the driver needs several turns to
+    /// dispatch the backlog.
     backlog: Option<Timestamp>,
     changes: RequestBurst,
     infos: RequestBurst,
@@ -114,7 +115,7 @@ impl Requests {
     }
 
     /// Counts a request against the queue limits. Returns whether to serve it. A request that needs
-    /// all shards is dropped unless the shard `can_gather`.
+    /// all shards is dropped if `can_gather` is false.
     pub(crate) fn takes(
         &mut self,
         account: &str,

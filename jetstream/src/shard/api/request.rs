@@ -124,8 +124,8 @@ impl<'a> Request<'a> {
         Request { account, subject, header: &message.header, message, requester, call }
     }
 
-    /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated
-    /// creation.
+    /// The `type` of the reply. When a client repeats a creation, a Go server sends a request for
+    /// the stream's info instead, and the reply must then have the type of a creation.
     pub(crate) fn response_type(&self) -> String {
         let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
             && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
@@ -147,7 +147,8 @@ impl<'a> Request<'a> {
         ApiResponse { is_error: true, is_delayed, ..ApiResponse::new(json) }
     }
 
-    /// The reply to a valid removal that has failed. The Go server does not count it as an error.
+    /// The reply to a valid removal that has failed. The Go server does not count this reply as an
+    /// API error.
     pub(crate) fn failure(&self, error: ApiError) -> ApiResponse {
         ApiResponse { is_error: false, ..self.refusal(error) }
     }
@@ -210,9 +211,9 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`],
-    /// and otherwise in a job. No other input reaches the stream in between. If the stream is gone
-    /// by then, the request is refused.
+    /// Runs `work` on a stream's store, and then calls `finish`. `work` runs immediately if `cost`
+    /// is [`Cost::Trivial`], and otherwise in a job. No other input reaches the stream in between.
+    /// If the stream is gone by then, the request is refused.
     pub(crate) fn on_store<T: Send + 'static>(
         &self,
         entry: &mut StreamEntry,
@@ -280,7 +281,7 @@ impl PendingRequest {
     }
 
     pub(crate) fn request(&self) -> Request<'_> {
-        // The subject has been parsed before.
+        // Parsing cannot fail, because the subject has been parsed before.
         let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
         let call = Call::parse(subject).unwrap_or(Call::System);
         Request::new(&self.account, subject, call, &self.message, &self.requester)

@@ -28,8 +28,8 @@ use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_stream::{Following, PurgedStore, find_message, read_following};
 
-/// The subjects of a stream that is larger than this are listed by a job. All the stream's bytes
-/// may be in subjects, and JSON escaping may expand each byte to six.
+/// If a stream is larger than this, a job lists its subjects. In the worst case all the stream's
+/// bytes are in subjects, and JSON escaping may expand each byte to six.
 const MAX_LISTED_BYTES: u64 = 512 << 10;
 
 /// The handlers of one request about a running stream.
@@ -174,8 +174,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     }
 }
 
-/// Returns the cost of removing one message. It grows with the stream only if the removal must
-/// first record the messages that limits have displaced.
+/// Returns the cost of removing one message. The cost grows with the stream only if the removal
+/// must first record the messages that limits have displaced.
 fn cost_of_removal(entry: &mut StreamEntry) -> Cost {
     if entry.stream.store().free().is_none_or(|store| store.removal_waits()) {
         entry.cost_of_change()
@@ -206,8 +206,8 @@ fn get_response(
     read_response(entry, request, MessageGet { message })
 }
 
-/// Gets a message and up to `count` that follow it. A job reads and encodes them: a short job,
-/// unless the search for the first message is long.
+/// Gets a message and up to `count` following messages. A job reads and encodes the messages. The
+/// job is a short job, unless the search for the first message takes long.
 fn get_batch(
     entry: &mut StreamEntry,
     request: &Request<'_>,

@@ -20,18 +20,19 @@ use std::path::Path;
 use std::task::Poll;
 
 impl Shard {
-    /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted
-    /// separately. A replica stays idle until the cluster drives it. Returns the stream's id, and
-    /// whether it is new.
+    /// Creates a stream, or opens the stream that an earlier run has stored. The stream's consumers
+    /// are hosted separately. A replica stays idle until the cluster drives it. Returns the
+    /// stream's id, and whether it is new.
     ///
     /// A replica's corrupt metadata is rewritten. The caller must know that the files belong to
     /// this stream.
     ///
-    /// A job opens or creates its files. [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready)
-    /// then follows, and the assignment must be carried out again.
+    /// A job opens or creates the stream's files. When the job ends,
+    /// [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready) follows, and the caller must carry
+    /// out the assignment again.
     ///
     /// # Errors
-    /// When its files cannot be created or read.
+    /// The stream's files cannot be created or read.
     pub fn host_stream(
         &mut self,
         account: &str,
@@ -106,8 +107,9 @@ impl Shard {
         self.files.set_stale_assignments(are_stale);
     }
 
-    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is
-    /// durable. Many consumers take several turns; the stream cannot apply anything meanwhile.
+    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once the
+    /// deletion is durable. Deleting many consumers takes several turns, during which the stream
+    /// cannot apply any entries.
     pub fn remove_hosted_stream(
         &mut self,
         id: Option<StreamId>,
@@ -126,7 +128,7 @@ impl Shard {
         }
     }
 
-    /// Deletes a consumer, if it runs here, and answers `requested` once that is durable.
+    /// Deletes a consumer, if it runs here, and answers `requested` once the deletion is durable.
     pub fn remove_hosted_consumer(
         &mut self,
         id: Option<ConsumerId>,
@@ -172,7 +174,8 @@ impl Shard {
     ) -> bool {
         let key = StreamKey::new(account, &config.name);
         let dir = self.files.stream_dir(account, &config.name);
-        // A reset of the meta state forgets the change for which the files were created.
+        // The files may have been created for a change that a reset of the meta state has since
+        // dropped.
         let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
         if self.openings.created(&key).is_some_and(is_stale) {
             self.close_opened(account, &config.name, now, out);
@@ -217,8 +220,8 @@ impl Shard {
         true
     }
 
-    /// Drops what jobs have prepared for a change of a stream's assignment, if the change has not
-    /// used it.
+    /// Drops the stores that jobs have opened or created for a change of a stream's assignment, if
+    /// the change has not used them.
     pub fn close_opened(
         &mut self,
         account: &str,
@@ -260,7 +263,7 @@ impl Shard {
     /// The consumers of a stream that are stored or run here, without those of mirrors and sources.
     ///
     /// # Errors
-    /// Their directory cannot be listed.
+    /// The consumers' directory cannot be listed.
     pub fn consumer_names_of(
         &self,
         account: &str,
@@ -278,7 +281,7 @@ impl Shard {
     /// loss must not undo the move after another stream has taken its place.
     ///
     /// # Errors
-    /// When it cannot be renamed. A failure of the job is logged.
+    /// The directory cannot be renamed. A failure of the job is logged.
     pub fn move_stored_stream(
         &mut self,
         account: &str,
@@ -300,11 +303,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Undoes [`Shard::move_stored_stream`] for a stream that has no directory. The stream is
-    /// opening until a job has made that durable.
+    /// Undoes [`Shard::move_stored_stream`] for a stream that has no directory. The stream counts
+    /// as opening until a job has made the move durable.
     ///
     /// # Errors
-    /// When it cannot be renamed. A failure of the job is logged.
+    /// The directory cannot be renamed. A failure of the job is logged.
     pub fn move_stream_back(&mut self, account: &str, stream: &str, from: &Path) -> io::Result<()> {
         let disk = self.files.disk().clone();
         let streams = self.settings().paths().streams(account);

@@ -1,5 +1,6 @@
 //! Constructs the engine of a consumer. Every consumer is constructed here: a new consumer on a
-//! single server or in a cluster, a recovered consumer, and the successor of a replica.
+//! single server or in a cluster, a recovered consumer, and the consumer that replaces a replica
+//! when its role changes.
 //!
 //! Invariant: the state in a consumer's own store takes precedence over the given starting state.
 //! Only a follower uses the given state as its committed state.
@@ -30,7 +31,7 @@ pub(crate) struct ConsumerFiles {
 }
 
 impl ConsumerFiles {
-    /// Opens or creates the store. It is in memory unless the consumer has files.
+    /// Opens or creates the store. The store is in memory unless the consumer has files.
     pub(crate) fn open(&self) -> StoreResult<ConsumerStore> {
         open_consumer(&self.directory, self.storage, &self.name, self.created, self.config.clone())
     }
@@ -104,7 +105,7 @@ impl ConsumerBuilder {
         Ok(consumer)
     }
 
-    /// Makes a consumer with the state in its `store`, and with the real `interest`.
+    /// Constructs a consumer from the state in `store`, using the real `interest` of subscribers.
     pub(crate) fn build_with(
         self,
         mut messages: StoreRef<'_>,
@@ -119,7 +120,7 @@ impl ConsumerBuilder {
             store,
             context: self.context,
             seed: self.seed,
-            // The interest watch reports that later.
+            // The interest watch reports later whether the deliver subject has interest.
             active: false,
             recovering: self.recovering,
             asleep: self.asleep,

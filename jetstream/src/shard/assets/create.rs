@@ -33,9 +33,10 @@ use std::sync::{Arc, LazyLock};
 
 type NewStore = StoreResult<Box<dyn Store>>;
 
-/// The streams whose files a job creates on a single server.
+/// The streams of a standalone server whose files are being created by a job.
 ///
-/// Invariant: the catalog has each of them, and requests about its name wait in the backlog.
+/// Invariant: the catalog has each of these streams, and requests that name such a stream wait in
+/// the backlog.
 #[derive(Default)]
 pub(crate) struct Creations(BTreeMap<StreamKey, Creation>);
 
@@ -67,7 +68,7 @@ struct Creation {
     /// `None` for a mirror that starts over.
     requester: Option<PendingRequest>,
     store: Arc<PendingStore>,
-    /// The offline stream without metadata whose files the new stream takes over.
+    /// The offline stream, which has lost its metadata, whose files the new stream takes over.
     replaced: Option<OfflineStream>,
     _charge: Charge,
 }
@@ -89,7 +90,7 @@ impl Shard {
         let account = request.account;
         let name = StreamKey::new(account, &requested.name);
         if self.creations.contains(&name) {
-            // A long request gets here after a job has decoded it.
+            // A request with a long body reaches this point only after a job has decoded the body.
             let input =
                 Input::message(Target::Api, account, request.message.clone(), request.requester);
             self.backlog.push_by_name(name, self.backlog.admit(input));
@@ -230,8 +231,9 @@ impl Shard {
     /// A function that creates the store of a stream that the catalog has recorded, on any thread.
     ///
     /// A replica's store is synced immediately, because its next sync may be minutes away. Until a
-    /// sync, its metadata is not under a file name that a Go server reads, and a power loss may
-    /// remove its directory, including the only copy of its unreplicated consumers.
+    /// sync, the store's metadata does not have the file name that a Go server reads, and a power
+    /// loss may remove the store's directory, including the only copy of its unreplicated
+    /// consumers.
     pub(crate) fn store_creator(
         &self,
         new: &NewStream<'_>,
@@ -300,7 +302,7 @@ impl Shard {
                 let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
                 entry.set_consumer_offline(&name, Some(reason), cx);
             }
-            // It is unknown which consumers the messages of a former stream had, so keep the
+            // The messages belong to a former stream whose consumers are unknown, so keep the
             // messages.
             entry.sync.kept.through = entry.stream.last_sequence();
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
@@ -316,8 +318,9 @@ impl Shard {
         }))
     }
 
-    /// Adds a stream with its open store and, if they were read with it, its recent message ids.
-    /// Subscribes for it, and then calls `start`. Every stream enters the shard here.
+    /// Adds a stream with its open store, and with its recent message ids if the ids were read
+    /// together with the store. Creates the stream's subscriptions, and then calls `start`. Every
+    /// stream enters the shard through this function.
     pub(crate) fn add_stream(
         &mut self,
         NewStream { account, config, created, is_replica }: NewStream<'_>,

@@ -38,7 +38,7 @@ impl Shard {
         let removed = self.context(now, out).discard_dir(account, &offline.dir);
         self.catalog.assignments().unassign(account, name);
         if removed.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {
-            // Its files are still there, and the next start would find them.
+            // The stream's files still exist, and the next startup would find them.
             self.offline.insert(account, offline, &self.catalog);
         } else {
             self.context(now, out).forget_stream_name(account, name);
@@ -84,8 +84,8 @@ impl Shard {
         self.run_step(steps(part, end), now, out);
     }
 
-    /// Deletes a stream that has no consumers. It is not found if it was deleted or unloaded
-    /// meanwhile.
+    /// Deletes a stream that has no consumers. Fails with "not found" if the stream was deleted or
+    /// unloaded meanwhile.
     fn delete_lone_stream(
         &mut self,
         id: StreamId,
@@ -135,8 +135,8 @@ impl Shard {
         Some(entry)
     }
 
-    /// Stops a stream and removes it from the engine. Its files stay. It waits for the disk, so it
-    /// is for a server that stops all of JetStream.
+    /// Stops a stream and removes it from the engine. The stream's files are kept. This function
+    /// blocks on the disk, so use it only when the server stops all of JetStream.
     pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let mut closing = Closing::default();
         while !self.unload_step(id, &mut closing, now, out) {}
@@ -167,7 +167,7 @@ impl Shard {
     }
 
     /// Moves a bounded number of a stream's consumers into `closing`, and then the stream. Returns
-    /// whether it is gone.
+    /// whether the stream has been removed from the shard.
     pub(crate) fn unload_step(
         &mut self,
         id: StreamId,

@@ -1,8 +1,8 @@
 //! Assets this server does not understand or cannot read.
 //!
-//! A stream is not opened if a newer server stored it or one of its consumers: its files stay
-//! untouched for that server. The API shows that the stream exists and why it is offline, and can
-//! delete it.
+//! A stream is not opened if the stream or one of its consumers was stored by a newer server
+//! version. The stream's files stay untouched for that version. The API shows that the stream
+//! exists and why it is offline, and can delete the stream.
 
 use crate::shard::api::request::{ApiResult, Request, Served};
 use crate::shard::catalog::Catalog;
@@ -37,7 +37,8 @@ pub(crate) struct OfflineStream {
     /// The stream's files could not be read, so its consumers are unknown and the server is not
     /// healthy.
     pub has_failed: bool,
-    /// The stream's metadata is damaged or missing. Creating the stream again finds its messages.
+    /// The stream's metadata is damaged or missing. If the stream is created again, the new stream
+    /// takes over the stored messages.
     pub lacks_metadata: bool,
 }
 
@@ -138,7 +139,8 @@ impl OfflineStream {
 #[derive(Default)]
 pub(crate) struct OfflineStreams {
     streams: BTreeMap<StreamKey, OfflineStream>,
-    /// The accounts whose directories could not be listed, with the reason. Any stream may exist there.
+    /// The accounts whose directories could not be listed, with the reason. Such an account may
+    /// contain any stream.
     unlisted: BTreeMap<String, String>,
 }
 
@@ -184,8 +186,9 @@ impl OfflineStreams {
         self.streams.remove(&StreamKey::new(account, name))
     }
 
-    /// Frees the name of a stream that lacks its metadata, if a stream with `config` would find its
-    /// messages. If that creation fails, the caller inserts the offline stream again.
+    /// Frees the name of an offline stream that has lost its metadata, if a new stream with
+    /// `config` would take over the offline stream's messages. If that creation fails, the caller
+    /// inserts the offline stream again.
     pub(crate) fn take_for_creation(
         &mut self,
         account: &str,
@@ -235,8 +238,8 @@ impl OfflineStreams {
 /// Assets by name, each with its id or offline reason.
 pub(crate) type Listed<Id = StreamId> = Vec<(String, Result<Id, String>)>;
 
-/// A page of a list with offline assets: up to `limit` online assets, and the reasons of the
-/// offline ones among them.
+/// A page of a list with offline assets: up to `limit` online assets, and the offline assets in the
+/// same range with the reasons why they are offline.
 pub(crate) struct MixedPage<Id = StreamId> {
     pub page: Page,
     pub online: Vec<Id>,

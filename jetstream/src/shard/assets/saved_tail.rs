@@ -1,8 +1,8 @@
 //! The saved copy of a replica's [`StoreTail`], which survives another crash after the store has
 //! been truncated.
 //!
-//! The copy is staged like an atomic batch. It is therefore encrypted like the stream, and is
-//! removed when the stream starts unreplicated.
+//! The copy is kept in a staging store, like an atomic batch. The copy is therefore encrypted like
+//! the stream, and is removed when the stream starts unreplicated.
 //!
 //! Invariant: the copy only grows, until the stream's own store is synced or the disk is full.
 
@@ -18,10 +18,12 @@ use jetstream_stream::context::StagingArea;
 use jetstream_util::time::Timestamp;
 use std::path::PathBuf;
 
-/// The name of the staging store. It cannot collide with that of a batch, which is longer.
+/// The name of the staging store. It cannot collide with the name of a batch's store, because those
+/// names are longer.
 const NAME: &str = "tail";
 
-/// The copy of one replica's tail, which need not exist; see the module.
+/// The saved copy of one replica's tail. The copy may not exist on disk. See the module
+/// documentation.
 pub struct SavedTail {
     files: Files,
     staging: FileStaging,
@@ -42,11 +44,11 @@ impl SavedTail {
         self.files.exists(&self.dir) != Ok(false)
     }
 
-    /// Adds `tail` to the copy, and returns the messages of both. This waits for the disk.
+    /// Adds `tail` to the copy, and returns the messages of both. This function blocks on the disk.
     ///
     /// # Errors
-    /// The disk fails. If the disk is only full, the replica continues without a copy, because
-    /// nothing else could free space.
+    /// The disk fails. If the disk is only full, the replica continues without a copy, because a
+    /// stopped replica could not free any space.
     pub fn merge(mut self, tail: StoreTail, is_mirror: bool) -> StoreResult<StoreTail> {
         if tail.is_empty() && !self.may_exist() {
             return Ok(tail);

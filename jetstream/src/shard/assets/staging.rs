@@ -1,6 +1,7 @@
 //! The staging stores in which the atomic batches of a file stream wait for their commit.
 //!
-//! Invariant: the stage of a batch that is partly stored stays until the rest is stored too.
+//! Invariant: if a batch is only partly stored in its stream, the batch's staging store is kept
+//! until the rest is stored too.
 
 use crate::shard::recovery::paths;
 use crate::shard::{Files, Host, Level};
@@ -13,7 +14,8 @@ use jetstream_stream::context::StagingArea;
 use jetstream_util::time::{DateTime, Timestamp};
 use std::path::{Path, PathBuf};
 
-/// One store for each batch, in a directory of its own. It is encrypted like its stream.
+/// One staging store per batch, each in its own directory. The stores are encrypted like their
+/// stream.
 pub(crate) struct FileStaging {
     files: Files,
     account: String,

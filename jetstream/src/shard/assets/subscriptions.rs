@@ -26,13 +26,14 @@ const STEPS_OF_A_SUBSCRIPTION: usize = 20;
 
 /// What a stream is subscribed to.
 ///
-/// Invariant: the host and the catalog's index have `subjects` once `changes` are applied.
+/// Invariant: once `changes` have been applied, the host's subscriptions and the catalog's index
+/// both match `subjects`.
 pub(crate) struct Subscriptions {
     id: StreamId,
     stream: StreamKey,
     subjects: Arc<[String]>,
     changes: Option<Box<SubjectChanges>>,
-    /// For direct gets, with their targets.
+    /// The subjects for direct gets, with their targets.
     direct: Vec<(String, Target)>,
     /// The stream is a mirror whose origin's name is ambiguous in the mirror's account.
     is_excluded: bool,
@@ -45,7 +46,8 @@ pub(crate) struct Subscriptions {
 }
 
 impl ShardContext<'_> {
-    /// Records that a single server no longer has a stream. In a cluster, names follow assignments.
+    /// Records that a standalone server no longer has a stream. In a cluster, names follow
+    /// assignments.
     pub(crate) fn forget_stream_name(&mut self, account: &str, name: &str) {
         if self.settings.clustered.is_none() {
             self.record_stream_name(account, name, None);
@@ -64,8 +66,8 @@ impl ShardContext<'_> {
             return;
         }
 
-        // Other streams can be reached only from the completion of a job. Until then,
-        // `Subscriptions::redirect_get` keeps the mirrors from answering.
+        // Start an empty job, because only a job's completion handler can access other streams.
+        // Until then, `Subscriptions::redirect_get` keeps the mirrors from answering.
         let owner = account.to_owned();
         self.jobs.spawn(
             JobClass::Short,
@@ -310,7 +312,8 @@ impl Subscriptions {
         }
     }
 
-    /// The subjects that the catalog's index may have: the current ones and those yet to be dropped.
+    /// Returns the subjects that the catalog's index may contain: the current subjects, and the
+    /// subjects that have not been dropped yet.
     fn possibly_indexed(&self) -> Arc<[String]> {
         match &self.changes {
             Some(changes) if !changes.dropped.is_empty() => {
@@ -353,7 +356,8 @@ impl SubjectChanges {
         let had: HashSet<&String> = before.iter().collect();
         let has: HashSet<&String> = after.iter().filter(|_| !before.is_empty()).collect();
 
-        // Drops run first, so one cannot undo an addition that is still pending.
+        // Drops run before additions, so a drop cannot undo an addition that is still pending. Such
+        // an addition is removed from `added` instead.
         let pending: HashSet<&String> = self.added.iter().collect();
         let must_drop = |subject: &&String| !has.contains(subject) && !pending.contains(subject);
         // Drop the newest subjects first, so that each lookup finds its subject immediately.

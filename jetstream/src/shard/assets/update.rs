@@ -28,7 +28,7 @@ impl StreamUpdate {
         StreamUpdate { config, limits, follows_log, expires_first }
     }
 
-    /// Like [`StreamUpdate::store`] for a single server, where only the store remembers the
+    /// Like [`StreamUpdate::store`] for a standalone server, where only the store remembers the
     /// configuration. After an error, the stream therefore runs with the store's configuration.
     pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Timestamp) -> Updated {
         match self.store(store, now) {

@@ -1,11 +1,11 @@
 //! Builds a stream from the messages and consumers of a backup.
 //!
 //! The stream is built with the requested configuration, in its own directory beside the account's
-//! streams unless it is a memory stream. The engine does not know it until it is complete: nothing
-//! is delivered or scheduled.
+//! streams unless it is a memory stream. The engine does not know about the stream until it is
+//! complete, so nothing is delivered or scheduled before then.
 //!
-//! Invariant: until it is placed, the stream writes only in its own directory, and no file
-//! is copied from the backup.
+//! Invariant: until it is moved to its final directory, the stream writes only in its own
+//! directory, and no file is copied from the backup.
 
 use crate::backup::{BackupMessage, BackupState, ConsumerBackup, Removals};
 use crate::shard::accounts::usage::Claim;
@@ -38,10 +38,12 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// By how much a stored message can exceed `max_payload`: a server adds headers of its own.
+/// The number of bytes by which a stored message can exceed `max_payload`, because a server adds
+/// headers of its own.
 const ADDED_HEADER_BYTES: u64 = 8 << 10;
-/// A consumer state with more entries than this keeps only the entries of messages that the stream
-/// has. A genuine consumer can have a few other entries, for messages that were just removed.
+/// If a consumer's state has more entries than this, only the entries of messages that the stream
+/// has are kept. A valid consumer can have a few other entries, for messages that were just
+/// removed.
 const MAX_UNCHECKED_ENTRIES: usize = 64;
 /// Bytes of memory for a pending or redelivered entry of a consumer.
 const ENTRY_BYTES: u64 = 32;
@@ -90,7 +92,8 @@ pub(super) struct Placed {
 pub(super) struct Contents {
     /// When the restore began.
     pub created: DateTime,
-    /// The last message that may look unneeded although nobody has acknowledged it.
+    /// The last sequence up to which messages must be kept, because they may look unneeded although
+    /// no consumer has acknowledged them.
     pub kept_through: StreamSequence,
     /// The stream is restored with a different configuration than it had.
     pub is_updated: bool,
@@ -201,7 +204,8 @@ impl StreamBuilder {
         builder.is_updated = meta.config != plan.config;
         builder.checks_ttls = false;
 
-        // A message that turns out to be removed must not have displaced a live one.
+        // Disable the limits, so that a message that turns out to be removed does not displace a
+        // live message.
         let store = builder.filled.store();
         let config = store.config().clone();
         let unlimited =
@@ -211,7 +215,8 @@ impl StreamBuilder {
     }
 
     fn new(plan: &Plan, now: Timestamp) -> Result<StreamBuilder, ApiError> {
-        // Only a new identity tells a source on a Go server that sequences may be used again.
+        // Use a new creation time, because that is the only way to tell a source on a Go server
+        // that sequences may be reused.
         let created = now.to_date_time();
         // `first_seq` may have been configured after messages were stored.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
@@ -264,8 +269,9 @@ impl StreamBuilder {
     ) -> Result<(), ApiError> {
         let ConsumerBackup { name, created, mut config, state } = backup;
         // A mirror or source may still listen on the old subject, and would acknowledge new
-        // messages under sequences that it has already seen. With a new subject, it gets no
-        // deliveries, repeats its request, and so learns of the restore.
+        // messages under sequences that it has already seen. If the consumer gets a new deliver
+        // subject, the mirror or source receives no deliveries, repeats its request, and thereby
+        // learns of the restore.
         if config.sourcing && config.is_push() && name.starts_with("JS_") {
             config.deliver_subject.push('R');
         }
@@ -295,7 +301,7 @@ impl StreamBuilder {
         let opened = open_consumer(&self.directory, plan.config.storage, &name, created, config);
         let mut store = opened.map_err(|error| not_added(&name, error))?;
 
-        // A restore removes no job, whichever format its backup has.
+        // A restore must not remove any message from a work queue, whichever format the backup has.
         let state = ConsumerState { run: None, ..state };
         let not_set =
             |error| failed(format!("failed to set consumer {} state: {error}", quote(&name)));
@@ -326,13 +332,14 @@ impl StreamBuilder {
             return Err(ErrorKind::RequiredApiLevel.into());
         }
 
-        // A lowered `max_consumers` removes no consumer. The account's limit still applies.
+        // Lowering `max_consumers` does not remove existing consumers, so that limit is not checked
+        // here. The account's limit still applies.
         let max_consumers = if plan.config.max_consumers > 0 { i64::MAX } else { -1 };
         let stream = &StreamConfig { max_consumers, ..plan.config.clone() };
         let limits = &plan.consumer_limits;
 
-        // The stream may be restored with a different number of replicas. A consumer with 0
-        // inherits that number.
+        // The stream may be restored with a different number of replicas. A consumer with
+        // `num_replicas` set to 0 inherits the stream's number.
         let must_match = stream.retention != RetentionPolicy::Limits;
         if config.num_replicas > stream.num_replicas
             || (must_match && (1..stream.num_replicas).contains(&config.num_replicas))
@@ -357,7 +364,8 @@ impl StreamBuilder {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let BackupMessage { subject, timestamp, sequence, header, payload } = message;
-        // A stream also stores subjects with wildcards, but none that would break a protocol line.
+        // A stream can store subjects with wildcards, but never a subject that would break a
+        // protocol line.
         if subject.is_empty() || !has_no_separator(subject) {
             return Err(failed(format!("message sequence {sequence} has an invalid subject")));
         }
@@ -380,7 +388,7 @@ impl StreamBuilder {
             && !plan.config.sealed
             && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now)
         {
-            // Its sequence becomes part of the next gap.
+            // The expired message's sequence becomes part of the next gap.
             return Ok(());
         }
 
@@ -417,7 +425,7 @@ impl StreamBuilder {
         Ok(())
     }
 
-    /// Completes the stream, durably. `removals` are those of a tar.
+    /// Completes the stream and makes it durable. `removals` is given if the backup is a tar.
     pub(super) fn finish(
         mut self,
         plan: Plan,
@@ -518,8 +526,8 @@ impl StreamBuilder {
             store.compact(config.first_seq.into())?;
         }
 
-        // As when storing, a message that its subject's limit displaces does not count against the
-        // limits of the stream.
+        // Apply the per-subject limit first. As when messages are published, a message that this
+        // limit displaces must not count against the other limits of the stream.
         let max_msgs_per_subject = config.max_msgs_per_subject;
         let per_subject = StreamConfig { max_msgs_per_subject, ..store.config().clone() };
         for config in [per_subject, config.clone()] {
@@ -580,8 +588,9 @@ impl Files {
         remove_dir_if_exists(self.disk().as_ref(), place)?;
         let Some(streams) = place.parent() else { return Ok(()) };
         self.disk().create_dir_all(streams)?;
-        // The parent directories, the account's and those in it, may be new too. Sync the outermost
-        // first: it may still have to record the removal of a directory of the same name.
+        // The parent directories, up to the account's directory, may be new too. Sync the outermost
+        // directory first, because it may not yet have recorded the removal of a directory of the
+        // same name.
         let sync_above = |path: &Path| {
             let above: Vec<&Path> = path.ancestors().skip(1).take(3).collect();
             above.into_iter().rev().try_for_each(|above| self.disk().sync_dir(above))

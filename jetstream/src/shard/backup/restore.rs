@@ -1,8 +1,9 @@
 //! Restores: turning a client's archive into a stream.
 //!
 //! The stream is built as the archive arrives, in a directory beside the account's streams. Once
-//! complete, it is moved into place and added like a stream recovered at start-up; on any failure
-//! it is removed. The client gets the error after it has sent everything.
+//! complete, the stream is moved into place and added like a stream that is recovered at startup.
+//! After any failure, the stream is removed. The client gets the error after it has sent
+//! everything.
 //!
 //! Jobs do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a
 //! job's result, and starts the next.
@@ -42,11 +43,11 @@ use std::time::Duration;
 
 /// How long the client may take for a chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(5);
-/// The maximum number of concurrent restores of one account on a shard. On a single server, they
-/// count as streams only when they end.
+/// The maximum number of concurrent restores of one account on a shard. On a standalone server, a
+/// restore counts towards the account's streams only when it ends.
 const MAX_RESTORES: usize = 64;
-/// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or
-/// for a few together.
+/// The maximum total size of the chunks that wait to be unpacked. Clients wait for an
+/// acknowledgement after each chunk, or after every few chunks.
 const MAX_WAITING: usize = 32 << 20;
 /// The placeholder for a chunk that is discarded after a failure.
 const DISCARDED_CHUNK: &[u8] = b"-";
@@ -95,7 +96,8 @@ pub(crate) struct Restoring {
     account: String,
     /// The stream's configuration.
     config: StreamConfig,
-    /// In a cluster, the time of the stream's assignment. It overrides the archive's.
+    /// In a cluster, the time of the stream's assignment. This time overrides the creation time in
+    /// the archive.
     created: Option<DateTime>,
     /// Where the archive is unpacked.
     dir: PathBuf,
@@ -208,7 +210,8 @@ impl Restoring {
         });
     }
 
-    /// Handles the result of a job. Returns it if the next step needs the shard.
+    /// Handles the result of a job. Returns the result to the caller if the next step needs the
+    /// whole shard.
     fn end_job(
         &mut self,
         step: RestoreProgress,
@@ -411,8 +414,8 @@ impl Shard {
         Ok((id, RestoreStarted { deliver_subject }))
     }
 
-    /// Ready once a restore has ended. If it has succeeded, the caller gets the subject and payload
-    /// of the client's last reply, and must send it.
+    /// Returns `Ready` once a restore has ended. If the restore has succeeded, the caller gets the
+    /// subject and payload of the client's last reply, and must send it.
     pub fn poll_restore(&mut self, id: RestoreId) -> Poll<Option<LastReply>> {
         if self.restores.running.contains_key(&id) {
             return Poll::Pending;

@@ -1,12 +1,13 @@
 //! Sending snapshots to clients.
 //!
 //! A snapshot contains what the stream held when it was requested. Messages that are removed while
-//! it is sent are kept until it ends, up to their account's storage limit.
+//! the snapshot is being sent are kept until the snapshot ends, as long as their size stays within
+//! the account's storage limit.
 //!
-//! The archive is read while it is sent. Each chunk takes a slot, there are as many slots as chunks
-//! fit the window, and each acknowledgement frees a slot. Reading is slow, because whole blocks are
-//! read and compressed, so a [`Job`](crate::shard::Job) reads a bounded part at a time while the
-//! engine serves other clients.
+//! The archive is read while it is sent. The window has a fixed number of *slots*. Each chunk that
+//! is sent takes a slot, and each acknowledgement frees a slot. Reading is slow, because whole
+//! blocks are read and compressed, so a [`Job`](crate::shard::Job) reads a bounded part at a time
+//! while the engine serves other clients.
 
 use crate::backup::{BackupWriter, ConsumerBackup, History};
 use crate::shard::accounts::usage;
@@ -48,13 +49,14 @@ const MAX_CHUNK_BYTES: i64 = 1 << 20;
 const DEFAULT_WINDOW_BYTES: i64 = 8 << 20;
 const MAX_WINDOW_BYTES: i64 = 32 << 20;
 const MIN_BYTES: i64 = 1 << 10;
-/// The most concurrent snapshots of one account: each keeps a record of the messages it must read.
+/// The maximum number of concurrent snapshots per account. The number is limited because each
+/// snapshot keeps a record of the messages that it must read.
 const MAX_PER_ACCOUNT: usize = 16;
 /// How long the receiver may take to subscribe.
 const INTEREST_WAIT: Duration = Duration::from_secs(2);
-/// How long the receiver may leave all slots taken.
+/// How long a snapshot waits for an acknowledgement while all slots are taken.
 const ACK_WAIT: Duration = Duration::from_secs(5);
-/// Bytes read by one job, and sent after it.
+/// The number of bytes that one job reads. The bytes are sent when the job ends.
 const TURN_BYTES: usize = 1 << 20;
 
 /// A snapshot's share of its account's snapshot limits across all shards. Dropping it releases the
@@ -102,7 +104,7 @@ struct Taken {
 enum SnapshotPhase {
     /// The snapshot's first turn, in which it is announced.
     Start,
-    /// The receiver's subscription, or the end of the wait for it.
+    /// The snapshot waits until the receiver subscribes or the wait times out.
     Interest,
     /// A free slot for the next chunk.
     Sending,
@@ -213,8 +215,9 @@ impl Snapshot {
         let event = TransferEvent::SnapshotCreate(&state);
         cx.advise_transfer(&self.account, &self.name, event, &self.client);
         let to = Delivery { subject: &self.deliver_subject, queue: None };
-        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for
-        // all their replies add a literal one after the response to their request arrives.
+        // Wait for a subscription to exactly this subject. Clients that have a wildcard
+        // subscription for all their replies add a literal subscription only after the response to
+        // their request arrives.
         if cx.out.watch(&self.account, Some(to), Watcher::Snapshot(self.id)) {
             self.start_sending(cx);
         } else {
@@ -367,7 +370,7 @@ impl Snapshot {
     }
 }
 
-/// Bytes of a chunk, and how many chunks may be unacknowledged.
+/// Returns the chunk size in bytes, and the number of chunks that may be unacknowledged.
 fn sizes(request: &SnapshotRequest) -> (usize, usize) {
     let or_default =
         |requested: i64, default: i64| if requested == 0 { default } else { requested };
@@ -423,7 +426,8 @@ impl Captured {
     }
 }
 
-/// A consumer's entry in a tar backup, with a state that is not encoded yet: that can take long.
+/// A consumer's entry in a tar backup, with a state that is not encoded yet, because encoding can
+/// take a long time.
 struct TarEntry {
     name: String,
     meta: Vec<u8>,
@@ -484,9 +488,9 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Limits the removed messages that an account's snapshots keep to its storage limit, so that a
-    /// slow client cannot fill the disk. Above the limit, this ends the snapshot on this shard that
-    /// keeps the most bytes.
+    /// Ensures that the removed messages which an account's snapshots keep stay within the
+    /// account's storage limit, so that a slow client cannot fill the disk. If the limit is
+    /// exceeded, ends the snapshot that keeps the most bytes on this shard.
     pub(crate) fn bound_kept_messages(&mut self, entry: &StreamEntry) {
         let keeping = self
             .snapshots
@@ -517,9 +521,9 @@ impl ShardContext<'_> {
     }
 }
 
-/// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many
-/// consumers are copied in steps. The stream is suspended meanwhile, so that no acknowledgement
-/// changes them.
+/// Starts a snapshot: copies the states of the consumers, and then takes the archive. If there are
+/// many consumers, they are copied in several steps. The stream is suspended meanwhile, so that no
+/// acknowledgement changes their states.
 pub(crate) fn start(
     entry: &mut StreamEntry,
     request: &Request<'_>,
@@ -593,7 +597,7 @@ fn take_archive(
         Captured::Backup(backups) => {
             let archive =
                 backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
-                    // A store has no record of the first epoch of a single server.
+                    // On a standalone server, the store has no record of the stream's first epoch.
                     let stored = store.epochs();
                     let epochs = stored.as_ref().map_or(&stream_epochs, |record| &record.own);
                     let last = store.fast_state().last_seq.get();
@@ -601,7 +605,7 @@ fn take_archive(
                     let after = saved.as_ref().and_then(|saved| history.confirm(saved));
 
                     let frozen = store.freeze_after(&dir, after.unwrap_or(0))?;
-                    // Freezing may find damage, and then change the epochs or the end.
+                    // Freezing may find damage, which can change the epochs or the last sequence.
                     let is_same = frozen.epochs == stored && frozen.state.last_seq.get() == last;
                     let position = if saved.is_some() && is_same { history.end() } else { None };
                     let state =

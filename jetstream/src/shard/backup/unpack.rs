@@ -1,7 +1,8 @@
-//! Reads a client's upload, a backup in either format, and hands its items to a [`StreamBuilder`].
+//! Reads a backup in either format as a client uploads it, and passes the backup's items to a
+//! [`StreamBuilder`].
 //!
-//! Invariant: no file of an upload reaches the disk. The storage and memory that an upload has used
-//! are charged to its [`Budget`] before more of it is decompressed.
+//! Invariant: no file of an upload is copied to the disk. The storage and memory that an upload has
+//! used are charged to its [`Budget`] before more of it is decompressed.
 
 use super::builder::{Complete, Plan, StreamBuilder, failed};
 use crate::backup::{BackupError, BackupItem, EntryReader, MAGIC, TarItem, TarReader};
@@ -18,12 +19,14 @@ const BYTES_AT_A_TIME: usize = 1 << 20;
 const CONSUMER_COST: usize = BYTES_AT_A_TIME / 16;
 /// The cost of any other item within a step, in addition to a message's own bytes.
 const ITEM_COST: usize = 64;
-/// Memory that is not charged, so that a stream that fills its account can be restored. Only one
-/// restore of an account on a shard gets this amount.
+/// The amount of memory that a restore may use without being charged, so that even a stream that
+/// uses its account's whole limit can be restored. On each shard, only one restore per account gets
+/// this amount.
 pub(super) const FREE_MEMORY: u64 = 8 << 20;
-/// Memory that is not charged to each of the account's other restores.
+/// The amount of memory that each of the account's other restores may use without being charged.
 pub(super) const FREE_MEMORY_OF_OTHERS: u64 = 256 << 10;
-/// The memory that a restore may hold beyond the size of its messages, whatever room it has.
+/// The memory that a restore may hold beyond the size of its messages, regardless of the storage
+/// that is available.
 const MAX_MEMORY: u64 = 256 << 20;
 
 /// The resource limits of a restore. Its messages and its memory both count as the stream's
@@ -59,7 +62,7 @@ pub(super) struct Unpacker {
     /// The largest decompressed chunk so far. The reader's buffer has grown to that size.
     largest_chunk: usize,
     reader: Reader,
-    /// The stream, from the archive's first item on.
+    /// The builder of the stream; `None` until the archive's first item has been read.
     builder: Option<StreamBuilder>,
 }
 
@@ -90,7 +93,8 @@ impl Reader {
         if !start.starts_with(MAGIC) {
             return Reader::Tar(Box::default());
         }
-        // Not `max_msg_size`: a stream keeps the larger messages that it had before an update.
+        // The limit is not `max_msg_size`, because a stream keeps its larger messages when an
+        // update lowers `max_msg_size`.
         Reader::Entries(EntryReader::new(plan.max_message_bytes()))
     }
 
@@ -125,7 +129,8 @@ impl Unpacker {
         }
     }
 
-    /// Unpacks a part of what has arrived; false when there is nothing more to unpack.
+    /// Unpacks a part of the input that has arrived. Returns `false` when there is nothing more to
+    /// unpack.
     pub(super) fn unpack(&mut self, now: Timestamp) -> Result<bool, ApiError> {
         let (mut work, mut rounds) = (0, 0);
         while work < BYTES_AT_A_TIME {

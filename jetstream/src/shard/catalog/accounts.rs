@@ -1,7 +1,8 @@
 //! The accounts of a server, and the storage that the server has promised them through their
 //! limits.
 //!
-//! Invariant: an account's promise lasts as long as any shard serves it.
+//! Invariant: the storage that is promised to an account stays promised as long as any shard serves
+//! the account.
 
 use super::Catalog;
 use crate::shard::ShardId;
@@ -16,14 +17,14 @@ use std::sync::Arc;
 /// An account that at least one shard serves.
 #[derive(Default)]
 pub(super) struct KnownAccount {
-    /// Empty if it may not use JetStream.
+    /// The account's limits; empty if the account may not use JetStream.
     limits: Arc<Tiers>,
     shards: BTreeSet<usize>,
 }
 
 impl Catalog {
-    /// Checks that the server can cover the limits of all accounts if those of `account` become
-    /// `limits`.
+    /// Checks that the server can cover the limits of all accounts if the limits of `account` are
+    /// changed to `limits`.
     pub(crate) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
         let accounts = self.accounts.lock();
         for storage in [StorageType::Memory, StorageType::File] {

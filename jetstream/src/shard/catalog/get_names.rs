@@ -1,10 +1,12 @@
 //! Which streams answer direct gets under which name.
 //!
 //! A mirror with `mirror_direct` answers under its origin's name, but in the mirror's own account
-//! and domain. There, the name of an external origin can also belong to an unrelated stream.
+//! and domain. In that account and domain, the name of an external origin can also belong to an
+//! unrelated stream.
 //!
 //! Invariant: all streams that answer under one name hold the messages of the same origin. A name
-//! with several origins is *ambiguous*, and no external mirror of another name answers under it.
+//! with several origins is *ambiguous*, and a mirror of an external origin does not answer under an
+//! ambiguous name unless it is the mirror's own name.
 //!
 //! In a cluster the table has all assigned streams, whichever servers host them.
 
@@ -23,7 +25,7 @@ pub(crate) struct GetNames {
 
 #[derive(Default)]
 struct Table {
-    /// The streams whose names stand for their own messages.
+    /// The streams that answer under their own name with their own messages.
     local: BTreeSet<StreamKey>,
     /// The mirrors that answer under a name, by the external API prefix of their origins.
     mirrors: BTreeMap<StreamKey, BTreeMap<Option<String>, BTreeSet<String>>>,
@@ -95,7 +97,8 @@ impl Table {
     }
 
     fn insert(&mut self, stream: &StreamKey, origin: Option<Origin>) {
-        // A mirror with its origin's name stands for the origin.
+        // A mirror that has the same name as its origin counts as that origin, not as a local
+        // stream.
         if origin.as_ref().is_none_or(|origin| origin.name != *stream) {
             self.local.insert(stream.clone());
         }

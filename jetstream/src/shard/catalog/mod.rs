@@ -2,8 +2,8 @@
 //!
 //! The catalog has the accounts and their limits (`accounts`), and the configuration of every
 //! stream ([`Assignments`]). Its `planner` checks a request to create, update or restore a stream
-//! against all of these, and records the assignment before it releases the lock. Of two conflicting
-//! requests, exactly one therefore succeeds.
+//! against all of these, and records the assignment before it releases the lock. If two requests
+//! conflict, exactly one of them therefore succeeds.
 //!
 //! The catalog has no thread of its own. It runs on the thread of the stream's shard, which then
 //! applies the assignment immediately.
@@ -13,7 +13,7 @@
 //!
 //! Invariants: a stream is assigned from before its files are created until its subscriptions have
 //! ended. A thread that holds the lock of the assignments never waits for the disk, and takes no
-//! other lock than that of the accounts.
+//! other lock except the lock of the accounts.
 
 mod accounts;
 mod get_names;
@@ -38,7 +38,7 @@ use std::sync::{Arc, Weak};
 use sublist::gsl::GenericSublist;
 
 /// The maximum number of subjects of other streams that an overlap check visits one by one before
-/// it compares all at once.
+/// the check switches to comparing the complete lists of subjects.
 const MAX_EXAMINED: usize = 200_000;
 
 /// The state that all shards of a server share.
@@ -91,7 +91,8 @@ pub(crate) struct Assignments {
 struct AccountStreams {
     by_name: BTreeMap<String, Assignment>,
     /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and
-    /// remove them a bounded part at a time, so a stream that is gone may still have some here.
+    /// remove the subjects in bounded batches, so the index may still contain subjects of a deleted
+    /// stream.
     subjects: GenericSublist<GlobalStreamId>,
     /// The keys of the streams that run.
     running: BTreeSet<GlobalStreamId>,
@@ -164,8 +165,8 @@ impl Catalog {
     /// Runs `remove`, which removes the directories of an account, unless the account has a stream
     /// in files.
     ///
-    /// A stream that is assigned meanwhile creates its files afterwards
-    /// ([`Catalog::await_directory_removal`]).
+    /// A stream that is assigned during the removal waits for the removal to end before it creates
+    /// its files ([`Catalog::await_directory_removal`]).
     pub(crate) fn remove_unused_directories<T>(
         &self,
         account: &str,
@@ -211,7 +212,7 @@ impl Catalog {
 }
 
 impl AccountCounters {
-    /// The bytes that `shards` shards hold in a tier.
+    /// Returns the byte counter of a tier, for a server with `shards` shards.
     pub(crate) fn tier(&self, name: &str, shards: usize) -> Arc<Bytes> {
         shared(&self.tiers, name, || Bytes::for_shards(shards))
     }
@@ -339,7 +340,7 @@ impl Assignments {
 
         match found {
             Some(Some(_)) => Err(ErrorKind::StreamSubjectOverlap.into()),
-            // Too many to visit one by one: compare all at once.
+            // There are too many subjects to visit one by one, so compare the complete lists.
             Some(None) => check_overlap_with(config, self.configs(account)),
             None => {
                 let unindexed = streams.unindexed.iter();
@@ -382,8 +383,8 @@ mod tests {
         assert_eq!(server.publish("x.y", "")["stream"], c);
     }
 
-    /// A stream subscribes to a hundred subjects in each turn. Another stream used to be able to
-    /// take the remaining subjects in the meantime.
+    /// A stream subscribes to a hundred subjects in each turn. Regression test: another stream
+    /// could take the remaining subjects in the meantime.
     #[test]
     fn subjects_are_taken_before_their_stream_has_subscribed_to_them() {
         let (mut server, [a, b, _]) = (Server::new(), names());

@@ -1,7 +1,8 @@
 //! Turning requests to create, update or restore a stream into assignments.
 //!
-//! The rules are the same on a single server and in a cluster. A single server records the
-//! assignment before it unlocks; a cluster proposes it to the meta group.
+//! The rules are the same on a standalone server and in a cluster. A standalone server records the
+//! assignment before it releases the catalog's lock. A cluster proposes the assignment to the meta
+//! group.
 //!
 //! Invariant: a request that is refused leaves the assignments and reservations as they were.
 
@@ -117,8 +118,8 @@ impl Planner<'_> {
         planned
     }
 
-    /// Plans a create request: returns the configuration of a new stream, or that of an identical
-    /// existing one. The checks come in the Go server's order.
+    /// Plans a create request: returns the configuration of a new stream, or the configuration of
+    /// an identical existing stream. The checks come in the Go server's order.
     pub(crate) fn create(
         &self,
         scope: Scope<'_>,
@@ -189,7 +190,7 @@ impl Planner<'_> {
             check_replicas(&config)?;
         }
 
-        // A request that is handled a second time has reserved its bytes the first time.
+        // If a request is handled a second time, its bytes were already reserved the first time.
         let streams = Visible { scope, account: self.account };
         let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
         let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
@@ -209,8 +210,8 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks an update of the stream `name` if that stream does not exist, or the configuration
-    /// has a different name. Errors in the configuration take precedence.
+    /// Checks an update of the stream `name` in the cases where that stream does not exist or the
+    /// configuration has a different name. Errors in the configuration take precedence.
     pub(crate) fn validate_update(
         &self,
         scope: Scope<'_>,
@@ -222,8 +223,8 @@ impl Planner<'_> {
         if requested.name == name { Ok(()) } else { Err(ErrorKind::StreamMismatch.into()) }
     }
 
-    /// Checks the configuration of an archive against the rules and limits. Returns it with its
-    /// defaults.
+    /// Checks the configuration of an archive against the rules and limits. Returns the
+    /// configuration with defaults applied.
     pub(crate) fn restore(
         &self,
         assignments: &Assignments,
@@ -235,8 +236,8 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks a configuration by itself and against the streams that it names. Returns it with its
-    /// defaults.
+    /// Checks a configuration by itself and against the streams that it names. Returns the
+    /// configuration with defaults applied.
     pub(crate) fn validate(
         &self,
         scope: Scope<'_>,
@@ -372,7 +373,8 @@ impl Planner<'_> {
     }
 }
 
-/// A copy of a configuration that names the API level it needs.
+/// Returns a copy of a configuration whose metadata records the API level that the configuration
+/// requires.
 fn with_level(requested: &StreamConfig) -> StreamConfig {
     let mut config = requested.clone();
     level::set_required(&mut config.metadata, level::required_by_stream(requested));

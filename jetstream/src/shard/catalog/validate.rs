@@ -52,7 +52,7 @@ pub enum PlannedConsumer {
 /// [`request::prepare_sourcing`].
 ///
 /// # Errors
-/// The first rule that it breaks.
+/// Returns the first rule that the configuration breaks.
 pub(crate) fn complete_consumer(
     config: &mut ConsumerConfig,
     current: Option<&ConsumerConfig>,
@@ -108,7 +108,7 @@ impl ShardContext<'_> {
     /// Checks the configuration of a clustered stream, whether or not its name is free.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first rule that the configuration breaks.
     pub fn validate_stream(
         &self,
         view: &dyn CatalogView,

@@ -8,7 +8,8 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// How long files may rely on the journal. Each busy file costs one sync in this interval.
+/// How long a file's data may be durable only in the journal. Each busy file costs one sync in this
+/// interval.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Invariant: the timer runs only for the journal segment in which it was started.

@@ -1,14 +1,17 @@
-//! Writes of consumer states that wait for the next sync of their work queue, and share it.
+//! Writes of consumer states that are deferred until the next sync of their work queue, so that
+//! they can share that sync.
 //!
-//! Invariant: a write is deferred once, and its consumer's timer starts it if no sync comes.
+//! Invariant: a write is deferred only once. If no sync occurs in time, the consumer's timer starts
+//! the write.
 
 use crate::shard::ConsumerId;
 use jetstream_consumer::Consumer;
 use jetstream_util::time::Timestamp;
 
-/// The most writes that join one sync. A publisher waits for them.
+/// The maximum number of writes that share one sync. The number is limited because a publisher is
+/// waiting for that sync.
 const MAX_WRITES: usize = 4;
-/// The most entries in a state that joins a sync.
+/// The maximum number of entries in a consumer state whose write shares a sync.
 const MAX_ENTRIES: usize = 1_024;
 
 /// The consumers of one stream whose writes wait for its next sync.
@@ -35,7 +38,8 @@ impl DeferredWrites {
         }
     }
 
-    /// Takes the consumers, for a sync that starts. Some may have been written or deleted since.
+    /// Takes the waiting consumers when a sync starts. Some of the consumers may have been written
+    /// or deleted in the meantime.
     pub(super) fn take(&mut self) -> Vec<ConsumerId> {
         std::mem::take(&mut self.0)
     }

@@ -1,12 +1,14 @@
 //! Keeps the files of a replica's unreplicated consumers from getting ahead of the replica's own
 //! files.
 //!
-//! A replica delivers messages that are only in its log and its write buffer. After a kill, a Go
-//! server opens such a consumer before it replays the log, and rewinds the consumer to the end of
-//! the blocks. The replica therefore flushes its buffer first, which costs no sync. After a power
-//! loss, `--recover` lists the consumers that are ahead.
+//! A replica delivers messages that are only in its log and its write buffer. If a Go server starts
+//! on the directory after this process was killed, it opens an unreplicated consumer before it
+//! replays the log, and rewinds the consumer to the last message in the block files. The replica
+//! therefore flushes its buffer before a consumer's state is written, which costs no sync. After a
+//! power loss, `--recover` lists the consumers that are ahead.
 //!
-//! Invariant: unless the disk refuses it, the buffer is written before a consumer's state is.
+//! Invariant: the buffer is written before a consumer's state is written, unless the write of the
+//! buffer fails.
 
 use jetstream_stream::Stream;
 

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 /// When to retry a stream that cannot be synced now.
 const WAIT_FOR_STORE: Duration = Duration::from_millis(100);
-/// How long after its last sync an idle stream keeps its [`Reservation`].
+/// How long an idle stream keeps its [`Reservation`] after its last sync.
 const RESERVED_FOR: Duration = Duration::from_secs(60);
 
 /// The kind of a stream's current sync job. A stream has at most one.
@@ -73,7 +73,8 @@ impl SyncState {
     }
 }
 
-/// A directory from which entries were removed: its account, and the removal that replies wait for.
+/// A directory from which entries were removed. The fields are the directory's account, and the id
+/// of the removal that replies wait for.
 pub(crate) type Vacated = (String, RemovalId);
 
 /// What the next commit has to write.
@@ -83,7 +84,7 @@ pub(crate) type Vacated = (String, RemovalId);
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     dirty: Vec<StreamId>,
-    /// Consumers whose states are to be written at once, because replies wait for that.
+    /// Consumers whose states are to be written at once, because replies wait for these writes.
     hurried: Vec<ConsumerId>,
     /// Directories from which entries were removed.
     vacated: BTreeMap<PathBuf, Vacated>,
@@ -114,7 +115,7 @@ impl GroupCommit {
         }
     }
 
-    /// Adds a stream again that a commit has skipped because it was busy.
+    /// Lists a stream as dirty again after a commit has skipped the stream because it was busy.
     pub(crate) fn requeue(&mut self, id: StreamId, state: &SyncState) {
         if state.is_dirty && state.job != SyncJob::Awaited && !self.dirty.contains(&id) {
             self.dirty.push(id);
@@ -184,7 +185,7 @@ impl GroupCommit {
 }
 
 impl StreamEntry {
-    /// Starts the sync of a dirty stream, or sends its replies if they need none.
+    /// Starts the sync of a dirty stream, or sends its replies if they need no sync.
     pub(crate) fn start_commit(&mut self, cx: &mut ShardContext<'_>) {
         // A stream whose store is leased rejoins the list when the store returns.
         let StoreState::Free(_) = self.store_state() else { return };
@@ -204,7 +205,7 @@ impl StreamEntry {
         let syncs = in_files && (is_durable || is_purging || is_awaited);
 
         if syncs && self.sync.job != SyncJob::None {
-            // A periodic sync is under way. Its end starts another one if that is needed.
+            // A periodic sync is under way. When that sync ends, another sync is started if needed.
             self.sync.is_dirty = true;
             self.sync.job = SyncJob::Awaited;
             return;
@@ -271,7 +272,8 @@ impl StreamEntry {
         true
     }
 
-    /// Ends a work queue's flow, so that this turn syncs or proposes its deferred removals.
+    /// Stops treating a work queue as having a steady flow of messages, so that this turn syncs or
+    /// proposes its deferred removals.
     pub fn flush_deferred(&mut self, cx: &mut ShardContext<'_>) {
         let was_steady = self.stream.flow_deadline().is_some();
         self.stream.end_flow();
@@ -288,7 +290,8 @@ impl StreamEntry {
     fn needs_reservation(&self) -> bool {
         let stream = &self.stream;
         let last = self.stream.last_sequence();
-        // A mirror gets the same messages again, under the same sequences.
+        // A mirror needs no reservation, because after a loss it gets the same messages again under
+        // the same sequences.
         !self.sync.reservation.covers(last)
             && last > stream.committed_sequence()
             && stream.config().mirror.is_none()
@@ -330,8 +333,9 @@ impl StreamEntry {
     }
 
     /// Completes an interrupted batch, then skips the sequences whose messages may have been lost
-    /// to a power failure or corruption. Call this once a stored, unreplicated stream has begun.
-    /// Before its consumers are open, an interest stream would drop the rest of the batch.
+    /// to a power failure or corruption. Call this once a stored, unreplicated stream has started.
+    /// If it were called before the consumers are open, an interest stream would drop the rest of
+    /// the batch.
     pub fn recover_last_writes(&mut self, cx: &mut ShardContext<'_>) {
         self.change_stream(cx, |entry, cx| {
             let dir = cx.files.stream_dir(&entry.account, &entry.name);
@@ -389,8 +393,8 @@ impl StreamEntry {
         } else if let Some(release) = self.release_reservation(None, cx)
             && let StoreState::Free(store) = self.store_state()
         {
-            // The lease orders the next reservation after this release. If the file remains, that
-            // only causes a gap in the sequences.
+            // Holding the store's lease ensures that the next reservation is written after this
+            // release. If the file remains, that only causes a gap in the sequences.
             store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
         kept::tick(self, cx);
@@ -462,7 +466,8 @@ impl StreamEntry {
         }
 
         if failed.is_none() && self.is_new {
-            // The new stream is not durable yet, and without it the consumer would be lost.
+            // The new stream is not durable yet, and the consumer would be lost if the stream were
+            // lost.
             for response in due {
                 self.hold(SyncTarget::Stream, response, cx);
             }
@@ -492,7 +497,7 @@ impl StreamEntry {
 }
 
 /// With a `sync_interval`, writes a consumer's changes and confirms its acknowledgements. Like the
-/// stream's own writes, that needs no job.
+/// stream's own writes, this write needs no job.
 pub(crate) fn confirm_without_sync(
     entry: &mut StreamEntry,
     id: ConsumerId,

@@ -1,7 +1,7 @@
 //! API replies that are held until the change they report survives a power loss.
 //!
-//! The engine does not wait for that: the change becomes durable with the next job of its stream or
-//! consumer, together with their other pending writes.
+//! The engine does not block until then. The change becomes durable with the next job of its stream
+//! or consumer, together with their other pending writes.
 
 use super::group_commit::Vacated;
 use crate::shard::api::request::ApiResponse;
@@ -50,11 +50,11 @@ pub(crate) enum SyncTarget {
     Removal(RemovalId),
 }
 
-/// The number of jobs after which a change is durable: the first may have started before the
-/// change.
+/// The number of jobs after which a change is durable. Two jobs are needed because the first job
+/// may have started before the change.
 const JOBS_OF_CHANGE: u8 = 2;
-/// The number of jobs after which a removal of messages is durable: files are unlinked between two
-/// syncs.
+/// The number of jobs after which a removal of messages is durable. An additional job is needed
+/// because files are unlinked between two syncs.
 const JOBS_OF_REMOVAL: u8 = 3;
 
 /// A held reply and its destination.
@@ -62,7 +62,7 @@ const JOBS_OF_REMOVAL: u8 = 3;
 pub(crate) struct PendingReply {
     account: String,
     reply: Bytes,
-    /// The header block, unless the disk fails.
+    /// The header block of the reply. The header is omitted if the disk fails.
     header: Vec<u8>,
     json: Vec<u8>,
     /// The reply's type, and the error to send if the disk fails.
@@ -132,7 +132,8 @@ impl PendingReply {
         PendingReply { header, ..self }
     }
 
-    /// Turns the reply into a mark, which is reached once removals are durable too.
+    /// Turns the reply into a mark for the cluster. The mark is reported once all earlier changes,
+    /// including removals, are durable.
     pub(crate) fn into_mark(self, mark: GroupId) -> PendingReply {
         PendingReply { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
@@ -180,13 +181,14 @@ pub(crate) fn take_due(
     };
     let due = responses.extract_if(.., is_due).collect();
     if responses.is_empty() {
-        // Free the buffer: consumers are many, and most hold a reply only once.
+        // Free the buffer: there may be many consumers, and most of them hold a reply only once.
         *responses = ThinVec::new();
     }
     due
 }
 
-/// Replies that may wait for the disk before the shard takes no more input: about 20 MiB.
+/// The number of replies that may wait for the disk before the shard stops accepting input. That
+/// many replies use about 20 MiB.
 const MAX_PENDING: usize = 1 << 16;
 /// How long a reply about an offline asset is delayed, because clients ask again at once.
 const DELAY: Duration = Duration::from_millis(500);
@@ -211,11 +213,11 @@ struct Delayed {
     json: Vec<u8>,
 }
 
-/// The replies of a shard that no stream or consumer holds, and the count of all that wait for the
-/// disk.
+/// The replies of a shard that no stream or consumer holds, and the count of all replies that wait
+/// for the disk.
 ///
-/// Invariant: an API reply counts from [`StreamEntry::hold`] until it is dropped, wherever it is
-/// kept.
+/// Invariant: an API reply is counted from the call to [`StreamEntry::hold`] until the reply is
+/// dropped, wherever the reply is kept.
 #[derive(Default)]
 pub(crate) struct PendingReplies {
     api_replies: Meter,
@@ -227,7 +229,7 @@ pub(crate) struct PendingReplies {
     /// The failed removals, in the order in which they are due. Each has a directory on disk, which
     /// bounds their number.
     failed_removals: VecDeque<FailedRemoval>,
-    /// In the order in which they are due.
+    /// The delayed replies, in the order in which they are due.
     delayed: VecDeque<Delayed>,
 }
 
@@ -241,7 +243,7 @@ impl PendingReplies {
         self.publish_acks
     }
 
-    /// Replaces one stream's share of the acknowledgements.
+    /// Replaces one stream's contribution to the count of acknowledgements that wait for a sync.
     pub(crate) fn set_publish_acks(&mut self, share: &mut usize, count: usize) {
         let before = std::mem::replace(share, count);
         self.publish_acks = (self.publish_acks + count).saturating_sub(before);
@@ -353,8 +355,8 @@ impl StreamEntry {
             }
             SyncTarget::Proposals(id) => {
                 if let Some(unsent) = self.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
-                    // Do not count this reply. A commit needs input, which the limit on held
-                    // replies would block.
+                    // Do not count this reply. A RAFT commit needs incoming messages, and the limit
+                    // on held replies would block those messages.
                     response._charge = None;
                     return unsent.reply_when_committed(response, cx.out);
                 }

@@ -1,10 +1,10 @@
 //! `reserved.db`: the sequences that an unreplicated stream may give out before it syncs them.
 //!
 //! With a `sync_interval`, a power loss can remove messages whose sequences clients, mirrors and
-//! sources have seen. The stream then continues after its reservation, so that no sequence is used
-//! for two messages. The [side file](SideFile) has two lines: the last reserved sequence, and the
-//! id of the [page cache](jetstream_disk::Disk::cache_id), which distinguishes a process kill from
-//! a power loss.
+//! sources have seen. After a power loss, the stream therefore continues after its last reserved
+//! sequence, so that no sequence is used for two messages. The [side file](SideFile) has two lines:
+//! the last reserved sequence, and the id of the [page cache](jetstream_disk::Disk::cache_id),
+//! which distinguishes a process kill from a power loss.
 //!
 //! Invariant: a sequence is acknowledged or delivered only when its message or its reservation is
 //! durable.
@@ -67,8 +67,8 @@ impl Reservation {
         Ok(stored.max(last.unwrap_or(largest).min(MAX_SEQUENCE).into()))
     }
 
-    /// Returns a function that reserves the sequences up to `needed` and more, and waits for the
-    /// disk. Its result goes to [`Reservation::extended`].
+    /// Returns a function that reserves the sequences up to `needed` plus a further range, and
+    /// blocks on the disk. Pass the function's result to [`Reservation::extended`].
     pub(super) fn extend(
         &mut self,
         disk: SharedDisk,
@@ -93,8 +93,8 @@ impl Reservation {
         self.last = last.unwrap_or(self.last);
     }
 
-    /// Gives up the reservation, with steps at the end of `job`. All messages must be durable by
-    /// then.
+    /// Gives up the reservation by appending the removal of its file to `job`. All messages must be
+    /// durable before that removal runs.
     pub(super) fn release(&mut self, disk: &SharedDisk, dir: PathBuf, job: &mut DiskJob) {
         *self = Reservation::default();
         job.remove_file(disk.clone(), SideFile::Reserved.path(&dir));

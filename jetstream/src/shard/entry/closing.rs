@@ -27,7 +27,8 @@ enum Stopped {
 }
 
 impl Closing {
-    /// Writes and closes everything, and returns warnings for the log. It waits for the disk.
+    /// Writes and closes everything, and returns warnings for the log. This function blocks on the
+    /// disk.
     pub fn run(self, parallel_for: &ParallelFor, now: Timestamp) -> Vec<String> {
         let stop = |asset: &Mutex<Stopped>| match &mut *asset.lock() {
             Stopped::Stream(stream) => {

@@ -1,7 +1,7 @@
 //! The calls by which a cluster drives the replicas of consumers on this server.
 //!
-//! A leader sends deliveries and confirmations once the RAFT group has committed the proposals
-//! before them.
+//! A leader sends deliveries and confirmations only after the RAFT group has committed the
+//! proposals that precede them.
 //!
 //! Invariant: an effect leaves [`Unsent`] in order, and not before the proposals ahead of it are
 //! committed.
@@ -34,8 +34,9 @@ use std::task::Poll;
 
 /// The number of uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
-/// The size of the uncommitted deliveries at which a consumer stops delivering. They are all sent
-/// together when they are committed, and no receiver can apply backpressure then.
+/// The size of the uncommitted deliveries at which a consumer stops delivering. The size is limited
+/// because these deliveries are all sent together when they are committed, and no receiver can
+/// apply backpressure at that point.
 const MAX_UNSENT_BYTES: u64 = 8 << 20;
 /// The number of acknowledgements that fill an append entry, so that waiting for more gains
 /// nothing.
@@ -138,8 +139,8 @@ impl ConsumerEntry {
         if self.consumer.must_resend(active)
             && let Some(unsent) = &mut self.unsent
         {
-            // Drop the held deliveries. They would overtake earlier messages, and are resent
-            // together with those.
+            // Drop the held deliveries. They would overtake the earlier messages that must be
+            // resent, so they are resent together with those messages.
             unsent.effects.retain(|(_, effect)| !matches!(effect, ConsumerEffect::Deliver(_)));
             unsent.set_bytes(unsent.effects.iter().map(|(_, effect)| effect.bytes()).sum());
         }
@@ -204,7 +205,8 @@ impl ConsumerEntry {
         self.consumer.has_waiting_requests()
     }
 
-    /// Returns the last delivery, if that is all that another server needs in order to continue.
+    /// Returns the last delivery, if another server needs no further state to continue the
+    /// consumer.
     pub fn position(&self) -> Option<SequencePair> {
         self.consumer.position()
     }
@@ -238,7 +240,8 @@ impl ConsumerEntry {
         OpenPull::merge(replies)
     }
 
-    /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
+    /// Takes the operations that a leader wants to propose. The cluster must either propose all of
+    /// them or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<ConsumerOp> {
         self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
     }
@@ -269,7 +272,7 @@ impl ConsumerEntry {
         }
     }
 
-    /// Whether the consumer's start has been committed.
+    /// Whether the consumer's start position has been committed.
     pub fn has_start(&self) -> bool {
         self.consumer.committed_state().is_some()
     }
@@ -293,11 +296,11 @@ impl ConsumerEntry {
 
 impl StreamEntry {
     /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests
-    /// that it holds. A new consumer that must search for its start stays asleep until a job has
-    /// done the search. An error of that job is reported with [`ShardEvent::NotLed`].
+    /// that it holds. A new consumer that must search for its start position stays asleep until a
+    /// job has done the search. An error of that job is reported with [`ShardEvent::NotLed`].
     ///
     /// # Errors
-    /// When reading messages to find the consumer's start fails.
+    /// Reading messages to find the consumer's start position has failed.
     pub fn lead_consumer(
         &mut self,
         id: ConsumerId,
@@ -324,8 +327,8 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Starts a job for the next elected consumer of a stream that must search for its start.
-    /// Returns whether it did.
+    /// Starts a job for the next elected consumer of a stream that must search for its start
+    /// position. Returns whether a job was started.
     pub(crate) fn spawn_start(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let Some(id) = self.consumers.pop_elected() else { return false };
         let start = self.successor_of(id, true, cx);
@@ -338,7 +341,7 @@ impl StreamEntry {
         store.spawn(Cost::Grows, search, cx, move |entry, made, cx| {
             let led = match made {
                 _ if !entry.consumers.is_elected(id) => Ok(()),
-                // Another leader has chosen the start meanwhile.
+                // Another leader has chosen the start position in the meantime.
                 _ if entry.consumers.get(id).is_some_and(ConsumerEntry::has_start) => {
                     entry.lead_consumer(id, true, cx)
                 }
@@ -360,7 +363,7 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(StoreRef<'_>) -> StoreResult<Consumer> + Send + use<>> {
         // Replicas in memory lose their state whenever all servers restart, and only an interest
-        // stream shows which messages they had acknowledged.
+        // stream shows which messages the consumer had already acknowledged.
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let recovers_backlog = leads
             && self.consumers.get(id).is_some_and(|entry| {
@@ -592,8 +595,8 @@ impl StreamEntry {
         })
     }
 
-    /// Whether a work queue may defer the removals that follow from a consumer's proposals. It may
-    /// not if a confirmation depends on a removal.
+    /// Whether a work queue may defer the removals that follow from a consumer's proposals.
+    /// Deferring is not allowed if a confirmation depends on a removal.
     pub fn removals_can_wait(&self, id: ConsumerId) -> bool {
         self.stream.config().retention == RetentionPolicy::WorkQueue
             && self.consumers.get(id).is_some_and(|entry| {
@@ -601,8 +604,9 @@ impl StreamEntry {
             })
     }
 
-    /// Whether the local replica of the stream has not reached messages whose subjects a consumer
-    /// must know: pending ones for order per key, or the initial ones of `last_per_subject`.
+    /// Returns whether the local stream replica has not yet received messages whose subjects a
+    /// consumer must know. These are the pending messages of a consumer that keeps order per key,
+    /// or the initial messages of `last_per_subject`.
     pub fn lacks_subjects(&self, id: ConsumerId) -> bool {
         let Some(entry) = self.consumers.get(id) else { return false };
         let Some(state) = entry.consumer.committed_state() else { return false };
@@ -672,7 +676,7 @@ impl StreamEntry {
     /// follows, and the assignment must be carried out again.
     ///
     /// # Errors
-    /// When its files cannot be read or written.
+    /// The consumer's files cannot be read or written.
     pub fn convert_consumer(
         &mut self,
         id: ConsumerId,
@@ -761,8 +765,8 @@ mod tests {
     use jetstream_consumer::store::codec;
     use jetstream_util::work_counter;
 
-    /// Returns a consumer with all messages pending that has just gained replicas and is their
-    /// leader.
+    /// Returns a consumer that has just gained replicas and leads them, and whose messages are all
+    /// pending.
     fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {
         let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
         assert_eq!(bench.pull_all().len(), MESSAGES);

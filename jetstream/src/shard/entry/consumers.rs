@@ -118,7 +118,7 @@ impl StreamEntry {
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
         kept::check(self, cx);
 
-        // Another consumer may take over the subjects that this one has given up.
+        // Another consumer may take over the subjects that this consumer has given up.
         self.flush_deferred(cx);
         self.consumers.reindex(id, &old);
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
@@ -127,7 +127,8 @@ impl StreamEntry {
         self.consumers.record_interest(config, &mut self.stream);
 
         if consumer.is_asleep() {
-            // A follower does not request this check itself, but this server may lead the stream.
+            // A follower of the consumer does not itself request a check for unneeded messages, but
+            // this server may lead the stream.
             if !old.filters().eq(config.filters()) {
                 self.release_from(StreamSequence::ZERO, cx);
             }
@@ -146,14 +147,14 @@ impl StreamEntry {
     /// [`StreamEntry::convert_consumer`] must be called afterwards unless the consumer stays in its
     /// group.
     ///
-    /// `seen` means that the consumer has run before, at most up to that message. If the consumer
-    /// has lost its state, it skips none of the later messages.
+    /// If `seen` is set, the consumer has run before and has delivered no message beyond that
+    /// sequence. If the consumer has lost its state, it skips none of the later messages.
     ///
     /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
     /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
     ///
     /// # Errors
-    /// When its files cannot be created or read, or the update is not allowed.
+    /// The consumer's files cannot be created or read, or the update is not allowed.
     pub fn host_consumer(
         &mut self,
         name: &str,
@@ -181,8 +182,8 @@ impl StreamEntry {
             StoreState::Free(mut store) => {
                 !is_replica && !Consumer::starts_quickly(&config, store.get())
             }
-            // A busy stream is starting, and its consumers will not be requested again, so no job
-            // may be used.
+            // If the stream is busy here, it is starting. Its consumers will not be requested
+            // again, so no job may be used.
             StoreState::Lagging(_) | StoreState::Leased => false,
         };
 
@@ -216,7 +217,7 @@ impl StreamEntry {
             Some(Err(error)) if error.is_io() => {
                 return Poll::Ready(Err(not_created(name, &error, cx.out)));
             }
-            // The leader's state replaces a damaged one.
+            // A corrupt state is ignored, because the leader's state replaces it.
             opened => opened.and_then(Result::ok),
         };
         let earlier = earlier.filter(ConsumerStore::has_state).and_then(|mut store| {
@@ -335,8 +336,9 @@ impl StreamEntry {
         restored.map_err(|error| Unusable::of_consumer(&name, &error))
     }
 
-    /// Records the reason why a consumer could not be opened, or with `None` that it is running or
-    /// deleted. An interest stream keeps every message while any of its consumers is offline.
+    /// Records the reason why a consumer could not be opened. `None` records that the consumer is
+    /// running or deleted. An interest stream keeps every message while any of its consumers is
+    /// offline.
     pub fn set_consumer_offline(
         &mut self,
         name: &str,
@@ -350,7 +352,7 @@ impl StreamEntry {
         }
     }
 
-    /// Registers a new or recovered consumer, and subscribes for it.
+    /// Registers a new or recovered consumer, and creates its subscriptions.
     pub(crate) fn add_consumer(
         &mut self,
         consumer: Consumer,
@@ -378,7 +380,7 @@ impl StreamEntry {
             self.pump_consumer(id, cx);
         }
         self.set_consumer_offline(&name, None, cx);
-        // A stream that is starting checks this when it begins.
+        // For a stream that is still starting, these checks run when the startup ends.
         if !self.is_starting() {
             kept::consumer_added(self, &name, cx);
             source_consumers::remove_replaced(self, id, cx);
@@ -386,7 +388,8 @@ impl StreamEntry {
         id
     }
 
-    /// Subscribes for a consumer that delivers, or ends the subscriptions of a follower.
+    /// Creates the subscriptions of a consumer that delivers, or ends the subscriptions of a
+    /// follower.
     pub(crate) fn connect_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return };
         if consumer.is_asleep() {
@@ -423,7 +426,8 @@ impl StreamEntry {
     /// Deletes a consumer whose stream still exists.
     ///
     /// # Errors
-    /// Its files could not be removed, which is logged. It has stopped regardless.
+    /// The consumer's files could not be removed. The error is logged, and the consumer has stopped
+    /// regardless.
     pub(crate) fn remove_consumer(
         &mut self,
         id: ConsumerId,
@@ -469,7 +473,7 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
         let Some(entry) = self.take_consumer(id, cx) else { return false };
         self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
-        // The next consumer must not get the messages that this one has acknowledged.
+        // The next consumer must not get the messages that this consumer has acknowledged.
         self.flush_deferred(cx);
         retry_failed(self, cx);
         self.release(entry.responses, None, cx);

@@ -27,7 +27,7 @@ use jetstream_util::work_counter;
 use smallvec::SmallVec;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per
-/// consumer with an ordinary filter, and a removed message several.
+/// consumer with an ordinary filter, and a removed message costs several units.
 const MAX_NOTIFIED_PER_TURN: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
 /// The maximum number of messages that a stream sends in one turn. One sync can release four times
@@ -58,7 +58,7 @@ impl ReplyInterest for Listeners<'_> {
     }
 }
 
-/// What a consumer of `stream` needs during one call.
+/// Builds the `Turn` that a consumer of `stream` needs for one call.
 fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Timestamp) -> Turn<'a> {
     let visible = stream.committed_sequence();
     Turn { store: stream.store(), interest, visible, now }
@@ -225,12 +225,12 @@ impl StreamEntry {
             self.mark_dirty(cx);
         }
 
-        // Mark the lag first. Otherwise a consumer's acknowledgements would re-enter this function
-        // and run the next part in the same turn.
+        // Mark the stream as lagging first. Otherwise a consumer's acknowledgements would re-enter
+        // this function and run the next part in the same turn.
         if lags {
             self.queue.lag(cx.backlog, cx.ready);
         }
-        // Pump each consumer once.
+        // Carry out the effects of each consumer only once.
         touched.sort_unstable();
         touched.dedup();
         for consumer in touched {
@@ -336,8 +336,8 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
-                // Skipping acknowledges nothing, so it may remove only what a new leader or a
-                // startup would remove.
+                // Skipping a message does not acknowledge it, so skipping may remove only the
+                // messages that a new leader or a startup would remove.
                 ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
                     self.stream.request_review(first, last);
                 }
@@ -385,7 +385,8 @@ impl StreamEntry {
             self.release_acked(first, last, cx);
         }
         for all in acked_in_bulk {
-            // Only the stream's leader proposes removals, but all replicas record finished jobs.
+            // Only the stream's leader proposes removals, but all replicas record which work-queue
+            // messages have been acknowledged.
             let is_queue = self.stream.config().retention == RetentionPolicy::WorkQueue;
             if is_queue || !self.stream.is_replicated() || self.stream.leads() {
                 self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);
@@ -400,7 +401,7 @@ impl StreamEntry {
         }
     }
 
-    /// Lets a consumer deliver within its budget, or parks it at its stream.
+    /// Lets a consumer deliver within its budget, or makes the consumer wait for its stream.
     pub(crate) fn run_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
         let changes_role = matches!(entry.handover, Handover::Created | Handover::Draining);
@@ -445,7 +446,8 @@ impl StreamEntry {
     }
 }
 
-/// Confirms a worker's acknowledgement now, or holds the confirmation until its job is removed.
+/// Confirms a worker's acknowledgement now, or holds the confirmation until the acknowledged
+/// message (the *job*) is removed from the work queue.
 fn confirm_job(
     entry: &mut StreamEntry,
     worker: ConsumerId,
@@ -453,7 +455,7 @@ fn confirm_job(
     reply: Bytes,
     cx: &mut ShardContext<'_>,
 ) {
-    // No removal follows the acknowledgement of a job that a reset has skipped meanwhile.
+    // If a reset has skipped the message in the meantime, its acknowledgement causes no removal.
     let is_skipped = entry.consumers.get(worker).is_some_and(|it| !it.consumer.has_in_run(job))
         && !entry.stream.is_finished(job);
     let due = if is_skipped || has_passed_on(entry, worker, job) {
@@ -468,7 +470,7 @@ fn confirm_job(
     }
 }
 
-/// Whether a change of filters is known to have passed a worker's job to another consumer. The
+/// Whether a change of filters is known to have passed a worker's message to another consumer. The
 /// worker must not wait for that consumer. This does not read the disk.
 fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequence) -> bool {
     if entry.consumers.len() < 2
@@ -477,7 +479,7 @@ fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequenc
     {
         return false;
     }
-    // The removal gets the same error, and reports it.
+    // The error can be ignored here, because the removal gets the same error and reports it.
     let Ok(Some(subject)) = entry.stream.store().with(|store| store.subject_for_sequence(job))
     else {
         return false;

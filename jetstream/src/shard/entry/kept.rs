@@ -1,11 +1,11 @@
 //! `kept.db`: which messages an unreplicated stream may remove at startup.
 //!
 //! At startup, a stream removes the messages that no consumer needs, to finish interrupted
-//! acknowledgements and deletions. This is correct only if the stream knows all its consumers, and
-//! it does not know consumers with `mem_storage` or consumers that a backup has left out. It
-//! therefore needs this file, or a cluster's assignments, to confirm that no consumer is missing. A
-//! Go server ignores the file. A work queue has the file only if a mirror or source shares the jobs
-//! of its workers.
+//! acknowledgements and deletions. This is correct only if the stream knows all its consumers.
+//! However, after a restart the stream does not know consumers with `mem_storage` or consumers that
+//! a backup has left out. The stream therefore needs this file, or a cluster's assignments, to
+//! confirm that no consumer is missing. A Go server ignores the file. A work queue has the file
+//! only if a mirror or source reads the same messages as the queue's workers.
 //!
 //! Invariant: if the file is missing, unreadable or outdated, the messages are kept. The stream
 //! takes no input until a change of the file is synced or has failed.
@@ -29,7 +29,8 @@ use std::time::Duration;
 
 /// How long after a failure the file is written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The maximum number of durables in the file. The whole file is rewritten for each new durable.
+/// The maximum number of durable consumers in the file. The whole file is rewritten for each new
+/// durable.
 const MAX_DURABLES: usize = 1_024;
 
 /// The content of `kept.db`.
@@ -37,15 +38,16 @@ const MAX_DURABLES: usize = 1_024;
 struct Record {
     /// Startup may remove only the messages after this sequence.
     through: StreamSequence,
-    /// A consumer in memory may need any message.
+    /// Whether the stream has a consumer in memory, which may need any message.
     has_volatile: bool,
     #[serde(default)]
     durables: Vec<Durable>,
-    /// The durables that mirrors and sources have yet to ask for, after a change to `interest`.
+    /// The durable consumers that mirrors and sources still have to request after the retention has
+    /// changed to `interest`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sources: Vec<String>,
     /// The last sequence at a clean stop. If the stream now ends at a different sequence, another
-    /// server has run it since.
+    /// server has run the stream since.
     stopped_at: Option<StreamSequence>,
 }
 
@@ -64,12 +66,12 @@ impl Record {
     }
 }
 
-/// A durable in memory, which its client may recreate after a restart. Its filters are omitted,
-/// because the file is not encrypted.
+/// A durable consumer in memory, which its client may recreate after a restart. Its filters are
+/// omitted, because the file is not encrypted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Durable {
     name: String,
-    /// The last message that it may need.
+    /// The last message that the consumer may need.
     through: StreamSequence,
     /// In nanoseconds, 0 for none.
     inactive_threshold: i64,
@@ -82,7 +84,7 @@ impl Durable {
     }
 }
 
-/// What a stream knows of its `kept.db`.
+/// A stream's in-memory view of its `kept.db`.
 #[derive(Default, Debug)]
 pub(crate) struct KeptMessages {
     /// Startup removes no message up to this sequence.
@@ -99,8 +101,8 @@ pub(crate) struct KeptMessages {
 }
 
 impl KeptMessages {
-    /// Returns the last message that an absent durable may need. No other consumer releases a
-    /// message up to this sequence.
+    /// Returns the last message that a durable consumer which was lost in a restart may need. The
+    /// acknowledgements of other consumers remove no message up to this sequence.
     pub(super) fn awaited_through(&self) -> StreamSequence {
         self.absent.last().map_or(StreamSequence::ZERO, |durable| durable.through)
     }
@@ -121,11 +123,11 @@ impl FileChange {
         FileChange { change: job_for(entry, record, cx), removal: job_for(entry, None, cx) }
     }
 
-    /// Changes the file. If that fails, removes the file, which needs no disk space. The inner
-    /// result is the result of the change.
+    /// Changes the file. If the change fails, removes the file instead, because a removal needs no
+    /// disk space. The inner result is the result of the change.
     ///
     /// # Errors
-    /// The former content may still be there.
+    /// The removal has failed too, so the file may still have its former content.
     pub(crate) fn run(self) -> io::Result<io::Result<()>> {
         let changed = self.change.run().map_err(|failure| failure.error());
         if changed.is_err() {
@@ -158,7 +160,8 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let is_shared = shares_messages(entry);
     let is_complete = stored.as_ref().map_or(!is_shared, |record| record.is_complete(last));
     let is_foreign = is_shared && entry.stream.store().with(|store| store.is_taken_over());
-    // A former replica has all its consumers, and a cluster creates them again.
+    // A former replica still has all its consumers, and a cluster recreates the consumers from
+    // their assignments.
     let knows_consumers = !entry.is_starting()
         || (!is_foreign && (is_complete || cx.files.has_confirmed_assignments()));
     let was_restored_elsewhere = through.is_zero() && entry.stream.keeps_restored();
@@ -207,7 +210,7 @@ fn await_durables(entry: &mut StreamEntry, durables: &[Durable], cx: &mut ShardC
 }
 
 /// Treats the absent durables whose `inactive_threshold` has passed as deleted, and sets the timer
-/// for the next.
+/// for the next expiry.
 fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let kept = &mut entry.sync.kept;
     let awaited = kept.awaited_through();
@@ -227,8 +230,8 @@ fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Makes the stream keep all messages until the absent sources have their durables, or for as long
-/// as their direct consumers would have waited.
+/// Makes the stream keep all messages until the absent mirrors and sources have created their
+/// durable consumers, but no longer than their direct consumers would have waited.
 fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let until = entry.sync.kept.started_at.saturating_add(OUTDATED_THRESHOLD);
     let consumers = &entry.consumers;
@@ -248,7 +251,7 @@ fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
 
 /// Returns the change that must succeed before a consumer is created, if a restart would otherwise
 /// remove the consumer's messages. An ephemeral consumer without acknowledgements needs no change,
-/// because it must also work on a read-only disk.
+/// because such a consumer must also work on a read-only disk.
 pub(crate) fn before_consumer(
     entry: &StreamEntry,
     config: &ConsumerConfig,
@@ -372,7 +375,7 @@ fn has_messages_through(entry: &StreamEntry, last: StreamSequence) -> bool {
 fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
     let StreamEntry { stream, consumers, sync, .. } = entry;
     if stream.is_replicated() {
-        // The file applies again after a scale-down.
+        // A replica keeps the file unchanged, because the file applies again after a scale-down.
         return sync.kept.stored.as_deref().cloned();
     }
     if stream.config().storage != StorageType::File || !stream.removes_acknowledged() {
@@ -389,7 +392,7 @@ fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
         through: StreamSequence::MAX,
         inactive_threshold: consumer.config().inactive_threshold,
     });
-    // A cluster creates its consumers again.
+    // A cluster recreates its consumers from their assignments, so the file need not list them.
     let max_durables = if cx.settings.clustered.is_none() { MAX_DURABLES } else { 0 };
     let awaited = consumers.awaited_durables().map(str::to_owned);
     let sources = sync.kept.absent_sources.iter().cloned().chain(awaited);
@@ -569,7 +572,7 @@ mod tests {
         assert_eq!(server.messages("S"), 2);
     }
 
-    /// Such a server leaves no `kept.db`, or the file from our last stop.
+    /// A server that does not write `kept.db` leaves no `kept.db`, or the file from our last stop.
     #[test]
     fn restarts_remove_nothing_after_the_crash_of_a_server_that_writes_no_kept_db() {
         for was_ours in [false, true] {
@@ -625,7 +628,7 @@ mod tests {
         server.publish_many("S", 3);
         server.down_while(|disk| {
             let dir = Path::new("/js/$G/streams/S");
-            // The file as a kill of this server has left it, before the other server ran.
+            // Restore the file as it was after this server was killed, before the other server ran.
             let former = super::Record::default().encode();
             disk.write_atomic(FILE.as_ref(), &former, Durability::Synced).expect("the disk works");
             let (path, hash) = (dir.join("msgs/index.db"), NamedHash::new("S"));

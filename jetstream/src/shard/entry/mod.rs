@@ -1,7 +1,8 @@
 //! The entries of a shard: each stream with its store and its consumers. No entry accesses another
 //! entry.
 //!
-//! Only this folder can see an entry's private parts, and it makes the calls between those parts.
+//! The private parts of an entry are visible only within this module, which makes all calls between
+//! those parts.
 
 pub(crate) mod closing;
 pub(crate) mod consumer_replica;
@@ -52,11 +53,12 @@ use std::sync::Arc;
 use store_jobs::Maintenance;
 use thin_vec::ThinVec;
 
-/// The size in bytes from which a stream counts as large, however few messages it has.
+/// The size in bytes at which a stream counts as large, even if it has few messages.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// A stream with its store and its consumers. It passes input and effects between the stream's
-/// engine, the consumers' engines and its other parts, each of which keeps its own state.
+/// A stream with its store and its consumers. The entry passes input and effects between the
+/// stream's engine, the consumers' engines and the entry's other parts, each of which keeps its own
+/// state.
 ///
 /// Invariant: the stream's next effect is taken only when all consumers have handled the previous
 /// effect.
@@ -76,7 +78,7 @@ pub struct StreamEntry {
     burst: Burst,
     /// See [`StreamEntry::last_at_open`].
     last_at_open: StreamSequence,
-    /// The last turn has left notifications or effects.
+    /// Whether the last turn ended before all notifications and effects were handled.
     is_cut_short: bool,
     /// The number of replies to direct gets that wait for a turn.
     unfinished_gets: usize,
@@ -190,7 +192,8 @@ impl StreamEntry {
         Some(info)
     }
 
-    /// Handles a message for the stream or one of its consumers, whose turn it is.
+    /// Handles a message for the stream or one of its consumers, after all earlier input has been
+    /// handled.
     pub(crate) fn receive(&mut self, target: Target, message: Incoming, cx: &mut ShardContext<'_>) {
         let Incoming { subject, reply, header, payload } = &message;
         match target {
@@ -310,7 +313,7 @@ impl StreamEntry {
         is_done
     }
 
-    /// Whether work on its store may take long.
+    /// Whether work on the stream's store may take long.
     pub(crate) fn is_large(&self) -> bool {
         let state = self.stream.state();
         state.messages >= LARGE || state.bytes >= LARGE_BYTES
@@ -338,7 +341,7 @@ impl StreamEntry {
         cx.accounts.add_usage(&self.account, self.stream.config(), delta);
     }
 
-    /// Handles a message on one of a stream's subjects, whose turn it is.
+    /// Handles a message on one of a stream's subjects, after all earlier input has been handled.
     pub(super) fn publish(
         &mut self,
         message: Incoming,
@@ -387,8 +390,8 @@ impl StreamEntry {
         });
     }
 
-    /// Applies a configuration that was given to the stream's store. It is too late to refuse it,
-    /// even after an error.
+    /// Applies a configuration that was given to the stream's store. It is too late to refuse the
+    /// configuration, even after an error.
     pub(crate) fn adopt_config(
         &mut self,
         (config, stored): Updated,
@@ -489,7 +492,7 @@ impl StreamEntries {
         self.entries.values().map(Box::as_ref)
     }
 
-    /// The entries in no order, which must not affect any output.
+    /// Returns the entries in arbitrary order. The order must not affect any output.
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut StreamEntry> {
         self.entries.values_mut().map(Box::as_mut)
     }
@@ -520,7 +523,8 @@ impl StreamEntries {
             }
             assert_eq!(consumers.len(), names.len(), "names of consumers");
             consumers.values().for_each(|found| found.consumer.check_invariants());
-            // A stream in the middle of long work checks itself when that has ended.
+            // A stream that is in the middle of long-running work is checked after that work has
+            // ended.
             if !entry.queue.is_open() {
                 entry.stream.check_invariants();
             }

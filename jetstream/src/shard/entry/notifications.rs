@@ -1,4 +1,5 @@
-//! Notifications for all consumers of a stream. With many consumers, they take several turns.
+//! Notifications for all consumers of a stream. With many consumers, the notifications take several
+//! turns.
 
 use crate::shard::{ConsumerId, ConsumerSet};
 use jetstream_api::config::RetentionPolicy;
@@ -20,7 +21,7 @@ pub(super) enum Removal {
 
 /// The pending notifications for a stream's consumers.
 ///
-/// Invariant: every consumer learns of a removal before the next one begins.
+/// Invariant: every consumer learns of a removal before the next removal begins.
 #[derive(Default)]
 pub(super) struct Notifications {
     /// The current removal, with the consumers that have not checked all their messages against it.
@@ -81,8 +82,9 @@ impl Notifications {
         stream.restart_interest(consumers.is_empty());
     }
 
-    /// Notifies the next consumer of a new retention policy, and the stream of that consumer's
-    /// filters. Returns the number of notifications; `None` if all consumers know.
+    /// Notifies the next consumer of a new retention policy, and gives that consumer's filters to
+    /// the stream. Returns the number of notifications, or `None` if all consumers have been
+    /// notified.
     pub(super) fn notify_retention(
         &mut self,
         stream: &mut Stream,

@@ -5,14 +5,14 @@ use crate::shard::scheduler::store_queue::StoreQueue;
 use jetstream_store::Access;
 use jetstream_store::lease::StoreRef;
 
-/// How many accesses are remembered as prefetched: more than can wait for one stream at the same
-/// time.
+/// How many accesses are remembered as prefetched. The value is more than the number of accesses
+/// that can wait for one stream at the same time.
 const MAX_PREFETCHED: usize = 16;
 
 /// The kind of reader that needs a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
-    /// The message whose turn it is.
+    /// The incoming message that the stream is currently handling.
     Message,
     /// A consumer, or the rest of a direct get. It waits in the [`RunQueue`].
     Queued,
@@ -22,7 +22,8 @@ pub(crate) enum Reader {
 
 /// The order in which readers may lease a stream's store.
 ///
-/// Invariant: a refused reader gets its turn before the replica's next turn, and vice versa.
+/// Invariant: a reader that was refused the store gets its turn before the replica's next turn, and
+/// a refused replica gets its turn before the next reader.
 #[derive(Default)]
 pub(crate) struct Readers {
     /// Accesses whose blocks a job has loaded, and that were not repeated yet.

@@ -2,8 +2,8 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 //!
-//! Invariant: a message is removed only while no consumer needs it, and a job only if a consumer
-//! has acknowledged it.
+//! Invariant: a message is removed only while no consumer needs it, and a message of a work queue
+//! is removed only if a consumer has acknowledged it.
 
 use super::kept;
 use super::store_jobs::Cost;
@@ -24,7 +24,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use sublist::gsl::SimpleSublist;
 
-/// The maximum number of messages that one turn checks for whether a consumer still needs them.
+/// The maximum number of messages per turn that are checked to see whether a consumer still needs
+/// them.
 const MAX_RELEASED_PER_TURN: usize = 250;
 /// The maximum number of [`FailedReleases`] of a stream. Further failures are handled at the next
 /// startup.
@@ -33,19 +34,19 @@ const MAX_FAILED: usize = 65_536;
 /// to fail.
 const MAX_RETRY_SECONDS: u64 = 20;
 
-/// Messages that are still to be checked.
+/// Pending work to check messages, and to remove those that no consumer needs any more.
 pub(crate) enum Release {
     /// A range of sequences.
     Range(Range),
     /// The remainder of an acknowledgement of many messages.
     Acknowledged(Box<Acknowledged>),
-    /// The messages whose subjects no consumer takes. A job finds them.
+    /// The messages whose subjects match no consumer's filter. A job finds them.
     Unwanted,
-    /// Not messages to check, but a job that prepares the next removal.
+    /// A job that prepares the next removal. This variant checks no messages.
     Preparation(Preparation),
-    /// Not messages to check, but the job of [`kept::update`].
+    /// The job of [`kept::update`]. This variant checks no messages.
     KeptMessages,
-    /// The [`FailedReleases`], one after the other, until one fails again.
+    /// Retries the [`FailedReleases`] one after the other, until a release fails again.
     Retry,
 }
 
@@ -55,14 +56,15 @@ impl Release {
         Release::Range(Range { first, last, only_consumed: false, prepared: None })
     }
 
-    /// Checks for messages that were acknowledged at some time, and not removed then.
+    /// Returns a release that checks for messages that were acknowledged earlier but were not
+    /// removed at the time.
     pub(super) fn consumed(first: StreamSequence, last: StreamSequence) -> Release {
         Release::Range(Range { first, last, only_consumed: true, prepared: None })
     }
 }
 
-/// The releases of an unreplicated stream that a transient error has stopped. A replica has its
-/// reviews instead.
+/// The releases of an unreplicated stream that a transient error has stopped. A replica does not
+/// need this list, because its reviews find such messages.
 #[derive(Default)]
 pub(crate) struct FailedReleases {
     waiting: VecDeque<Release>,
@@ -119,8 +121,8 @@ pub(crate) enum Preparation {
 pub(crate) struct Range {
     first: StreamSequence,
     last: StreamSequence,
-    /// If set, a message is removed only if it matches a consumer, and a job only if that
-    /// consumer's state proves that it has acknowledged the job.
+    /// If set, a message is removed only if it matches a consumer, and a message of a work queue is
+    /// removed only if that consumer's state proves that the consumer has acknowledged the message.
     only_consumed: bool,
     /// The job that has prepared the first message. If that job has failed, a second job would fail
     /// too.
@@ -129,8 +131,8 @@ pub(crate) struct Range {
 
 impl Range {
     /// Removes a bounded number of messages. Returns the rest of the range, if any is left, or the
-    /// sequence that could not be removed. The caller must prepare a rest that is marked as
-    /// prepared.
+    /// sequence that could not be removed. If the returned range has `prepared` set, the caller
+    /// must run that preparation before it continues.
     fn step(
         self,
         stream: &mut Stream,
@@ -182,7 +184,7 @@ impl Range {
             sequence = sequence.next();
         }
 
-        // There may be a wide gap.
+        // Skip to the next stored message, because there may be a wide gap.
         let first = stream
             .store()
             .with(|store| store.next_sequence_from(sequence))
@@ -297,7 +299,8 @@ impl StreamEntry {
                 }
             }
             Release::Preparation(Preparation::Sync) => {
-                // The removal gets the same error again, and reports it.
+                // The error can be ignored here, because the removal gets the same error and
+                // reports it.
                 store.spawn(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
             }
             Release::Preparation(Preparation::Load(sequence)) => {

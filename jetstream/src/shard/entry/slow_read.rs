@@ -5,9 +5,9 @@
 //! Meanwhile the stream's other messages wait, as for any job.
 //!
 //! A reader that needs many consecutive jobs must not monopolize the store. The messages and
-//! consumers that have waited for one of its jobs therefore go before its next job
-//! ([`super::readers`]). Only a get for the last messages of several subjects keeps the store, for
-//! at most 1,024 messages, because its reply must show a single point in time.
+//! consumers that have waited for one of the reader's jobs are therefore served before the reader's
+//! next job ([`super::readers`]). Only a get for the last messages of several subjects keeps the
+//! store, for at most 1,024 messages, because its reply must show a single point in time.
 //!
 //! Invariant: a message whose block a job has loaded is handled before any later message for its
 //! stream.
@@ -29,18 +29,18 @@ use std::time::Duration;
 const MAX_SENT_PER_TURN: usize = 256 << 10;
 /// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
-/// The most unfinished answers to direct gets of one stream. Further requests for several messages
-/// are refused.
+/// The maximum number of unfinished replies to direct gets for one stream. Further requests for
+/// multiple messages are refused.
 pub(crate) const MAX_UNFINISHED: usize = 4_096;
-/// A larger request is refused if it would have to wait for its receiver.
+/// A request larger than this is refused if it would have to wait for its receiver.
 const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
 /// How often the gets that wait for their receivers are retried, and how many are retried at once.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_RETRIED: usize = 256;
 
-/// Arms the timer that frees the data that quick reads have cached. If a stream is only read, no
-/// write or job arms that timer. Reads do not pass the time to the store, so the store's own
-/// deadline may be long past.
+/// Arms the timer that frees the data that quick reads have cached. This is needed because no write
+/// or job arms that timer in a stream that is only read. Reads do not pass the current time to the
+/// store, so the store's own deadline may be long past.
 pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
     let idle_at = cx.now.saturating_add(DEFAULT_CACHE_EXPIRE);
     let deadline = entry.stream.next_deadline().map(|deadline| deadline.max(idle_at));
@@ -95,8 +95,8 @@ impl StreamEntry {
         true
     }
 
-    /// Starts a job if a message for the stream needs blocks that are not loaded. Returns whether
-    /// it did.
+    /// Starts a job if a message for the stream needs blocks that are not loaded. Returns whether a
+    /// job was started.
     pub(crate) fn start_prefetch_for(
         &mut self,
         message: &Incoming,
@@ -113,8 +113,9 @@ impl StreamEntry {
         access.is_some_and(|access| self.prefetch(access, Reader::Message, cx))
     }
 
-    /// Whether `access` to a replica must wait for a job that loads blocks. It must then be
-    /// repeated once the stream [`can_apply`](crate::shard::Shard::can_apply).
+    /// Whether `access` to a replica must wait for a job that loads blocks. If so, the caller must
+    /// repeat the access once [`can_apply`](crate::shard::Shard::can_apply) returns `true` for the
+    /// stream.
     pub fn awaits_prefetch(&mut self, access: Access<'_>, cx: &mut ShardContext<'_>) -> bool {
         if !self.readers.needs_prefetch(&access, self.stream.store()) {
             return false;
@@ -126,8 +127,8 @@ impl StreamEntry {
             || self.prefetch(access, Reader::Replica, cx)
     }
 
-    /// Starts a job for the lookup that a consumer has given up, or queues the consumer to try
-    /// again later.
+    /// Starts a job for the lookup that a consumer has abandoned as too slow, or queues the
+    /// consumer to try again later.
     pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId, cx: &mut ShardContext<'_>) {
         let can_lend = self.queue.can_lend_to_reader();
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
@@ -215,8 +216,8 @@ impl StreamEntry {
                 return self.hold_get(get, cx);
             }
 
-            // If the read gives up with a full allowance, it would also give up in the next turn,
-            // so it needs a job.
+            // If the read exceeds even a full allowance, it would exceed the allowance in the next
+            // turn too, so the read needs a job.
             let is_deferred = allowance == ALLOWANCE
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
             let StoreState::Free(mut store) = self.store_state() else { break };

@@ -1,4 +1,4 @@
-//! The origin's side of replacing the consumer of a mirror or source.
+//! Replaces the consumer of a mirror or source. This code runs on the origin stream.
 //!
 //! Invariant: a consumer is replaced only by a consumer that holds the same backlog.
 
@@ -7,7 +7,7 @@ use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{ConsumerId, ShardContext, StreamEntry};
 use jetstream_api::types::StreamSequence;
 
-/// Tells the consumers of mirrors and sources of their stream's new retention policy.
+/// Notifies the consumers of mirrors and sources that their stream has a new retention policy.
 pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let retention = entry.stream.config().retention;
     for id in entry.consumers.sourcing().clone() {
@@ -15,21 +15,24 @@ pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_
     }
 }
 
-/// Returns the header with the stream's history, for the reply to the reader of the consumer `id`.
+/// Returns the header with the stream's history, for the reply to the mirror or source that reads
+/// the consumer `id`.
 pub(crate) fn tell_history(entry: &mut StreamEntry, id: ConsumerId) -> Vec<u8> {
     tell_epoch(entry, id);
     let reader = entry.consumers.get(id).map(|it| it.consumer.config());
     entry.stream.history_header(reader)
 }
 
-/// Stops a consumer from marking its deliveries until the stream begins another epoch.
+/// Records that a consumer's reader knows the current epoch, so that the consumer stops marking its
+/// deliveries until the stream begins another epoch.
 pub(crate) fn tell_epoch(entry: &mut StreamEntry, id: ConsumerId) {
     if let Some(told) = entry.consumers.get_mut(id) {
         told.consumer.tell_epoch(entry.stream.announced_epoch());
     }
 }
 
-/// Removes the direct consumers of a mirror or source, if it has just asked for the durable `id`.
+/// Removes the direct consumers of a mirror or source, if that mirror or source has just requested
+/// the durable consumer `id`.
 pub(super) fn remove_replaced(entry: &mut StreamEntry, id: ConsumerId, cx: &mut ShardContext<'_>) {
     let consumers = &entry.consumers;
     let Some(durable) = consumers.get(id).filter(|it| it.consumer.config().is_source_durable())
@@ -46,8 +49,8 @@ pub(super) fn remove_replaced(entry: &mut StreamEntry, id: ConsumerId, cx: &mut 
     }
 }
 
-/// Removes the jobs from `first` on that another consumer has acknowledged, and that have stayed
-/// only for the deleted durable of a mirror or source.
+/// Removes the messages of a work queue, from `first` on, that another consumer has acknowledged
+/// and that were kept only for the deleted durable consumer of a mirror or source.
 pub(super) fn release_jobs(
     entry: &mut StreamEntry,
     first: StreamSequence,

@@ -17,8 +17,8 @@ use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The maximum number of concurrent jobs that prepare scale-downs, for one stream. A state that had
-/// to wait long would be stale.
+/// The maximum number of concurrent jobs that prepare scale-downs, for one stream. The number is
+/// limited because a state that waits a long time for its job becomes stale.
 const MAX_SAVING: usize = 2;
 
 /// The work on the files of a stream's replicated consumers.
@@ -64,7 +64,7 @@ impl StateWrites {
     ) -> (JobClass, impl FnOnce() -> StoreResult<ConsumerStore> + use<F>) {
         let state = replica.committed_state().cloned();
         let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
-        // The state of a consumer that gains its replicas will be the first entry of their log.
+        // If a consumer is gaining replicas, its state will be the first entry of the new log.
         let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
         replica.replace_encoded(first_entry.clone());
 

@@ -1,7 +1,7 @@
 //! Jobs on a stream's store. The store is leased to the job, and the stream's input waits
 //! meanwhile. A job can be started only with a [`StoreHandle`], which a caller gets by matching on
-//! [`StreamEntry::store_state`]. Each caller must therefore decide what happens to its work in the
-//! other states.
+//! [`StreamEntry::store_state`]. Each caller must therefore decide what happens to its work when
+//! the store is not free.
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
@@ -42,11 +42,11 @@ impl Cost {
 pub(crate) enum Moment {
     /// Before consumers are notified of changes: the stream itself waits for the result.
     BeforeConsumers,
-    /// After the first round of notifications. The stream may be busy again by then.
+    /// After the first round of notifications to consumers. The stream may be busy again by then.
     AfterFirstRound,
 }
 
-/// The state of a store's periodic maintenance, where that needs a job.
+/// The state of a store's periodic maintenance, for stores whose maintenance needs a job.
 #[derive(Default)]
 pub(crate) struct Maintenance {
     is_queued: bool,
@@ -77,7 +77,7 @@ impl StoreHandle<'_> {
         self.entry.stream.store().free().expect("a handle exists only without a lease")
     }
 
-    /// Queues a job on the store. `done` gets the result [`Moment::AfterFirstRound`], unless the
+    /// Queues a job on the store. `done` gets the result at [`Moment::AfterFirstRound`], unless the
     /// stream was closed before the job ran.
     pub(crate) fn spawn<T: Send + 'static>(
         self,
@@ -109,7 +109,7 @@ impl StoreHandle<'_> {
     }
 
     /// Leases the store to a new job, which the caller must queue. `done` gets no result if the
-    /// stream was closed before the job ran, and no entry if it is gone.
+    /// stream was closed before the job ran, and gets no entry if the stream no longer exists.
     #[must_use]
     pub(crate) fn into_job<T: Send + 'static>(
         mut self,
@@ -149,7 +149,8 @@ impl StoreHandle<'_> {
         } else if !self.entry.notifications.has_removal()
             && let Some(last) = self.entry.stream.take_wanted_truncation()
         {
-            // The entry gets any error again when it is reapplied.
+            // The error can be ignored here, because the log entry gets the same error when it is
+            // applied again.
             let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
             self.spawn(cost, truncate, cx, |_, (), _| {});
         } else if let Some(access) = self.entry.stream.take_wanted_access() {
@@ -182,7 +183,7 @@ impl StoreHandle<'_> {
         });
 
         let remove = move |store: &mut dyn Store| {
-            // The purge gets the same error.
+            // The error can be ignored here, because the purge gets the same error.
             let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
             (PurgedStore::of(store, &purge), purge)
         };
@@ -195,7 +196,7 @@ impl StoreHandle<'_> {
 
     /// Commits a stream in a job, because its store has to make room first.
     pub(crate) fn commit_on_full_disk(self, cx: &mut ShardContext<'_>) {
-        // The flush keeps the removals, even if an earlier sync still fails.
+        // The flush writes the removals to the files, even if an earlier sync still fails.
         let sync = |store: &mut dyn Store| store.flush().and_then(|()| store.sync());
         let done = move |entry: &mut StreamEntry, synced, cx: &mut ShardContext<'_>| {
             // The stream remembers any error.
@@ -206,8 +207,8 @@ impl StoreHandle<'_> {
         self.spawn_at(Cost::Waits, Moment::BeforeConsumers, sync, cx, done);
     }
 
-    /// Starts the sync of a staged batch, which is then stored in the stream. The lease only keeps
-    /// other input from the store meanwhile.
+    /// Starts the sync of a staged batch, which is then stored in the stream. The lease is taken
+    /// only to keep other input away from the store during the sync.
     pub(crate) fn spawn_commit(mut self, sync: Arc<DiskJob>, cx: &mut ShardContext<'_>) {
         let lease = self.lease(cx.backlog);
         // The batch reads any failure from the disk job.
@@ -230,7 +231,8 @@ impl StoreHandle<'_> {
 }
 
 impl StreamEntry {
-    /// The cost of work that grows with a stream, and costs `if_small` on a small one.
+    /// Returns the cost of work that grows with the size of a stream. For a small stream, the cost
+    /// is `if_small`.
     pub(crate) fn cost_of_scan(&self, if_small: Cost) -> Cost {
         if self.is_large() { Cost::Grows } else { if_small }
     }
@@ -271,8 +273,8 @@ impl StreamEntry {
     }
 
     /// Notifies consumers of a bounded number of changes to messages, and starts counting their
-    /// pending messages. When that is done, handles the writes that finished and the deadlines that
-    /// passed meanwhile.
+    /// pending messages. Once all consumers are notified, handles the writes that finished and the
+    /// deadlines that passed meanwhile.
     pub(crate) fn catch_up(&mut self, cx: &mut ShardContext<'_>) {
         if self.queue.phase() != Phase::Running {
             return self.wake_waiting(cx);
@@ -329,8 +331,8 @@ impl StreamEntry {
         true
     }
 
-    /// Starts a job that counts or indexes the pending messages of a stream's consumers, where that
-    /// takes long. Returns whether it started one.
+    /// Starts a job that counts or indexes the pending messages of a stream's consumers, if that
+    /// work is slow. Returns whether a job was started.
     fn spawn_count(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let (StoreState::Free(store) | StoreState::Lagging(store)) = self.store_state() else {
             return false;

@@ -1,10 +1,10 @@
 //! The calls by which a cluster drives the replicas of streams on this server.
 //!
 //! The cluster takes a leader's proposals
-//! ([`ClusterOutbox::take_proposers`](crate::shard::ClusterOutbox::take_proposers)), and applies
-//! committed entries to [`Shard::replica`](crate::shard::Shard::replica) while
-//! [`Shard::can_apply`](crate::shard::Shard::can_apply), with [`StreamEntry::end_applying`] after
-//! each run.
+//! ([`ClusterOutbox::take_proposers`](crate::shard::ClusterOutbox::take_proposers)). It applies
+//! committed entries to [`Shard::replica`](crate::shard::Shard::replica) as long as
+//! [`Shard::can_apply`](crate::shard::Shard::can_apply) returns `true`, and calls
+//! [`StreamEntry::end_applying`] after each batch of entries.
 //!
 //! Invariant: nothing is applied while a job has the store, or while the work of an earlier entry
 //! is unfinished.
@@ -36,7 +36,8 @@ use std::task::Poll;
 /// The store fails.
 pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
     let own = store.fast_state();
-    // The positions of sources come with a catch-up, so one sequence must be left to fetch.
+    // The positions of sources arrive only with a catch-up, so at least one sequence must remain to
+    // be fetched.
     let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();
     let first = if needs_positions { state.first.min(state.last) } else { state.first };
     if own.first_seq.max(StreamSequence::new(1)) < first {
@@ -62,15 +63,15 @@ fn differ_only_in_limits(stored: &StreamConfig, wanted: &StreamConfig) -> bool {
 }
 
 impl StreamEntry {
-    /// Applies a committed configuration to a stream. The store of a replica that
-    /// `stays_replicated` keeps its [`Limits`] until its log changes them.
+    /// Applies a committed configuration to a stream. If `stays_replicated` is set, a replica's
+    /// store keeps its [`Limits`] until an entry in the log changes them.
     ///
     /// For a stream that is large or in files, a job applies the configuration, and reports any
-    /// error with [`ShardEvent::Failed`]. The job has ended once the stream
-    /// [`can_apply`](StreamEntry::can_apply).
+    /// error with [`ShardEvent::Failed`]. The job has ended once
+    /// [`can_apply`](StreamEntry::can_apply) returns `true`.
     ///
     /// # Errors
-    /// When its store fails.
+    /// The stream's store fails.
     pub fn change_hosted_stream(
         &mut self,
         config: StreamConfig,
@@ -125,8 +126,9 @@ impl StreamEntry {
         });
     }
 
-    /// Sets whether a follower subscribes to the stream's subjects ahead of its election. It keeps
-    /// the same subscriptions as the leader. The caller must hold the publishes until then.
+    /// Sets whether a follower subscribes to the stream's subjects ahead of its election. The
+    /// follower then has the same subscriptions as the leader. The caller must hold the publishes
+    /// until the election.
     pub fn stand_by(&mut self, standby: Option<Standby>, cx: &mut ShardContext<'_>) {
         self.stream.set_standby(standby);
         if self.stream.leads() {
@@ -151,7 +153,7 @@ impl StreamEntry {
     /// Makes an unreplicated stream a replica that does not lead yet. Does nothing to a replica.
     ///
     /// # Errors
-    /// When syncing its store fails.
+    /// The sync of the stream's store fails.
     pub fn replicate_stream(&mut self, cx: &mut ShardContext<'_>) -> StoreResult<()> {
         let limits = cx.settings.queue_limits();
         if self.stream.is_replicated() {
@@ -166,8 +168,9 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Makes a replica that has left its group forget its position in that log. Its next log then
-    /// begins with the state of its store, which tells new peers what to fetch.
+    /// Makes a replica that has left its group forget its position in that group's log. The
+    /// replica's next log then begins with the state of the store, which tells new peers which
+    /// messages to fetch.
     pub fn restart_replica(&mut self, cx: &mut ShardContext<'_>) {
         if self.stream.is_replicated() {
             self.stream.replicate(cx.settings.queue_limits(), cx.now);
@@ -260,8 +263,9 @@ impl StreamEntry {
         }
     }
 
-    /// Whether committed entries can be applied to a stream now. They cannot while another thread
-    /// has its store, or while work that an earlier entry began is unfinished.
+    /// Whether committed entries can be applied to a stream now. Entries cannot be applied while
+    /// another thread has the stream's store, or while work that an earlier entry began is
+    /// unfinished.
     pub fn can_apply(&self) -> bool {
         match self.queue.state() {
             StoreState::Free(()) => !self.stream.has_more() && !self.stream.has_rollup(),
@@ -279,8 +283,8 @@ impl StreamEntry {
         self.wake_waiting(cx);
     }
 
-    /// Runs `work` on a replica's store and then `finish` on the stream: at once, or in a job if it
-    /// `is_slow`. The job reports its result with `event`.
+    /// Runs `work` on a replica's store, and then calls `finish` on the stream. `work` runs in a
+    /// job if `is_slow` is set, and immediately otherwise. The job reports its result with `event`.
     fn change_store<T: Send + 'static, R: 'static>(
         &mut self,
         (is_slow, cost): (bool, Cost),
@@ -344,7 +348,7 @@ impl StreamEntry {
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)
     }
 
-    /// Applies a committed expiry. A job does it if the stream is large or in files;
+    /// Applies a committed expiry. The expiry runs in a job if the stream is large or in files;
     /// [`ShardEvent::Removed`] then follows.
     pub fn expire_committed(
         &mut self,
@@ -374,7 +378,7 @@ impl StreamEntry {
 
     /// Makes a replica adopt a snapshot; see [`Stream::follow_snapshot`]. Slow removals run in a
     /// job; [`ShardEvent::Followed`] then follows. Must be called only while
-    /// [`StreamEntry::can_apply`].
+    /// [`StreamEntry::can_apply`] returns `true`.
     pub fn follow_snapshot(
         &mut self,
         state: &ReplicatedState,
@@ -400,12 +404,13 @@ impl StreamEntry {
         }
     }
 
-    /// Starts a job that gives a replica's store other limits, unless the stream is busy. The
-    /// caller checks [`Stream::limits_in_force`] once the stream
-    /// [`can_apply`](crate::shard::Shard::can_apply).
+    /// Starts a job that applies new limits to a replica's store, unless the stream is busy. The
+    /// caller checks [`Stream::limits_in_force`] once [`can_apply`](crate::shard::Shard::can_apply)
+    /// returns `true`.
     ///
     /// # Errors
-    /// The stream's write error. A failure of the job is reported this way.
+    /// Returns the stream's write error, if it has one. A failure of the job is also reported as a
+    /// write error.
     pub fn enforce_limits(&mut self, limits: Limits, cx: &mut ShardContext<'_>) -> StoreResult<()> {
         self.end_applying(cx);
         let stream = &self.stream;
@@ -436,8 +441,9 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Applies a committed purge. A job does it if the stream is large or in files;
-    /// [`ShardEvent::Removed`] then follows. Must be called only while [`StreamEntry::can_apply`].
+    /// Applies a committed purge. The purge runs in a job if the stream is large or in files;
+    /// [`ShardEvent::Removed`] then follows. Must be called only while [`StreamEntry::can_apply`]
+    /// returns `true`.
     pub fn purge_committed(
         &mut self,
         request: PurgeRequest,
@@ -461,7 +467,7 @@ impl StreamEntry {
     /// may replace the log once [`ShardEvent::Reached`] reports `mark`.
     ///
     /// # Errors
-    /// When its store fails.
+    /// The stream's store fails.
     pub fn mark_stream(
         &mut self,
         mark: GroupId,
@@ -556,7 +562,8 @@ mod tests {
         use jetstream_store::filter::SubjectFilter;
         use std::task::Poll;
 
-        /// Returns whether the change is applied, or else a job has begun.
+        /// Applies a change. Returns whether the change was applied, or `Pending` if a job has
+        /// begun.
         type Change = fn(&mut StreamEntry, &mut ShardContext<'_>) -> Poll<bool>;
         const FOURTH: StreamSequence = StreamSequence::new(4);
         let changes: [Change; 4] = [
@@ -607,7 +614,7 @@ mod tests {
     #[test]
     #[ignore = "long"]
     fn a_new_leader_reviews_a_work_queue_only_as_far_as_jobs_may_be_finished() {
-        // A step looks at 250 jobs.
+        // One step checks 250 messages.
         for (delivered, finished, steps) in [(1, 1_u64, 1), (300, 1, 2), (1, 600, 3)] {
             let mut bench = Bench::new();
             bench.create("S", r#","storage":"memory","retention":"workqueue""#);

@@ -1,8 +1,8 @@
 //! Opening stored streams and consumers. This needs no engine state, so that at start-up the
 //! driver's threads can open many streams at once.
 //!
-//! Invariant: a stream's metadata is used only if its checksum matches, and a name in a file is
-//! used only if it is a file name.
+//! Invariant: a stream's metadata is used only if its checksum matches, and a name that is read
+//! from a file is used only if it is a valid file name.
 
 use super::paths;
 use crate::shard::Settings;
@@ -65,7 +65,7 @@ impl Unusable {
     }
 }
 
-/// A stored consumer, or the name of its directory and why that cannot be used.
+/// A stored consumer, or the name of its directory and the reason why the directory cannot be used.
 pub(crate) type FoundConsumer = Result<StoredConsumer, (String, Unusable)>;
 
 /// A shard's store directory, and everything that is needed to open the files in it. Any thread may
@@ -138,7 +138,7 @@ impl Files {
         self.has_stale_assignments = are_stale;
     }
 
-    /// Whether a cluster's assignments name all consumers, also those without files.
+    /// Whether a cluster's assignments name all consumers, including consumers without files.
     pub(crate) fn has_confirmed_assignments(&self) -> bool {
         self.settings.clustered.is_some() && !self.has_stale_assignments
     }
@@ -165,8 +165,9 @@ impl Files {
         &self.settings
     }
 
-    /// Whether a stored stream is a replica that may return to its group. A single server must not
-    /// open it: the group would never learn of any change, not even of an expiry.
+    /// Whether a stored stream is a replica that may return to its group. A standalone server must
+    /// not open such a stream, because the group would never learn of any change, including the
+    /// expiry of messages.
     pub(super) fn is_replica(&self, config: &StreamConfig) -> bool {
         config.num_replicas > 1
             && *self.is_of_cluster.get_or_init(|| self.account_with_meta_log() != Ok(None))
@@ -183,8 +184,8 @@ impl Files {
         self.create_store(account, config, created, true, now)
     }
 
-    /// Opens the store of a stream whose files say `stored`, and gives it the configuration
-    /// `wanted`.
+    /// Opens the store of a stream whose stored metadata is `stored`, and gives it the
+    /// configuration `wanted`.
     pub(crate) fn reopen(
         &self,
         account: &str,
@@ -224,9 +225,9 @@ impl Files {
         Ok(store)
     }
 
-    /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the
-    /// account's directories too: another stream may have created them, and a replica does not sync
-    /// for minutes.
+    /// Opens the store of a new stream. If `are_parents_durable` is false, the store's first sync
+    /// also covers the account's directories. This is needed because another stream may have
+    /// created those directories without syncing them, and a replica does not sync for minutes.
     pub(crate) fn create_store(
         &self,
         account: &str,
@@ -240,7 +241,7 @@ impl Files {
         }
         let dir = self.settings.paths().stream(account, &config.name);
         let mut options = self.options(account, dir, created);
-        // The account's directory, and `streams` in it.
+        // The two parents are the account's directory and its `streams` subdirectory.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
         Ok(Box::new(FileStore::open(options, config.clone(), now)?))
     }
@@ -315,7 +316,8 @@ impl Files {
         Ok(FoundStream { meta, offline, consumers: Vec::new() })
     }
 
-    /// Whether a stream may still need `prev_encryption_key`. Only opening it changes its key.
+    /// Whether a stream may still need `prev_encryption_key`. A stream's key changes only when the
+    /// stream is opened.
     pub(crate) fn needs_previous_key(&self, account: &str, name: &str) -> bool {
         let encryption = self.settings.encryption(account);
         if !self.settings.has_previous_key() {
@@ -329,7 +331,7 @@ impl Files {
     }
 
     /// Whether a configured key opens a stored stream. Returns `None` if no key is configured, or
-    /// the stream has no key file that can answer this.
+    /// the stream has no key file to check against.
     ///
     /// # Errors
     /// The key file is unreadable.
@@ -345,11 +347,12 @@ impl Files {
         }))
     }
 
-    /// The metadata of a stream that was set aside in `dir`. Its checksum depends on the name of
-    /// the directory, so it is compared only when the stream is back in its place.
+    /// The metadata of a stream that was set aside in `dir`. The metadata's checksum depends on the
+    /// name of the directory, so the checksum is verified only when the stream is back in its
+    /// place.
     ///
     /// # Errors
-    /// It is missing, damaged or unreadable.
+    /// The metadata is missing, damaged or unreadable.
     pub fn meta_of_set_aside(
         &self,
         account: &str,
@@ -396,8 +399,9 @@ impl Files {
     }
 
     /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed
-    /// one after the other. If the server was killed in between, the staged file matches the
-    /// renamed one, and is renamed too. Does nothing if the two files match, or if no pair does.
+    /// one after the other. If the server was killed in between, the file that is still staged
+    /// matches the file that was already renamed, and this function renames the staged file too.
+    /// Does nothing if `meta.inf` and `meta.sum` already match, or if no pair of files matches.
     fn finish_meta_change(&self, dir: &Path) -> io::Result<()> {
         let (meta, sum) = (dir.join(META), dir.join(META_SUM));
         let (staged_meta, staged_sum) = (staging_path(&meta), staging_path(&sum));
@@ -435,7 +439,7 @@ impl Files {
         let staged = self.disk.read_if_exists(&staging_path(&meta))?;
         let Some(plain) = staged.and_then(|sealed| key.open(&sealed).ok()) else { return Ok(None) };
 
-        // The killed server may not have made the key's name durable.
+        // The killed server may not have made the rename of the key file durable.
         self.disk.sync_dir(dir)?;
         if self.disk.try_exists(&staging_path(&sum))? {
             self.disk.rename(&staging_path(&sum), &sum)?;
@@ -545,7 +549,7 @@ pub(crate) fn open_consumer(
     ConsumerStore::in_files(directory.clone(), name, created, config)
 }
 
-/// Repairs a configuration that earlier versions stored and this one does not accept.
+/// Repairs a configuration that earlier versions stored but that this version does not accept.
 pub(crate) fn repaired(mut config: StreamConfig) -> StreamConfig {
     if config.subjects.iter().any(|subject| subject.trim() != subject) {
         config.subjects = config.subjects.iter().map(|s| s.trim().to_owned()).collect();

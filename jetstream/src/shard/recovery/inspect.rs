@@ -81,7 +81,7 @@ impl StreamFiles {
         self.files.holds_no_data(&self.dir) == Ok(true)
     }
 
-    /// The stream's configuration, and why this server could not run it, if so.
+    /// Returns the stream's configuration and, if this server could not run the stream, the reason.
     ///
     /// # Errors
     /// The configuration is missing, damaged or unreadable.
@@ -112,7 +112,7 @@ impl StreamFiles {
     /// Begins to check the block files.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// The block files cannot be listed.
     pub fn audit(&self) -> io::Result<BlockAudit> {
         let encryption = self.files.settings().encryption(&self.account);
         BlockAudit::new(self.disk.clone(), &self.dir, &self.name, encryption)
@@ -128,7 +128,8 @@ impl StreamFiles {
         FileStaging::new(&self.files, &self.account, &self.dir, now).finish_batch(stream)
     }
 
-    /// Whether a replica ended while it recovered from a power loss, with a [`SavedTail`].
+    /// Whether the replica's server stopped during a recovery from a power loss, and left a
+    /// [`SavedTail`].
     pub fn has_saved_tail(&self, now: Timestamp) -> bool {
         SavedTail::of(&self.files, &self.account, &self.name, now).may_exist()
     }
@@ -136,7 +137,7 @@ impl StreamFiles {
     /// The names of the consumers that have a directory.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// The consumers' directories cannot be listed.
     pub fn consumer_names(&self) -> Result<Vec<String>, Unusable> {
         let names = self.files.consumer_dirs(&self.dir)?.into_iter().map(|dir| name_of(&dir));
         Ok(names.filter(|name| !name.starts_with('.')).collect())
@@ -153,7 +154,7 @@ impl StreamFiles {
     /// Whether a consumer's configuration matches its checksum. Startup does not compare them.
     ///
     /// # Errors
-    /// Either cannot be read.
+    /// The configuration or the checksum cannot be read.
     pub fn is_consumer_intact(&self, name: &str) -> io::Result<bool> {
         let dir = self.files.consumer_dir(&self.account, &self.name, name);
         let hash = NamedHash::new(&format!("{}/{name}", self.name));
@@ -166,7 +167,7 @@ impl StreamFiles {
     /// The state in a consumer's files.
     ///
     /// # Errors
-    /// It is damaged or unreadable.
+    /// The state is damaged or unreadable.
     pub fn consumer_state(&self, name: &str, meta: &ConsumerMeta) -> StoreResult<ConsumerState> {
         let stream = StreamConfig { name: self.name.clone(), ..StreamConfig::default() };
         let directory = self.files.consumer_directory(&self.account, &stream);

@@ -12,15 +12,17 @@ use jetstream_disk::{remove_dir_if_exists, staging_path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The names of the stream directories in a store, by account. Listing thousands takes long, so the
-/// thread that asks for a health check does it.
+/// The names of the stream directories in a store, by account. Listing thousands of directories is
+/// slow, so the thread that requests a health check builds the list.
 #[derive(Debug, Default)]
 pub struct StoredStreams(BTreeMap<String, Vec<String>>);
 
 impl StoredStreams {
-    /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
+    /// Lists the streams of one account, or of all accounts if the name is empty. This function
+    /// blocks on the disk.
     pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
-        // The shards report the directories that they could not list at the start.
+        // Errors are ignored here, because the shards report the directories that they could not
+        // list at startup.
         let entries = |dir: &Path| disk.list(dir).unwrap_or_default().into_iter();
         // The directory of an account may be a link.
         let accounts = entries(store).map(|entry| entry.name);
@@ -57,7 +59,7 @@ impl Files {
     /// Whether a file or directory exists.
     ///
     /// # Errors
-    /// The disk cannot tell.
+    /// The disk cannot determine whether the path exists.
     pub fn exists(&self, path: &Path) -> Result<bool, Unusable> {
         self.disk().try_exists(path).map_err(|error| Unusable::unreadable(path, &error))
     }
@@ -65,7 +67,7 @@ impl Files {
     /// The entries of a directory; none if it does not exist.
     ///
     /// # Errors
-    /// It cannot be listed.
+    /// The directory cannot be listed.
     pub fn list(&self, dir: &Path) -> Result<Vec<DirEntry>, Unusable> {
         self.disk().list_if_exists(dir).map_err(|error| Unusable::unreadable(dir, &error))
     }
@@ -77,7 +79,7 @@ impl Files {
         Ok(dirs.map(|entry| entry.name).collect())
     }
 
-    /// The entries of the store that may be directories of accounts, or links to such.
+    /// The entries of the store that may be directories of accounts, or links to such directories.
     fn account_entries(&self) -> Result<Vec<DirEntry>, Unusable> {
         let mut entries = self.list(&self.settings().store_dir)?;
         entries.retain(|entry| may_be_account(&entry.name));
@@ -98,7 +100,7 @@ impl Files {
         without_aliases(self.disk().as_ref(), &self.settings().store_dir, names, known)
     }
 
-    /// The account whose directory has the state of a cluster, if any has.
+    /// Returns the account whose directory has a cluster's meta log, if any.
     ///
     /// # Errors
     /// A directory cannot be read.
@@ -125,8 +127,9 @@ impl Files {
         Ok(all)
     }
 
-    /// Whether a listed directory may be a link or a mount point. An interrupted creation leaves
-    /// neither, so if such a directory has no files, its volume may not be mounted.
+    /// Whether a listed directory may be a link or a mount point. An interrupted creation never
+    /// leaves a link or a mount point. If such a directory has no files, the reason may therefore
+    /// be that its volume is not mounted.
     pub(super) fn may_be_elsewhere(&self, dir: &Path) -> bool {
         self.exists(dir) != Ok(true) || !matches!(self.disk().is_mount_point(dir), Ok(false))
     }
@@ -205,7 +208,7 @@ impl Files {
         }
     }
 
-    /// The hidden directories in `dir`. Logs it if they cannot be listed.
+    /// The hidden directories in `dir`. Logs the error if `dir` cannot be listed.
     fn hidden_in(&self, dir: &Path, out: &mut dyn Host) -> Vec<PathBuf> {
         let entries = self.list(dir).inspect_err(|error| report_leftovers(error, out));
         let hidden =
@@ -229,9 +232,9 @@ impl Files {
         let name = name_of(dir);
         let Some(label) = label_of(&name) else { return Ok(false) };
 
-        // The checksum depends on the stream's name, so a copy under another name does not match.
-        // A power loss can undo the renames of the stream's last change of metadata, so a staged
-        // file may be the match.
+        // The checksum depends on the stream's name, so a copy under another name does not match. A
+        // power loss can undo the renames of the stream's last change of metadata, so the matching
+        // version may be a staged file.
         let versions = |file| -> std::io::Result<Vec<Vec<u8>>> {
             let path = dir.join(file);
             let staged = self.disk().read_if_exists(&staging_path(&path))?;
@@ -247,8 +250,8 @@ impl Files {
             }
             is_whole |= !meta.is_empty() && sums.iter().any(|sum| sum.len() == expected.len());
         }
-        // A power loss can tear metadata that was never synced. A copy has whole files, and a
-        // directory of messages.
+        // A power loss can tear metadata that was never synced. An operator's copy of a stream, in
+        // contrast, has complete files and a directory of messages.
         if is_whole && entries.iter().any(|it| it.is_dir) {
             return Ok(false);
         }
@@ -314,9 +317,9 @@ fn is_asset(entry: &DirEntry, disk: &dyn Disk, dir: &Path) -> bool {
     !entry.name.starts_with('.') && entry.may_hold_asset(disk, dir)
 }
 
-/// Drops the `names` that do not belong to an account but lead to an account's directory, such as
-/// the target of an account's link. Under such a name, the account's streams would count as
-/// orphans.
+/// Removes from `names` the aliases, which are not account names themselves but lead to an
+/// account's directory. An example is the target of an account's symbolic link. Under such a name,
+/// the account's streams would count as orphans.
 fn without_aliases(
     disk: &dyn Disk,
     store: &Path,
@@ -421,7 +424,8 @@ mod tests {
     }
 
     /// Seed 7000488 of the swarm: a stream was deleted just after a change of its metadata, and a
-    /// power loss undid the rename of `meta.sum`. The start took the mismatch for an operator's copy.
+    /// power loss undid the rename of `meta.sum`. Startup mistook the mismatch for an operator's
+    /// copy.
     #[test]
     fn a_deletion_is_completed_if_a_power_loss_has_undone_half_an_update() {
         let (mut server, streams) = (TestServer::new(), Path::new("/js/$G/streams"));

@@ -1,7 +1,7 @@
 //! Recovery of stored streams and consumers.
 //!
-//! Invariant: a stream takes no message before all its consumers run or are known to be offline.
-//! What cannot be read stays offline, and its files stay as they are.
+//! Invariant: a stream takes no message before all its consumers run or are known to be offline. An
+//! asset that cannot be read stays offline, and its files stay as they are.
 
 pub(crate) mod files;
 pub(crate) mod inspect;
@@ -26,7 +26,7 @@ use open::{OpenedAccount, OpeningClaim};
 use opened::Opened;
 use std::path::PathBuf;
 
-/// Streams whose files are opened together, before the engine takes them over.
+/// The number of streams whose files are opened together, before the engine takes them over.
 const OPENED_TOGETHER: usize = 256;
 /// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
@@ -36,7 +36,8 @@ const NEEDS_CLUSTER: &str = "it is a replica, and this server is in no cluster: 
 
 /// Stored streams of an account that do not run yet.
 pub(crate) struct Recovery {
-    /// The streams' directories with their contents, the next one last.
+    /// The streams' directories with their contents. The next stream to recover is the last
+    /// element.
     streams: Vec<(PathBuf, Result<FoundStream, Unusable>)>,
     opened: Opened,
     /// The stream whose consumers are being recovered.
@@ -88,9 +89,10 @@ impl Starting {
     }
 }
 
-/// Sets aside a consumer that can never run again, or else leaves it offline. A corrupt consumer of
-/// an interest stream also stays offline, because its messages would be removed with it. If the
-/// consumer was never synced, a power loss has undone its creation, and only its messages are kept.
+/// Sets aside a consumer that can never run again, and leaves any other unusable consumer offline.
+/// A corrupt consumer of an interest stream also stays offline, because setting it aside would
+/// cause its messages to be removed. If the consumer was never synced, a power loss has undone its
+/// creation, and only its messages are kept.
 fn give_up_consumer(
     entry: &mut StreamEntry,
     name: &str,
@@ -132,8 +134,8 @@ fn make_unreplicated(
 }
 
 impl Shard {
-    /// Brings back this shard's streams of an account, each with its consumers, and waits for the
-    /// disk. Streams that were opened before are left to [`Shard::recover_account_step`].
+    /// Recovers this shard's streams of an account, each with its consumers. This function blocks
+    /// on the disk. Streams that were opened before are left to [`Shard::recover_account_step`].
     pub(super) fn recover_account(
         &mut self,
         account: &str,
@@ -189,8 +191,8 @@ impl Shard {
         has_more
     }
 
-    /// Begins to serve an account's requests, once its streams run on all shards. Any earlier, a
-    /// new stream could take the name or the subjects of a stored stream.
+    /// Begins to serve an account's requests, once its streams run on all shards. If requests were
+    /// served earlier, a new stream could take the name or the subjects of a stored stream.
     pub fn end_recovery(&mut self, account: &str) {
         self.accounts.replace_recovery(account, None);
     }

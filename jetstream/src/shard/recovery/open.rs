@@ -1,12 +1,12 @@
 //! Opens the stored streams of an account that is added while the server runs, without holding the
 //! shard's lock.
 //!
-//! A store without an index is read from end to end, which takes seconds. So the driver asks each
-//! shard for an [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
-//! [`Shard::apply_opened_account`](crate::shard::Shard::apply_opened_account). Then it calls
-//! [`Shard::recover_account_step`](crate::shard::Shard::recover_account_step) until the streams
-//! run, and [`Shard::end_recovery`](crate::shard::Shard::end_recovery) once they do on all shards.
-//! It must change no account in between.
+//! A store without an index is read from end to end, which takes seconds. The driver therefore asks
+//! each shard for an [`AccountOpener`], runs the opener on a thread that holds no lock, and gives
+//! the result to [`Shard::apply_opened_account`](crate::shard::Shard::apply_opened_account). The
+//! driver then calls [`Shard::recover_account_step`](crate::shard::Shard::recover_account_step)
+//! until the streams run, and [`Shard::end_recovery`](crate::shard::Shard::end_recovery) once the
+//! streams run on all shards. The driver must not change any account in between.
 //!
 //! In a cluster, streams are opened one by one as they are assigned: see
 //! [`Shard::host_stream`](crate::shard::Shard::host_stream).
@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Everything that opening one shard's streams of an account needs.
+/// Everything that is needed to open an account's streams for one shard.
 pub struct AccountOpener {
     claim: OpeningClaim,
     files: Files,
@@ -45,7 +45,7 @@ impl OpenedAccount {
     }
 }
 
-/// Keeps an account purge away from the directories until it is dropped.
+/// Prevents an account purge from removing the directories until this value is dropped.
 pub(crate) struct OpeningClaim {
     catalog: Arc<Catalog>,
     account: String,
@@ -95,7 +95,7 @@ impl Files {
 }
 
 impl AccountOpener {
-    /// Opens the streams and their consumers. It waits for the disk.
+    /// Opens the streams and their consumers. This function blocks on the disk.
     pub fn open(self, now: Timestamp) -> OpenedAccount {
         let (claim, files) = (self.claim, self.files);
         claim.catalog.await_directory_removal();
@@ -118,20 +118,21 @@ impl AccountOpener {
     }
 }
 
-/// The assigned streams that do not run, and whose files a job opens or closes, or has opened.
+/// The assigned streams that are not running, and whose files a job is opening, is closing or has
+/// already opened.
 ///
 /// Invariant: a store is handed out once, and not while a job has its files.
 #[derive(Default)]
 pub struct Openings {
     /// `None` while the job runs.
     stores: BTreeMap<StreamKey, Option<Opened>>,
-    /// The new streams. Their directories must not be read: the first sync puts the metadata in
-    /// place.
+    /// The new streams. Their directories must not be read, because the metadata files get their
+    /// final names only at the first sync.
     created: BTreeMap<StreamKey, StreamMeta>,
 }
 
 impl Openings {
-    /// Starts a job that opens a stream's files, or creates those of a `new` one.
+    /// Starts a job that opens a stream's files, or creates the files if `new` is given.
     pub(crate) fn open(
         &mut self,
         key: StreamKey,

@@ -14,9 +14,9 @@ use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
-/// A stream's store with the configuration it was opened with, and its consumers' stores. These are
-/// large and may be many, so they share one allocation, which leaves no holes in the heap when it
-/// is freed.
+/// A stream's store with the configuration it was opened with, and its consumers' stores. The
+/// consumers' stores are large and there may be many of them, so they share one allocation, which
+/// leaves no holes in the heap when it is freed.
 struct OpenedStream {
     account: String,
     config: StreamConfig,

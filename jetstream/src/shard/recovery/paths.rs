@@ -19,7 +19,7 @@ impl StorePaths<'_> {
     }
 
     pub(crate) fn account(self, account: &str) -> PathBuf {
-        // As on the Go server, a configured name with slashes is a directory for each part.
+        // As on the Go server, a configured name with slashes becomes one directory per part.
         account.split('/').fold(self.0.to_owned(), |dir, part| dir.join(FileName::of(part)))
     }
 
@@ -56,7 +56,7 @@ pub(crate) fn damaged_consumers(stream: &Path) -> PathBuf {
     stream.join("obs.bad")
 }
 
-/// Whether a server gives this name to an entry of a stream's directory.
+/// Whether `name` is a file or directory that a server creates in a stream's directory.
 pub(crate) fn is_entry_of_stream(name: &str) -> bool {
     // Only version 0.2 has written `restored.db`.
     let files = ["meta.inf", "meta.sum", "meta.key", "sources.db", "restored.db", "_test_"];

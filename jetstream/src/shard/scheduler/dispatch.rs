@@ -18,7 +18,7 @@ use jetstream_api::message::Incoming;
 use jetstream_util::time::Timestamp;
 use serde_json::Value;
 
-/// Waiting inputs of a stream that are dispatched in one turn.
+/// The maximum number of a stream's waiting inputs that are dispatched in one turn.
 const MAX_DISPATCHED_PER_TURN: usize = 256;
 
 impl Input {
@@ -34,7 +34,7 @@ impl Input {
 }
 
 impl Shard {
-    /// The stream that a message is for, if that stream's input has to wait.
+    /// Returns the stream that a message is for, if input for that stream currently has to wait.
     pub(crate) fn queued_stream(
         &self,
         target: Target,

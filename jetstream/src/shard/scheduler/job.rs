@@ -1,7 +1,7 @@
 //! Jobs: work that runs off the shard's lock, on any thread.
 //!
-//! Invariant: a job's work runs at most once. Its result is bound to the closure that handles it,
-//! which runs at most once too, in [`Shard::finish`].
+//! Invariant: a job's work runs at most once. The job's result is passed to its completion closure,
+//! which also runs at most once, in [`Shard::finish`].
 
 use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use jetstream_disk::DiskJob;
@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use std::fmt;
 use std::sync::Arc;
 
-/// Flushes that one job runs together.
+/// The maximum number of flushes that one job runs together.
 const MAX_FLUSHES: usize = 256;
 
 /// The rest of some work, which runs under the shard's lock.
@@ -102,7 +102,8 @@ impl Job {
         Job { class, work: Work::Flush { flushes: [(asset, disk)].into(), shares_syncs } }
     }
 
-    /// Takes over the flushes of `other` if both jobs can share a sync. Returns whether it has.
+    /// Takes over the flushes of `other` if both jobs can share a sync. Returns whether the flushes
+    /// were taken over.
     pub(super) fn merge(&mut self, other: &mut Job) -> bool {
         if let Work::Flush { flushes, shares_syncs: true } = &mut self.work
             && let Work::Flush { flushes: others, shares_syncs: true } = &mut other.work
@@ -140,7 +141,8 @@ impl Job {
         !matches!(self.class, JobClass::Sync | JobClass::Short | JobClass::StateWrite)
     }
 
-    /// A job whose result goes to a stream's entry, or to none if the stream is gone by then.
+    /// A job whose result goes to a stream's entry. `done` gets `None` instead of the entry if the
+    /// stream is gone by then.
     pub(crate) fn for_stream<T: Send + 'static>(
         id: StreamId,
         class: JobClass,

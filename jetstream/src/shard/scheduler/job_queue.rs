@@ -13,14 +13,14 @@ const MAX_AHEAD_OF_LONG: usize = 8;
 /// The maximum number of state writes and archive reads that run at once, so that a thousand of
 /// them cannot delay syncs.
 const MAX_WRITING: usize = 3;
-/// Stores that run their maintenance at once.
+/// The maximum number of stores that run their maintenance at once.
 const MAX_MAINTENANCE: usize = 2;
-/// How many jobs a flush may overtake to share the sync of an earlier one.
+/// How many jobs a flush may overtake to share the sync of an earlier flush.
 const MAX_MERGE_DISTANCE: usize = 16;
 
 /// Syncs and short jobs go first, because publishers wait for them. Then come writes, maintenance,
-/// long jobs and unlinks. A server that is short of processor time always has a sync to start, so
-/// now and then a long job or an unlink goes ahead.
+/// long jobs and unlinks. A server that is short of processor time always has a sync to start, so a
+/// long job or an unlink is occasionally given priority, to prevent starvation.
 ///
 /// Invariant: no class has more jobs running than its limit, provided that each job that was taken
 /// is reported to [`JobQueue::finished`].
@@ -39,8 +39,8 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Queues a job, or adds it to one with which it can share a sync. Accounts take turns with
-    /// their long jobs and unlinks.
+    /// Queues a job, or merges it into a queued job with which it can share a sync. Accounts take
+    /// turns with their long jobs and unlinks.
     pub(crate) fn push(&mut self, account: &str, mut job: Job) {
         let queue = match job.class() {
             JobClass::Sync | JobClass::Short | JobClass::Maintenance => &mut self.short,
@@ -114,7 +114,7 @@ impl JobQueue {
         self.maintaining += 1;
     }
 
-    /// Takes the first job of [`JobClass::Short`], and leaves the syncs before it.
+    /// Takes the first job of [`JobClass::Short`], and skips the syncs that are queued before it.
     #[cfg(test)]
     pub(crate) fn pop_short(&mut self) -> Option<Job> {
         self.short.remove(self.short.iter().position(|job| job.class() == JobClass::Short)?)
@@ -137,7 +137,8 @@ impl JobQueue {
     }
 }
 
-/// Accounts take turns, so that one with much work does not starve the others.
+/// A queue in which accounts take turns, so that an account with much work does not starve the
+/// other accounts.
 #[derive(Default)]
 struct FairQueue {
     accounts: VecDeque<(String, VecDeque<Job>)>,

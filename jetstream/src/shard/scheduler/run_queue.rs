@@ -51,7 +51,7 @@ impl RunQueue {
         self.ready.push_back(runnable);
     }
 
-    /// Moves work here that was parked at a stream.
+    /// Moves the work that was waiting for a stream into this queue.
     pub(crate) fn wake(&mut self, parked: &mut Vec<Runnable>) {
         self.ready.extend(parked.drain(..));
     }

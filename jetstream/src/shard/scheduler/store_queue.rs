@@ -11,7 +11,8 @@ use jetstream_util::meter::{Charge, Meter};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Bytes that may wait before nothing more is taken from the inbox.
+/// The maximum total size of the waiting input. Above this size, the shard takes nothing more from
+/// its inbox.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
 /// The memory overhead of a waiting message, in bytes.
 const OVERHEAD: usize = 256;
@@ -24,7 +25,7 @@ pub(crate) fn size(message: &Incoming) -> usize {
 
 /// Something for a stream that must keep its place in the order of arrival.
 pub(crate) enum Input {
-    /// `requester` is null unless it is an API request.
+    /// A message. `requester` is null unless the message is an API request.
     Message {
         target: Target,
         account: String,
@@ -52,10 +53,11 @@ impl Waiting {
     }
 }
 
-/// The totals of a shard's [`StoreQueue`]s, and the requests that wait for a name.
+/// The totals of a shard's [`StoreQueue`]s, and the requests that wait for a stream name whose
+/// stream is being created or was just deleted.
 ///
-/// Invariant: the totals cover exactly the queues and inputs that exist, because each holds a
-/// charge.
+/// Invariant: the totals cover exactly the queues and inputs that exist, because each queue and
+/// each input holds a charge.
 #[derive(Default)]
 pub(crate) struct Backlog {
     bytes: Meter,
@@ -98,7 +100,8 @@ impl Backlog {
         !self.by_name.is_empty()
     }
 
-    /// Makes requests about a name wait from now on, behind `first` and those that wait already.
+    /// Makes requests about a stream name wait from now on. New requests are queued behind `first`
+    /// and behind the requests that are already waiting.
     pub(crate) fn block_name(&mut self, name: StreamKey, mut first: VecDeque<Waiting>) {
         let queue = self.by_name.entry(name).or_default();
         first.append(queue);
@@ -137,7 +140,8 @@ impl Backlog {
     }
 }
 
-/// Whether a stream runs. One that does not is suspended: it stores, delivers and removes nothing.
+/// Whether a stream runs. A stream that does not run is suspended: it stores, delivers and removes
+/// nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// The stream's consumers are being opened, or copied for an archive.
@@ -154,7 +158,8 @@ pub(crate) enum StoreState<H> {
     /// The stream has its store, and can take new work.
     Free(H),
     /// The stream has its store, but is suspended, has unfinished work, or has not notified its
-    /// consumers of all changes. Only work that it needs to catch up may use the store.
+    /// consumers of all changes. Only the work that the stream needs in order to catch up may use
+    /// the store.
     Lagging(H),
     /// A job has the store. The stream gets a turn when the store is returned.
     Leased,
@@ -162,14 +167,14 @@ pub(crate) enum StoreState<H> {
 
 /// The input and the work that wait for one stream.
 ///
-/// Invariant: while the queue is open, all input of the stream goes through it, so that nothing
-/// overtakes. A stream that does not run also lags.
+/// Invariant: while the queue is open, all input of the stream goes through it, so that no input
+/// overtakes earlier input. A stream that is not running always counts as lagging.
 pub(crate) struct StoreQueue {
     stream: StreamId,
     /// Kept until the stream has caught up. Boxed, because most streams need none.
     open: Option<Box<Open>>,
-    /// Consumers and other work that wait: the next message is not durable yet, or a job has the
-    /// store.
+    /// Consumers and other work that are waiting, because the next message is not durable yet, or a
+    /// job has the store.
     parked: Vec<Runnable>,
     /// No input waits for these releases, so they do not keep the queue open.
     pub(crate) failed_releases: Option<Box<FailedReleases>>,
@@ -181,8 +186,8 @@ struct Open {
     /// The stream has unfinished work, or its consumers have not been notified of all changes.
     lags: bool,
     waiting: VecDeque<Waiting>,
-    /// The number of waiting inputs, plus one turn, that go before the next reader may lease the
-    /// store.
+    /// The number of turns that must pass before the next reader may lease the store: one for each
+    /// input that was waiting, plus one.
     owed: usize,
     /// Writes that have finished.
     flushed: Vec<AssetId>,
@@ -256,7 +261,7 @@ impl StoreQueue {
         open.lags = true;
     }
 
-    /// Lets a stream run that was starting.
+    /// Lets a stream that was starting begin to run.
     pub(crate) fn resume(&mut self, ready: &mut RunQueue) {
         if let Some(open) = self.open.as_mut().filter(|open| open.phase == Phase::Starting) {
             open.phase = Phase::Running;
@@ -321,13 +326,14 @@ impl StoreQueue {
         self.open(backlog).waiting.push_back(backlog.admit(input));
     }
 
-    /// Queues an input whose turn had come already, ahead of all others. The queue must be open.
+    /// Queues an input ahead of all other inputs, because its handling had already begun. The queue
+    /// must be open.
     pub(crate) fn push_front(&mut self, input: Input, backlog: &Backlog) {
         debug_assert!(self.is_open());
         self.open(backlog).waiting.push_front(backlog.admit(input));
     }
 
-    /// Queues `first` before all that waits.
+    /// Queues `first` ahead of all waiting input.
     pub(crate) fn prepend(&mut self, mut first: VecDeque<Waiting>, backlog: &Backlog) {
         let waiting = &mut self.open(backlog).waiting;
         first.append(waiting);
@@ -369,7 +375,8 @@ impl StoreQueue {
         ready.wake(&mut self.parked);
     }
 
-    /// Lets all input that has waited for a reader's job go before the next such job.
+    /// Ensures that all input that has waited for a reader's job is handled before the next
+    /// reader's job starts.
     pub(crate) fn owe_turn(&mut self) {
         if let Some(open) = &mut self.open {
             open.owed = open.waiting.len() + 1;
