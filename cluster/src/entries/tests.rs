@@ -78,7 +78,7 @@ fn truncated_entries_are_refused() {
     let batch_position = BatchPosition { id: bytes("id"), sequence: 300, commits: false };
     for op in [StreamOp::Message(committed.clone()), StreamOp::Batched(batch_position, committed)] {
         let encoded = op.encode().expect("short");
-        // Its last byte, the flags, may be missing.
+        // The entry's last byte, which holds the flags, is optional.
         for end in 0..encoded.len() - 1 {
             assert!(StreamOp::decode(&encoded.slice(..end)).is_err(), "{end}");
         }

@@ -92,7 +92,7 @@ fn each_committed_operation_returns_its_changes() {
     assert_eq!(told(&state.apply(Op::AssignStream(stream("S", "G1")))), ["+S"]);
     assert_eq!(told(&state.apply(Op::AssignConsumer(consumer("S", "C1")))), ["+S.dur"]);
     assert_eq!(told(&state.apply(Op::UpdateStream(stream("S", "G1")))), ["=S"]);
-    // That removal was about another consumer of this name.
+    // This removal refers to an earlier consumer with the same name.
     assert!(state.apply(Op::RemoveConsumer(consumer("S", "C0"))).is_empty());
     assert_eq!(told(&state.apply(Op::RemoveStream(stream("S", "G1")))), ["-S.dur", "-S"]);
     assert_eq!(state, Assignments::default());

@@ -13,7 +13,7 @@ fn peers(letters: &str) -> Vec<PeerId> {
     letters.bytes().map(|letter| PeerId([letter; 8])).collect()
 }
 
-/// Runs the planner where no server has room for a new replica.
+/// Runs the planner in a cluster in which no server has room for a new replica.
 fn plan<T>(plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
     let (members, nodes, loads, rules) =
         (peers("abcdef"), Nodes::default(), Loads::new(), Rules::default());
@@ -40,7 +40,7 @@ fn consumer(group: Group) -> ConsumerAssignment {
     ConsumerAssignment::new(Requester::default(), DateTime::ZERO, "S", "c", durable, group)
 }
 
-/// The stream after an update; with `to`, it moves there.
+/// Returns the stream after an update. If `to` is given, the stream moves to those peers.
 fn updated(
     old: &StreamAssignment,
     change: impl FnOnce(&mut StreamConfig),
@@ -87,8 +87,8 @@ fn the_origin_is_the_state_before_the_first_of_several_changes() {
     }
     let moving = updated(&stream(3, group("abc")), |_| {}, Some("def"));
     assert_eq!(origin(&updated(&moving, |config| config.retention = Interest, None)), before);
-    // A change that no request has started has no origin. The next change reverts to the target of
-    // that change.
+    // A change that was not started by a request has no origin. If the next change is cancelled,
+    // the stream reverts to the target of the first change.
     let healing =
         stream(3, plan(|planner| planner.retarget('S', &group("abc"), peers("def"), "C2")));
     let next = updated(&healing, |config| config.retention = Interest, None);
@@ -116,7 +116,8 @@ fn replicas_run_with_the_old_placement_and_retention_until_the_peers_fit() {
         [(in_cluster("C1"), Limits), (in_cluster("C1"), Limits)]
     );
     assert_eq!(running(&stricter.with_group(group("def"))), (in_cluster("C2"), Interest));
-    // Limits retention needs no consumer on any peer, and one replica has all consumers.
+    // With limits retention, a peer need not have any consumer. A single replica always has all
+    // consumers.
     let relaxed =
         updated(&stricter.with_group(group("def")), |config| config.retention = Limits, None);
     let taken_back = updated(&stricter, |config| config.retention = Limits, None);

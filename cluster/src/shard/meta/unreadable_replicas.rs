@@ -62,8 +62,8 @@ fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>
         let group = cx.plan_without_loads(|planner| {
             planner.replace_consumer_peer(stream, &old, peer, Departure::Evacuate)
         });
-        // The planner may choose an unsuitable server, such as a Go server. In that case, the next
-        // tick tries again.
+        // The planner may choose a Go server, which is not a valid destination. In that case, the
+        // next tick tries again.
         if let Ok(group) = group
             && group.target(1).iter().all(|it| sound.contains(it))
         {

@@ -645,9 +645,9 @@ fn open_group(
     config.parameters = cx.settings.raft.clone();
     config.assigned.clone_from(&group.peers);
     config.initializing = !is_starting;
-    // New peers wait for the preferred peer, whose store may hold the only copy of the data even
-    // though its log is as empty as theirs. After a restart the assignment may be outdated, so wait
-    // for the preferred peer only if it still belongs to the group.
+    // New peers wait for the preferred peer, because its store may hold the only copy of the data
+    // even though its log is as empty as theirs. After a restart the assignment may be outdated, so
+    // wait for the preferred peer only if it still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
     // A Go meta leader begins a change without clearing the `scale_up` of the previous change.
     let is_sole_source = group.peers == [cx.own] && group.source() == Some(cx.own);

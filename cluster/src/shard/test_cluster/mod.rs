@@ -47,8 +47,9 @@ const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.WITHDRAW",
 ];
 
-/// How long the other servers lack the link to a server that restarts under its old id. A real
-/// server has a new id, so no other server misses the end of the old process.
+/// How long the other servers have no link to a server that restarts under its old id. The gap
+/// ensures that the other servers notice the end of the old process, as they would with a real
+/// server, which restarts with a new id.
 const RECONNECT_TIME: Duration = Duration::from_millis(250);
 
 /// A running server, as other servers see it through their links.
@@ -113,7 +114,7 @@ pub struct Sent {
 struct Router {
     /// Whether every turn ends immediately, as on an overloaded server.
     has_short_turns: bool,
-    /// Large RAFT messages that steps have sent without a job.
+    /// The number of large RAFT messages that shards have sent directly, without an encoding job.
     large_copies: usize,
     /// Large RAFT messages that jobs have encoded.
     large_shares: usize,
@@ -433,7 +434,8 @@ pub struct TestCluster {
     /// The shards that have had input since their last pass, by server and number.
     woken: BTreeSet<(usize, usize)>,
     disks: Vec<SimDisk>,
-    /// Syncs that shards have waited for, other than at a server's start and stop.
+    /// The number of syncs that shards have blocked on, except during a server's startup and
+    /// shutdown.
     pub syncs_in_steps: u64,
     /// The user name of the clients.
     pub user: Option<&'static str>,
@@ -630,7 +632,8 @@ impl TestCluster {
         self.told = Timestamp::from_seconds(0);
     }
 
-    /// Adds an account to a server, if it runs, or changes it.
+    /// Adds an account to a server or changes the account. Does nothing if the server is not
+    /// running.
     fn set_account(&mut self, server: usize, facts: &AccountSpec) {
         self.drive_all(server, |member, now, out| {
             if member.engine().shard().index == META_SHARD {
@@ -697,8 +700,9 @@ impl TestCluster {
         self.tick();
     }
 
-    /// Lets a paused server continue. It reads the connection of the clients' account first, and
-    /// handles those messages before the system account's and before any of its timers.
+    /// Lets a paused server continue. The server reads the connection of the clients' account
+    /// first, and handles those messages before the system account's messages and before any
+    /// timers.
     pub fn resume_with_clients_first(&mut self, server: usize) {
         self.settle();
         let waiting = self.paused.remove(&server).expect("a paused server");
@@ -757,7 +761,7 @@ impl TestCluster {
         self.meta_shard(server).engine().shard().holder_of(ACCOUNT, stream)
     }
 
-    /// The shard of the stream `S`. By default it is the only one with streams.
+    /// The shard of the stream `S`. By default, this is the only shard with streams.
     pub(crate) fn running(&self, server: usize) -> &ServerShard {
         &self.members[server][self.holder(server, "S")]
     }
@@ -767,7 +771,8 @@ impl TestCluster {
         self.now.saturating_add(self.clocks_ahead.get(&server).copied().unwrap_or_default())
     }
 
-    /// The earliest deadline of a server's shards, in the time of `now`.
+    /// The earliest deadline of a server's shards, converted from the server's clock to the
+    /// simulated time `now`.
     fn deadline_of(&self, server: usize) -> Option<Timestamp> {
         let own = self.members[server].iter().filter_map(|member| member.next_deadline()).min()?;
         Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
@@ -976,7 +981,7 @@ impl TestCluster {
         self.settle_until(|_| false);
     }
 
-    /// How many large RAFT messages steps have sent without a job.
+    /// Returns how many large RAFT messages shards have sent directly, without an encoding job.
     pub(crate) fn large_copies(&self) -> usize {
         self.router.large_copies
     }
@@ -1135,8 +1140,9 @@ impl TestCluster {
         }
         match to {
             To::Client(id) => self.arrive_at_client(id, sent),
-            // A Go server answers no question of the consumer barrier. The simulated Go server
-            // still asks such questions, so it keeps the subscription for the answers.
+            // A Go server does not answer the confirmation requests of the consumer barrier. The
+            // simulated Go server still sends such requests, so it keeps the subscription for the
+            // answers.
             To::Engine(..)
                 if self.profiles[server].is_like_go
                     && match_literal(sent.to.as_bytes(), b"$JSC.KNOWS.*.ask") => {}

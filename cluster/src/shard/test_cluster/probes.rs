@@ -90,7 +90,8 @@ impl TestCluster {
         self.router.queue.truncate(kept);
     }
 
-    /// The subjects that a server subscribes to, sorted; `of_system` chooses the account.
+    /// The subjects that a server subscribes to, sorted; `of_system` selects the system account
+    /// instead of the clients' account.
     pub(crate) fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
         let own = self.router.subscriptions.iter().filter(|found| {
             found.server == server

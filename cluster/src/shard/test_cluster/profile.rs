@@ -7,7 +7,7 @@ use jetstream_api::responses::Tiers;
 /// The configuration of one server.
 #[derive(Clone)]
 pub struct Profile {
-    /// Change this suffix before a start to give the server a new id, as a real server gets.
+    /// Change this suffix before a start to give the server a new id, like a restarted real server.
     pub id_suffix: &'static str,
     /// The name of the server's cluster.
     pub cluster: String,
@@ -15,10 +15,11 @@ pub struct Profile {
     pub tags: Vec<String>,
     /// The shards that hold streams.
     pub shards: usize,
-    /// The server speaks none of the protocols that we have added, as a Go server. How such a
+    /// Like a Go server, the server speaks none of the protocols that we have added. How such a
     /// server differs within RAFT is simulated in `cluster_raft::sim::go_member`.
     pub is_like_go: bool,
-    /// The version of our protocol that its statistics name; `None` as in releases 0.1 and 0.2.
+    /// The version of our protocol that the server reports in its statistics; `None` reports no
+    /// version, like releases 0.1 and 0.2.
     pub protocol: Option<u32>,
     /// The limit of all streams in memory, in bytes.
     pub max_memory: i64,
@@ -34,8 +35,8 @@ pub struct Profile {
     pub nearest: Vec<String>,
     /// The server is a leafnode that extends the domain of its hub.
     pub extends_hub: bool,
-    /// The number of servers that its routes and gateways name, if that number differs from the
-    /// other servers' number.
+    /// The number of servers that this server expects from its routes and gateways, if the other
+    /// servers expect a different number.
     pub expected_servers: Option<u32>,
     /// Changes further settings of the engine.
     pub configure: fn(&mut jetstream::shard::Settings),

@@ -22,7 +22,7 @@ impl TestCluster {
         TestCluster::of(vec![profile; 3], Settings::default(), 0)
     }
 
-    /// Starts one more server in the cluster of the first; returns its number.
+    /// Starts one more server in the first server's cluster. Returns the new server's number.
     pub(crate) fn add_server(&mut self) -> usize {
         let server = self.members.len();
         self.members.push(Vec::new());
@@ -60,7 +60,7 @@ impl TestCluster {
         self.router.hidden_interest = prefix;
     }
 
-    /// Keeps a server's subscriptions in the clients' account from the other servers, as if that
+    /// Hides a server's subscriptions in the clients' account from the other servers, as if that
     /// account's route connections were slow.
     pub(crate) fn delay_interest_of(&mut self, server: Option<usize>) {
         self.router.unannounced = server;
@@ -126,9 +126,9 @@ impl TestCluster {
         self.seconds(1);
     }
 
-    /// Discards the log of a stream or (`None`) of the meta group, so that a lagging member needs
-    /// the snapshot. A snapshot alone is not enough, because a log's files keep their entries while
-    /// there are few.
+    /// Discards the log of a stream, or of the meta group if `stream` is `None`, so that a lagging
+    /// member needs the snapshot. A snapshot alone is not enough, because a log's files keep their
+    /// entries as long as there are only a few.
     pub(crate) fn discard_log(&mut self, stream: Option<&str>) {
         let filler = "x".repeat(60_000);
         for _ in 0..6 {
@@ -143,7 +143,8 @@ impl TestCluster {
         self.compact_logs();
     }
 
-    /// Makes the leader of an asset or (`""`) of the meta group propose arbitrary bytes.
+    /// Makes the leader of an asset propose arbitrary bytes. An empty `asset` selects the meta
+    /// group.
     pub(crate) fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
         let leader = if asset.is_empty() {
             self.meta_leader().expect("a leader")

@@ -39,7 +39,7 @@ pub struct Transit<M> {
     pub delays_commands: bool,
     /// The number of lost messages per thousand.
     pub loss: u64,
-    /// Pairs of servers without a link, the lower one first.
+    /// Pairs of servers without a link, with the lower server number first.
     pub cuts: BTreeSet<(usize, usize)>,
     /// Pairs of servers whose link carries only the system account. Only the first server of a pair
     /// notices that.
@@ -48,7 +48,8 @@ pub struct Transit<M> {
     pub bandwidth: BTreeMap<usize, u64>,
     /// The bytes that the link of each server with a limited bandwidth has taken.
     pub carried: BTreeMap<usize, u64>,
-    /// When the link of each server with a limited bandwidth has carried its backlog.
+    /// The time at which the link of each server with a limited bandwidth will have transmitted its
+    /// backlog.
     busy_until: BTreeMap<usize, Timestamp>,
     pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
     last_arrival: BTreeMap<(usize, usize, usize), Timestamp>,
@@ -105,7 +106,7 @@ impl<M> Transit<M> {
         None
     }
 
-    /// Returns the time at which the link of a server has carried a further message.
+    /// Returns the time at which a server's link will have transmitted one more message.
     fn transmit(&mut self, to: usize, bytes: usize, now: Timestamp) -> Timestamp {
         let Some(rate) = self.bandwidth.get(&to) else { return now };
         *self.carried.entry(to).or_default() += bytes as u64;
@@ -135,7 +136,7 @@ impl<M> Transit<M> {
         None
     }
 
-    /// Accepts a job or its completion. Returns it if the server's jobs take no time.
+    /// Accepts a job or its completion. Returns the argument if the server's jobs take no time.
     pub(crate) fn defer(
         &mut self,
         server: usize,

@@ -73,7 +73,7 @@ fn eight_independent_batches_take_the_entries_and_syncs_of_one() {
     }
 }
 
-/// The batches are so large that entries end within them.
+/// The batches are so large that a batch spans several log entries.
 #[test]
 #[ignore = "long"]
 fn batches_in_flight_together_are_whole_or_absent_after_the_leader_loses_power() {

@@ -1,4 +1,5 @@
-//! A work queue's job whose acknowledgement was confirmed is not delivered again.
+//! Once the acknowledgement of a work queue's message (a *job*) is confirmed, the message is not
+//! delivered again.
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
@@ -69,8 +70,8 @@ fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
     }
 }
 
-/// Regression test: the stream's leader left the removal to a review whenever its assignments were
-/// uncertain.
+/// Regression test: the stream's leader postponed the removal until its next review whenever its
+/// assignments were uncertain.
 #[test]
 #[ignore = "long"]
 fn jobs_are_removed_and_confirmed_without_a_meta_leader() {

@@ -46,8 +46,8 @@ fn a_follower_that_lacks_a_message_in_a_later_part_reports_the_difference_once()
     assert_eq!(counts(&cluster, (follower + 1) % 3).mismatched, 0);
     assert_eq!(cluster.findings(follower), [Kind::ReplicaDiffers]);
 
-    // With one replica, only the leader's replica stays. The other replicas are then copied from
-    // it.
+    // After a scale-down to one replica, only the leader's replica remains. The scale-up then
+    // copies the other replicas from it.
     for replicas in [1, 3] {
         let mut config = cluster.info("S")["config"].clone();
         config["num_replicas"] = replicas.into();
@@ -77,7 +77,7 @@ fn expiring_messages_raise_no_alarm() {
 #[test]
 #[ignore = "long"]
 fn a_flipped_length_that_no_checksum_covers_is_reported() {
-    // The offsets of the subject's length and of the header's.
+    // The offsets of the subject's length field and of the header's length field.
     for (header, offset) in [("", 20), ("NATS/1.0\r\nA: b\r\n\r\n", 25)] {
         let mut cluster = comparing(json!({}));
         cluster.send_all(&[("s.a", header, "payload"), ("s.b", "", "last")]);

@@ -1,6 +1,6 @@
 //! A clustered server that cannot read a file, or finds it corrupt, deletes nothing and gives no
-//! wrong reply. By default a sample of its disk calls is failed; with `OUTAGE_STRIDE=1`, every call
-//! is.
+//! wrong reply. By default, the tests make a sample of the server's disk calls fail. With
+//! `OUTAGE_STRIDE=1`, they test every call.
 
 use super::repair::{BLOCK, at_rest, damage};
 use super::script::{error_code, numbers};
@@ -11,8 +11,8 @@ use std::path::Path;
 
 const DIR: &str = "/js/A/streams/S";
 
-/// Returns a cluster with an interest stream that has five messages, two of them consumed, and one
-/// of the stream's servers, which is stopped. The empty stream `T` is on all servers.
+/// Returns a cluster with an interest stream that has five messages, two of them consumed. Also
+/// returns one of the stream's servers, which is stopped. The empty stream `T` is on all servers.
 fn prepared(replicas: usize) -> (TestCluster, usize) {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
@@ -79,7 +79,8 @@ fn is_live(cluster: &TestCluster, server: usize) -> bool {
     cluster.runs(server) && shards.all(|it| !it.needs_restart() && it.disabled_reason().is_none())
 }
 
-/// Fails one disk call of a startup and a workload. Returns `false` if they make fewer calls.
+/// Fails one disk call of a startup and a workload. Returns `false` if the startup and the workload
+/// make fewer than `call` calls.
 fn fail_call(replicas: usize, call: u64, lasts: bool) -> bool {
     let (mut cluster, server) = prepared(replicas);
     cluster.disk(server).plan_outage(call, lasts);

@@ -1,5 +1,5 @@
-//! Empty servers that are numerous enough to form a meta group by their configuration, while their
-//! real meta group exists elsewhere. The *site* is the servers 0 to 2.
+//! Tests of empty servers that, according to their configuration, are enough to form a new meta
+//! group, although their real meta group exists on other servers. The *site* is the servers 0 to 2.
 
 use super::script::numbers;
 use super::test_cluster::{Profile, TestCluster};
@@ -12,7 +12,7 @@ use serde_json::json;
 /// How the other servers are connected to the site.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Others {
-    /// Two servers of its cluster that its routes do not name.
+    /// Two more servers in the site's cluster, which the site's configured routes do not list.
     Routed,
     /// A cluster of three behind a gateway.
     Gateway,
@@ -205,7 +205,7 @@ fn a_second_group_stays_for_as_long_as_it_has_a_stream() {
     }
 }
 
-/// Two new clusters of three that have each founded a meta group. Their links are still down.
+/// Two new clusters of three that have each formed a meta group. Their links are still down.
 fn two_groups(profiles: Vec<Profile>) -> TestCluster {
     let settings = Settings { expected_servers: 3, ..Settings::default() };
     let mut cluster = TestCluster::started(profiles, settings, 0);

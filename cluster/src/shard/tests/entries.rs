@@ -129,7 +129,7 @@ fn a_rollup_replaces_messages_on_a_full_subject_and_without_interest() {
 fn no_replica_shows_a_rollup_together_with_the_messages_that_it_replaces() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_rollup_hdrs": true, "allow_direct": true }));
-    // This many messages are removed by another thread.
+    // With this many messages, the removal runs on another thread.
     cluster.fill(0..1_500);
     cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(20))).collect();
     let inbox = cluster.subscribe(0, "read.*");

@@ -166,7 +166,7 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
     let away = (cluster.leader_of("S") + 1) % 3;
     cluster.kill(away, false);
-    // A short log stays although a snapshot covers it.
+    // A short log is kept even if a snapshot covers it.
     let filler = "x".repeat(8_000);
     cluster.send_all(&[("s.a", "Nats-TTL: 1s", filler.as_str()); 40]);
     cluster.send_all(&[("s.a", "Nats-TTL: 200s", "short"), ("s.a", "", "long")]);

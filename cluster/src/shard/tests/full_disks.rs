@@ -15,7 +15,7 @@ fn with_reserve() -> TestCluster {
     let mut cluster =
         TestCluster::with(3, Settings { disk_reserve_bytes: 400_000, ..Settings::default() }, 0);
     (0..3).for_each(|server| cluster.disk(server).set_reports_room(true));
-    // Only now do the disks allocate space.
+    // The disks allocate space only from this point on.
     cluster.restart_all(false);
     cluster.add_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -128,8 +128,8 @@ fn mirrors_and_sources_later_copy_the_messages_that_they_refused_on_full_disks()
 #[test]
 #[ignore = "long"]
 fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
-    // The free space suffices for nothing, for opening the log, and for the entry but not the
-    // message.
+    // The three amounts of free space are: too little for anything, enough to open the log, and
+    // enough for the log entry but not for the stored message.
     for free in [0, 20_000, 80_000] {
         let mut cluster = TestCluster::with_stream(json!({}));
         let full = cluster.follower("S");

@@ -215,7 +215,7 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
 #[test]
 #[ignore = "long"]
 fn a_pin_keeps_its_deadline_through_step_downs() {
-    // With 2, a pull of the pinned client moves too.
+    // With a batch size of 2, a pull of the pinned client moves too.
     for batch in [1, 2] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({

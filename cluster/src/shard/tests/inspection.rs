@@ -52,13 +52,14 @@ impl TestCluster {
         info
     }
 
-    /// Messages, first and last sequence of a stream whose replicas are equal.
+    /// Returns the message count, the first sequence and the last sequence of a stream whose
+    /// replicas are equal.
     pub(crate) fn extent(&mut self, stream: &str) -> Vec<u64> {
         self.content(stream);
         figures(&self.info_of(stream)["state"], "messages first_seq last_seq")
     }
 
-    /// Last delivery, ack floor and unacknowledged messages of a consumer.
+    /// Returns a consumer's last delivery, ack floor and number of unacknowledged messages.
     pub(crate) fn progress(&mut self, consumer: &str) -> Vec<u64> {
         figures(
             &self.info_of(consumer),
@@ -135,7 +136,8 @@ impl TestCluster {
         cluster.services.groups.raft(self.group_id(server, name)?)
     }
 
-    /// How many members of streams and consumers are not quiescent, on all servers.
+    /// Returns how many RAFT members of streams and consumers are not quiescent, across all
+    /// servers.
     pub(crate) fn awake_members(&self) -> usize {
         let shards = (0..self.servers()).flat_map(|server| self.shards(server).iter().skip(1));
         shards.flat_map(|shard| &shard.cluster).map(|it| it.services.groups.awake().count()).sum()

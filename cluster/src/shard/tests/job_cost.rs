@@ -90,8 +90,8 @@ fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
     }
 }
 
-/// The confirmation needs both entries: the acknowledgement, and then the removal that only a
-/// committed acknowledgement allows.
+/// The confirmation needs both entries: the acknowledgement, and then the removal, which is allowed
+/// only after the acknowledgement is committed.
 #[test]
 #[ignore = "long"]
 fn a_confirmed_ack_takes_two_entries_and_no_other_sync() {
@@ -132,8 +132,8 @@ fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
     assert_eq!(queue.committed(2, "S.c"), queue.committed(1, "S.c"));
 }
 
-/// With five jobs per second at random times, more than a quarter of the pauses are longer than a
-/// removal is deferred.
+/// With five jobs per second at random times, more than a quarter of the pauses are longer than the
+/// time for which a removal is deferred.
 #[test]
 #[ignore = "long"]
 fn removals_are_deferred_again_right_after_a_short_pause() {

@@ -82,7 +82,7 @@ fn the_limits_of_a_large_stream_are_lowered_and_it_is_scaled_in_background_tasks
 
 const BACKLOG: usize = 6_000;
 
-/// A stream whose messages take turns at `s.0` and `s.1`.
+/// Fills a stream with messages that alternate between `s.0` and `s.1`.
 fn fill_backlog(cluster: &mut TestCluster) {
     for _ in 0..BACKLOG / 1_000 {
         assert_eq!(
@@ -370,7 +370,7 @@ fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
             cluster.send_all(&[("s.c", "", body.as_str()); 520]);
             cluster.send("s.d", "", "x");
         }
-        // One consumer is beyond the backlog of the other.
+        // One consumer's position is beyond the backlog of the other consumer.
         assert_eq!(cluster.fetch("d", 2).len(), 2);
         cluster.compact_logs();
         cluster.restart_all(false);
@@ -382,7 +382,7 @@ fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
         let read = cluster.disk(next).bytes_read() - before;
         assert!(read < BYTES / 20, "{retention}: {read} bytes");
 
-        // The summaries also tell a review what to remove.
+        // A review also uses the block summaries to find the messages to remove.
         cluster.api(0, "CONSUMER.DELETE.S.d", "");
         let left = if retention == "interest" { 1_040 } else { 1_042 };
         assert_eq!(cluster.content("S").len(), left, "{retention}");

@@ -11,7 +11,8 @@ use jetstream_api::problem::Kind;
 use serde_json::json;
 use std::time::Duration;
 
-/// Three servers, and the one that has the only replica of `S` and its consumer.
+/// Returns a cluster of three servers, and the server that has the only replica of `S` and of its
+/// consumer.
 fn unreplicated() -> (TestCluster, usize) {
     let mut cluster = with_messages(TestCluster::new(3), replicas(1));
     let host = cluster.leading("S");
@@ -138,8 +139,8 @@ fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
     true
 }
 
-/// Regression test: only a committed member could evict, and only committed members were evicted,
-/// so the stream stayed down permanently.
+/// Regression test: only a server whose membership was committed could evict peers, and only peers
+/// whose membership was committed were evicted, so the stream stayed down permanently.
 #[test]
 #[ignore = "long"]
 fn the_destination_of_a_move_can_be_removed_at_any_step() {
@@ -154,7 +155,8 @@ pub(crate) fn reports(cluster: &mut TestCluster, kind: Kind) -> bool {
     (0..cluster.servers()).any(|at| cluster.runs(at) && cluster.findings(at).contains(&kind))
 }
 
-/// Begins to move the only replica of `S`, or to scale it up. Returns four servers and the source.
+/// Begins to move the only replica of `S`, or to scale it up. Returns a cluster of four servers,
+/// and the source server.
 fn begin_copy(moves: bool) -> (TestCluster, usize) {
     let mut cluster = with_messages(TestCluster::new(4), replicas(1));
     let source = cluster.leading("S");
@@ -199,7 +201,7 @@ pub(crate) fn stored_on(cluster: &TestCluster, server: usize) -> u64 {
 }
 
 /// Kills the source of a copy after `steps` changes of the assignment and of the other servers'
-/// data, and then removes the source. If the copy `stalls`, the other servers get the log but no
+/// data, and then removes the source. If `stalls` is set, the other servers get the log but no
 /// messages. Returns `false` if the change has ended or stopped before that step.
 fn lose_source_after(steps: usize, moves: bool, stalls: bool) -> bool {
     println!("{steps} steps, moves: {moves}, stalls: {stalls}");

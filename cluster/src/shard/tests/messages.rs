@@ -526,7 +526,8 @@ fn a_source_in_another_cluster_fetches_what_a_broken_link_has_lost() {
         json!({ "name": "S" }),
         json!({ "num_replicas": 1, "placement": { "cluster": "C1" } }),
     );
-    // First the last messages are lost, then some in the middle.
+    // In the first round the last messages are lost. In the second round, messages in the middle
+    // are lost.
     for (lost, later) in [(0..5, 5..5), (5..10, 10..15)] {
         cluster.drop_messages("$JS.", Some(1));
         cluster.fill(lost);

@@ -319,8 +319,8 @@ pub(crate) fn peer(server: usize) -> PeerId {
     peer_id(&format!("s{server}"))
 }
 
-/// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a
-/// change.
+/// Returns the group with a desired state that targets these servers, which is how a Go meta leader
+/// of version 2.15 begins a change.
 pub(crate) fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
     let desired = Desired {
         id: "begun".to_owned(),
@@ -366,8 +366,8 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
 }
 
 /// Regression test: a leader of version 2.14 had transferred the leadership of a moving stream, and
-/// removed the old peers from the stream's RAFT group. Its successor had these peers unassigned
-/// while the consumer still needed them.
+/// removed the old peers from the stream's RAFT group. Its successor asked for these peers to be
+/// unassigned while the consumer still needed them.
 #[test]
 #[ignore = "long"]
 fn in_a_group_with_an_old_server_a_peer_stays_assigned_while_it_hosts_a_consumer() {

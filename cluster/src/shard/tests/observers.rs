@@ -83,8 +83,8 @@ fn a_move_checks_a_go_server_with_a_request_that_go_servers_answer() {
 #[ignore = "long"]
 fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() {
     let mut cluster = observed(with_go_server(), json!({ "max_age": 600 * SECOND }));
-    // The leader is replaced under the same name: a Go server by our server, and our server by a Go
-    // server.
+    // The leader is replaced by a server with the same name. A Go server is replaced by our server,
+    // and our server by a Go server.
     for (is_like_go, id_suffix) in [(true, "a"), (false, "b"), (true, "c")] {
         cluster.stop(0);
         cluster.profiles[0] = Profile { is_like_go, id_suffix, ..Profile::default() };

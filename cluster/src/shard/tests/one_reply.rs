@@ -65,7 +65,8 @@ fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     }
 }
 
-/// Each reply of a server has an audit advisory, including a reply that the client's server drops.
+/// Each reply that a server sends has an audit advisory, including a reply that the client's server
+/// drops.
 #[test]
 #[ignore = "long"]
 fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_each() {
@@ -129,7 +130,8 @@ fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limi
     for step in 0..12 {
         let limit = 19 - step;
         let config = cluster.edited("S", json!({ "max_msgs": limit })).to_string();
-        // With each step, the update comes later, from before the step-down to after it.
+        // With each step, the update is sent later. The steps range from before the step-down to
+        // after the step-down.
         for at in 0..12 {
             if at == step {
                 cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "updated", "", &config);

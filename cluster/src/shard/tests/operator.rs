@@ -249,8 +249,8 @@ impl TestCluster {
         (0..self.servers()).filter(|server| self.runs(*server)).filter(hosts).collect()
     }
 
-    /// Waits until an asset has a leader, no change of peers under way, and a current replica on
-    /// exactly those of its peers that run. Returns its peers, sorted.
+    /// Waits until an asset has a leader, no peer change in progress, and a current replica on
+    /// every running peer and on no other server. Returns the asset's peers, sorted.
     #[track_caller]
     pub(crate) fn settled(&mut self, asset: &str) -> Vec<usize> {
         let (subject, mut info) = (format!("$JS.API.{}.INFO.{asset}", kind_of(asset)), Value::Null);

@@ -1,4 +1,5 @@
-//! Cases in which an origin reuses sequences that its copy has already seen for other messages.
+//! Cases in which an origin stream assigns sequences to new messages, although its mirror or source
+//! has already seen those sequences for other messages.
 //!
 //! A source then stores each message once. A mirror stops, reports the problem, and leaves the new
 //! messages and the direct gets to the origin. A mirror with `mirror_start_over` is recreated.
@@ -180,7 +181,8 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
     }
 }
 
-/// A stream that has moved to a Go server has no record when our server takes that directory over.
+/// A stream that has moved to a Go server has no epoch record when our server takes that directory
+/// over.
 #[test]
 #[ignore = "long"]
 fn an_origin_without_its_epoch_record_causes_no_duplicates_and_stops_no_mirror() {
@@ -288,7 +290,7 @@ fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
     }
 }
 
-/// As after a failover: the new origin has another identity, and the same messages.
+/// As after a failover, the new origin has a different identity but the same messages.
 #[test]
 #[ignore = "long"]
 fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
@@ -334,7 +336,7 @@ fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
     }
 }
 
-/// If `T` kept its position in `M`, it would skip 3 and 4.
+/// If `T` kept its position in `M`, it would skip messages 3 and 4.
 #[test]
 #[ignore = "long"]
 fn a_stream_that_refills_from_its_sources_begins_a_new_history_for_its_copies() {

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 
-/// A request that outlasts each test, and whose heartbeats come too late to cause a repetition.
+/// Returns a pull request that outlasts each test. Its heartbeat interval is so long that missed
+/// heartbeats never cause the request to be repeated.
 fn long_pull(batch: u64) -> Value {
     json!({ "batch": batch, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND })
 }
@@ -59,7 +60,7 @@ fn a_worker_gets_exactly_the_rest_of_its_request_after_any_loss_of_the_leader() 
                 }
             }
 
-            // The request waits as soon as the consumer has a leader.
+            // The request is waiting at the consumer as soon as the consumer has a leader.
             cluster.settled("S");
             cluster.leading("S.c");
             cluster.seconds(1);

@@ -20,8 +20,8 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
     assert_eq!(cluster.content("S").len(), 10);
 }
 
-/// The first stream of an account creates the account's directory, and its followers sync nothing
-/// for minutes.
+/// The first stream of an account creates the account's directory, and the stream's followers sync
+/// nothing for minutes.
 #[test]
 #[ignore = "long"]
 fn a_synced_replica_survives_a_power_loss_even_if_the_accounts_first_stream_never_synced() {

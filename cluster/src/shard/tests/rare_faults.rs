@@ -25,7 +25,8 @@ fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
             }
         }
         assert!(last_round < 30, "the room that files had reserved is used up");
-        // Only the full disks can have the acknowledged messages.
+        // After this wipe, only the servers with full disks can still have the acknowledged
+        // messages.
         cluster.wipe(spared);
         full.iter().for_each(|server| cluster.disk(*server).set_capacity(None));
         cluster.start(spared);

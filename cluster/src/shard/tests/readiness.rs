@@ -16,7 +16,7 @@ fn a_new_cluster_does_not_wait_for_a_leader_that_it_never_had() {
     }
 }
 
-/// Servers whose `routes` name only the other two expect a meta group of two.
+/// Servers whose `routes` list only the other two servers expect a meta group of only two members.
 #[test]
 #[ignore = "long"]
 fn a_server_is_healthy_only_when_streams_can_be_placed_on_it() {

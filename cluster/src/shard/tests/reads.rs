@@ -10,7 +10,8 @@ fn config(consistency: &str) -> Value {
     json!({ "allow_direct": true, "metadata": { "read_consistency": consistency } })
 }
 
-/// The payloads that a client of a server gets for a request, or else their headers.
+/// Returns the payloads of the replies that a client of a server gets for a request. For a reply
+/// without a payload, returns the header.
 fn replies(
     cluster: &mut TestCluster,
     server: usize,

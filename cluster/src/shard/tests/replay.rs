@@ -79,7 +79,7 @@ fn a_replica_that_is_unaware_of_a_raised_max_age_keeps_its_messages() {
             "meta" => cluster.drop_messages("_meta_", Some(2)),
             _ => cluster.cut_off(2, true),
         }
-        // Later, a server that hears no meta leader would refuse the update.
+        // After a longer wait, a server that hears no meta leader would refuse the update.
         cluster.seconds(if fault == "meta" { 0 } else { 12 });
         update(&mut cluster, json!({ "storage": storage }));
         cluster.seconds(55);

@@ -168,7 +168,7 @@ fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
         for cluster in full {
             servers.run_for(Duration::from_millis(10));
             assert_eq!(servers.assignment("S").group.cluster, *cluster);
-            // Both peers report, as Go servers do.
+            // Both peers report the failure, as Go servers do.
             let error =
                 json!({ "code": 500, "err_code": 10047, "description": "insufficient storage" });
             let report =

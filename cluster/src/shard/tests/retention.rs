@@ -151,8 +151,8 @@ fn a_purge_of_the_new_filter_keeps_the_pending_jobs_of_the_former_filter() {
     });
 }
 
-/// Regression test: the replicas still had the run of the first filter, and treated the forgotten
-/// jobs as acknowledged.
+/// Regression test: the replicas still had the recorded run of acknowledgements for the first
+/// filter, and treated the forgotten jobs as acknowledged.
 #[test]
 #[ignore = "long"]
 fn jobs_that_a_consumer_forgot_in_a_purge_stay_when_their_filter_is_restored() {

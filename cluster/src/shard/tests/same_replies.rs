@@ -5,8 +5,9 @@ use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Error code, subject and body, in the order in which they are sent. `!` before a subject requires
-/// an API level that no server has. `COPIES` is 1 or 3, and `PAD` makes a body long.
+/// The requests in the order in which they are sent, each as the expected error code, the subject
+/// and the body. `!` before a subject requires an API level that no server has. `COPIES` is 1 or 3,
+/// and `PAD` makes a body long.
 const REQUESTS: &str = r#"
 0 STREAM.CREATE.S {"name":"S","subjects":["s"],"num_replicas":COPIES}
 0 STREAM.CREATE.D {"name":"D","deny_purge":true,"deny_delete":true,PAD"num_replicas":COPIES}

@@ -163,7 +163,7 @@ fn a_scale_down_keeps_the_leader_and_the_peers_that_are_online() {
         }
         cluster.seconds(5);
         if down == 3 {
-            // Two of five are no quorum to remove the others.
+            // Two of five members are not a quorum, so they cannot remove the other members.
             assert_eq!(cluster.peers("S").len(), 5);
             cluster.start(followers[2]);
         }
@@ -321,7 +321,8 @@ fn an_added_source_resumes_at_the_position_from_an_earlier_snapshot() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
     cluster.fill(0..10);
-    // The state of a replica that has got the snapshot before the assignment with the source.
+    // Simulate a replica that received the snapshot before it received the assignment that adds the
+    // source.
     for server in 0..3 {
         let member = cluster.member(server);
         let replica = member

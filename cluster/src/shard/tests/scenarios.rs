@@ -15,7 +15,7 @@ fn pull_requests_of_a_former_leader_end_with_a_status() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         let leader = cluster.consumer_leader();
-        // The request has no owner, because another connection gets its messages.
+        // The request has no pull owner, because another connection gets its messages.
         let inbox = cluster.subscribe((leader + 1) % 3, "waiting");
         cluster.publish((leader + 2) % 3, "$JS.API.CONSUMER.MSG.NEXT.S.c", "waiting", "", "1");
         cluster.seconds(1);

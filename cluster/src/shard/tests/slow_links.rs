@@ -36,7 +36,7 @@ fn publish(cluster: &mut TestCluster, subject: &str, count: usize, bytes: usize)
 /// its `streams` lacks `messages` messages of `bytes` bytes. Asserts that the link carries these
 /// messages only once, without a pause and without an election.
 fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: usize, bytes: usize) {
-    // Each further leader puts a whole message on the link.
+    // Each additional leader puts one more whole message on the link.
     let servers = if bytes < LARGE_BYTES { 3 } else { 5 };
     let profiles = vec![Profile { shards: 2, ..Profile::default() }; servers];
     let mut cluster = TestCluster::of(profiles, Settings::default(), 0);

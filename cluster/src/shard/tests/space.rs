@@ -8,9 +8,10 @@ use jetstream_store::file::block_size_for;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// The maximum garbage that stays in a last block that is larger than this size.
+/// The maximum garbage that may remain in a stream's last block if that block is larger than this
+/// size.
 const LAST_BLOCK_BYTES: u64 = 1 << 20;
-/// The maximum bytes that a log keeps of the entries which its snapshot covers.
+/// The maximum size of the entries that a log may keep although its snapshot covers them.
 const LOG_BYTES: u64 = 256 << 10;
 /// The allowance for the index, metadata, snapshots and consumer states of one stream or log.
 const METADATA_BYTES: u64 = 32 << 10;
@@ -225,15 +226,15 @@ fn deleted_streams_and_consumers_leave_nothing_in_memory() {
     }
 }
 
-/// Regression test: the space of the writes that the power loss had undone was taken, so the replay
-/// found no space.
+/// Regression test: the power loss had undone some writes, and their space had since been used up,
+/// so the replay of the journal found no space.
 #[test]
 fn a_single_server_starts_on_a_disk_that_has_filled_since_a_power_loss() {
     let mut cluster = TestCluster::standalone();
     cluster.add_stream(json!({ "num_replicas": 1 }));
     let disk = cluster.synced_disk(0).clone();
     disk.set_reports_room(true);
-    // Each is small enough to be synced only in the journal.
+    // Each message is small enough to be synced only in the journal.
     for _ in 0..10 {
         assert_eq!(error_code(&cluster.send("s.a", "", &"x".repeat(30_000))), 0);
     }

@@ -113,7 +113,7 @@ fn lists_have_the_state_that_each_leader_knows() {
         });
     }
 
-    // The stream's leader has only some of these.
+    // The stream's leader has only some of these consumers.
     for n in 0..7 {
         cluster.add_consumer(durable(&format!("single{n}"), json!({ "num_replicas": 1 })));
     }

@@ -203,7 +203,8 @@ fn stores_that_have_kept_more_than_the_logs_lose_no_synced_key() {
     }
 }
 
-/// Servers that start after a power loss, with 20 keys whose new values only the stores have kept.
+/// Returns servers that are starting after a power loss. 20 keys have new values that survived only
+/// in the stores.
 fn with_overwritten_keys() -> TestCluster {
     let mut stream = config("10m");
     stream["max_msgs_per_subject"] = json!(1);

@@ -377,7 +377,8 @@ fn a_consumer_cannot_be_scaled_into_a_full_tier() {
 fn a_burst_into_replicated_streams_stays_within_the_limit_of_the_account() {
     const LIMIT: u64 = 1 << 20;
     let body = "x".repeat(64 << 10);
-    // One message at a time, and then all at once to four leaders on three servers.
+    // First publish one message at a time. Then publish all messages at once, to four leaders on
+    // three servers.
     for (is_pipelined, allowed) in [(false, LIMIT), (true, 3 * LIMIT)] {
         let mut cluster = limited(&[("", limits(LIMIT as i64, -1, -1))]);
         let names = ["A", "B", "C", "D"];

@@ -313,7 +313,8 @@ fn acknowledged_jobs_are_removed_from_a_work_queue_that_scales_down_or_moves() {
     }
 }
 
-/// A Go server skips a stream without these files, and a power loss may take its whole directory.
+/// A Go server skips a stream without these files, and a power loss may remove the stream's whole
+/// directory.
 #[test]
 fn a_new_replica_has_durable_metadata() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -50,7 +50,7 @@ fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
         std::env::var("SCALING_STRIDE").map_or(5, |steps| steps.parse().expect("a number"));
     for change in [(3, 1), (1, 3)] {
         let (mut interrupted, mut late) = (0, 0);
-        // The last runs lose their power just after the end of the change.
+        // The last runs lose power just after the change has ended.
         for steps in (1..200).step_by(stride) {
             let is_under_way = scale_with_power_loss(change, steps, steps % 2 == 0);
             interrupted += u32::from(is_under_way);
@@ -141,7 +141,7 @@ fn a_restarted_server_applies_the_creations_updates_and_deletions_that_it_missed
 fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
     let mut cluster = TestCluster::with_stream(json!({}));
     ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
-    // The snapshot has the first stream; all that follows is in the log.
+    // The snapshot has the first stream; all later changes are only in the log.
     cluster.seconds(3);
     cluster.api(0, "CONSUMER.DELETE.S.d", "");
     cluster.try_update("S", json!({ "num_replicas": 1 }));

@@ -15,11 +15,11 @@
 //!
 //! | The replica may | if |
 //! |---|---|
-//! | lead | it has no fault, and does not fetch |
-//! | take a snapshot, or vouch for a removal | it has not stopped, and lacks at most entries of its log |
+//! | lead | it has no fault, and is not fetching messages |
+//! | take a snapshot, or tell a peer that a message was removed | it has not stopped, and lacks nothing except entries that are still in its log |
 //! | feed consumers | it is whole |
 //! | answer direct gets | it is whole, has not stopped, and was up to date a moment ago; or it is the only copy and is being scaled |
-//! | serve publishers and requests | it leads, and has settled both questions |
+//! | serve publishers and requests | it leads, and has finished both investigations |
 //!
 //! The replica is healthy if it has not stopped, is in the condition `Whole`, is up to date, and
 //! can read its store.

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xxhash_rust::xxh64::xxh64;
 
-/// The outcomes that the coverage must have seen.
+/// The outcomes that must occur at least once for the coverage to be complete.
 pub(super) const OUTCOMES: [&str; 7] =
     ["acknowledged", "duplicate", "batch", "swapped", "wrong revision", "read", "redelivered"];
 /// How long a client waits for a reply.
@@ -52,10 +52,12 @@ pub(super) struct Clients {
     inboxes: Vec<usize>,
     /// Every request with its time, by the number in its reply subject.
     requests: Vec<(Request, Timestamp)>,
-    /// Publishes that have no reply yet, by id: the stream, and the time of the last attempt.
+    /// Publishes that have no reply yet, by id. The value is the stream and the time of the last
+    /// attempt.
     unanswered: BTreeMap<String, (&'static str, Timestamp)>,
     histories: BTreeMap<&'static str, History>,
-    /// For each key, its successful writes by sequence: the revision that they expected.
+    /// For each key, a map from the sequence of each successful write to the revision that the
+    /// write expected.
     swaps: BTreeMap<u64, BTreeMap<u64, u64>>,
     revisions: BTreeMap<u64, u64>,
     /// Every value that a write or a read has shown, by sequence.

@@ -85,7 +85,7 @@ impl Clients {
         }
     }
 
-    /// Returns a time close to when the timer runs for a message that was sent at `sent`.
+    /// Returns a time close to the expiry timer of a message that was sent at `sent`.
     fn near_deadline(&mut self, sent: Timestamp) -> Timestamp {
         sent.saturating_add(LIFETIME - ROUND + self.random.duration(TIMER_LAG))
     }

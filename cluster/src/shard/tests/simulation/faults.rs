@@ -106,7 +106,7 @@ pub(super) struct Faults {
     /// Whether the servers have a `sync_interval`. In that case, only the unlucky server ever loses
     /// power.
     syncs_late: bool,
-    /// Faults that last, with their servers and their ends.
+    /// The faults that are still active, each with its end time and its server.
     lasting: Vec<(Timestamp, Fault, usize)>,
     fresh_streams: recovery::FreshStreams,
 }
@@ -337,8 +337,9 @@ impl Faults {
     }
 }
 
-/// Flips a random bit of a stream's first block, unless that yields another valid record. No server
-/// repairs such a change of a subject's or header's length (docs/limitations.md).
+/// Flips a random bit of a stream's first block, unless that yields another valid record. Such a
+/// flip changes the length of a subject or header, and no server repairs that change
+/// (docs/limitations.md).
 fn flip_detectable_bit(disk: &SimDisk, stream: &str, random: &mut Random) {
     let block = Path::new("/js/A/streams").join(stream).join("msgs/1.blk");
     let mut content = disk.read(&block).unwrap_or_default();

@@ -2,9 +2,9 @@
 //! acknowledge before they sync; in those seeds, only one server ever loses power. `SEEDS=200..300`
 //! chooses the seeds.
 //!
-//! No read may miss a message that was acknowledged or read before it began. After healing, and
-//! with nothing to wake them, all groups must have a leader and equal replicas, and be quiescent.
-//! Then each consumer must deliver.
+//! No read may miss a message that was acknowledged or read before it began. After the faults have
+//! ended, all groups must have a leader and equal replicas and must be quiescent, without any
+//! client activity to wake them. Then each consumer must deliver.
 
 use super::faults::Faults;
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
@@ -19,8 +19,8 @@ const CONSUMERS: usize = 4;
 const READS: &str = "reads";
 const QUIESCENT: &str = "rounds in which all is quiescent";
 
-/// Clients that publish to one subject and read its last message. A read's reply subject has the
-/// sequence that it must reach.
+/// Clients that publish to one subject and read its last message. A read's reply subject contains
+/// the minimum sequence that the read must return.
 struct Register {
     inboxes: Vec<usize>,
     /// The highest sequence that any client has seen.

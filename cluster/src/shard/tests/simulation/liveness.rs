@@ -34,8 +34,8 @@ fn terms(cluster: &TestCluster) -> [u64; 3] {
     GROUPS.map(|name| cluster.raft_of(1, name).expect("a member").hard_state().term.0)
 }
 
-/// Asserts that the clients of each server use the API, publish and consume at the first attempt,
-/// and that the leaders then stay.
+/// Asserts that the clients of each server can use the API, publish and consume at the first
+/// attempt, and that the leaders do not change afterwards.
 fn assert_progress(cluster: &mut TestCluster) {
     let before = terms(cluster);
     for server in 0..3 {
@@ -81,7 +81,7 @@ fn clients_of_every_server_make_progress_while_one_route_is_broken() {
         cluster.seconds(MAX_PAUSE);
         assert_progress(&mut cluster);
 
-        // The first leader used to refuse for five minutes to take the leadership back.
+        // Regression test: the first leader refused to take the leadership back for five minutes.
         cluster.transit().cuts.clear();
         cluster.seconds(MAX_PAUSE);
         cluster.transit().cuts.insert((1, 2));

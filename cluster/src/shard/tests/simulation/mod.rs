@@ -115,7 +115,8 @@ fn describe(cluster: &TestCluster) -> String {
 }
 
 /// Regression test: a log that failed on a full disk came back without entries that it had
-/// confirmed through the journal. Another server lost its disk, and with it the only other copy.
+/// confirmed through the journal. Another server lost its disk, which held the only other copy of
+/// those entries.
 #[test]
 #[ignore = "long"]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {

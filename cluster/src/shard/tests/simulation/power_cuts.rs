@@ -1,5 +1,5 @@
-//! Streams with a `sync_interval` under steady work, whose servers lose power with any subset of
-//! their files written back. `SEEDS=200..300` chooses the seeds.
+//! Streams with a `sync_interval` under steady work, whose servers lose power after the operating
+//! system has written back an arbitrary subset of their files. `SEEDS=200..300` chooses the seeds.
 //!
 //! After each power cut, the replicas must be equal, and must have all messages that are older than
 //! the interval. No sequence is used for two messages, and every consumer and copy gets the

@@ -1,7 +1,8 @@
 //! Faults that strike while servers recover from an earlier fault.
 //!
-//! They hit all servers, because an intact replica would hide the loss by repairing it. Clients
-//! pause meanwhile, because their next write would sync the files that recovery has left unsynced.
+//! The faults hit all servers, because an intact replica would hide the loss by repairing it.
+//! Clients pause meanwhile, because their next write would sync the files that recovery has left
+//! unsynced.
 
 use crate::shard::tests::test_cluster::TestCluster;
 use jetstream::shard::Settings;

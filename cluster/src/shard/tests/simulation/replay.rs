@@ -260,7 +260,8 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     let mut faults = Faults::choose(3, Random::new(random.next()));
     faults.choose_sync_interval(seed, &mut cluster);
     let storage = if faults.spares_memory() { "memory" } else { "file" };
-    // One workload for each seed, so that the failure of one hides no other.
+    // One workload for each seed, so that the failure of one workload does not hide the failure of
+    // another.
     let (stream, mut workload): (&str, Box<dyn Workload>) = match seed % 3 {
         0 => ("LOG", Box::new(Updates::start(&mut cluster, storage, seed))),
         1 => ("KV", Box::new(Watchers::start(&mut cluster, storage, 1 + random.below(3)))),

@@ -2,8 +2,8 @@
 //! and logs far exceed their bounds unless their space is reclaimed. `SEEDS=200..300` chooses the
 //! seeds.
 //!
-//! Odd seeds have a `sync_interval`. Each seed ends with a kill of all servers just after snapshots
-//! have replaced whole logs, which must lose nothing.
+//! Odd seeds have a `sync_interval`. Each seed ends by killing all servers just after snapshots
+//! have replaced whole logs. No data may be lost.
 
 use super::faults::Faults;
 use super::{Coverage, ROUND, explaining, settings};
@@ -58,7 +58,7 @@ fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Ra
 fn run(seed: u64, coverage: &mut Coverage) {
     let mut random = Random::new(seed);
     let mut settings = settings(&mut random);
-    // A log is never at rest if the marker of a digest follows each of its snapshots.
+    // A log never becomes idle if a digest marker follows each of its snapshots.
     settings.scrub.pause = 2 * settings.compaction.interval;
     let mut cluster = TestCluster::with(3, settings, seed << 16);
     let mut faults = Faults::choose(3, Random::new(random.next()));

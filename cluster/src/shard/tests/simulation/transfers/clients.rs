@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Sends requests through each server in turn, and pairs the replies with a `T` for each.
+/// Sends requests through each server in turn, and pairs each reply with the `T` of its request.
 pub(super) struct Requests<T> {
     prefix: String,
     inbox: usize,

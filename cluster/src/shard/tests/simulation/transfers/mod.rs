@@ -21,7 +21,7 @@ trait Workload {
     /// Creates the streams and consumers.
     fn start(cluster: &mut TestCluster, random: Random) -> Self;
 
-    /// Runs one round of the clients. They publish new messages only while `produces`.
+    /// Runs one round of the clients. They publish new messages only if `produces` is set.
     fn act(&mut self, cluster: &mut TestCluster, produces: bool);
 
     /// Called once the cluster is healthy again. An error says what has not settled yet.
@@ -86,7 +86,7 @@ fn run_seeds<W: Workload>(usual: impl IntoIterator<Item = u64>) {
 
 #[test]
 fn mirrors_and_sources_store_every_message_once() {
-    // 2274: replay truncated a replica, and its next start forgot its position in a source.
+    // Seed 2274: replay truncated a replica, and its next start forgot its position in a source.
     run_seeds::<sources::Sources>((0..4).chain([2274]));
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const RETENTIONS: [&str; 3] = ["limits", "workqueue", "interest"];
-/// Five seconds to resume, and two for the worker to get the backlog.
+/// Five seconds to resume, and two seconds for the worker to get the backlog.
 const COPIED_WITHIN: Duration = Duration::from_secs(7);
 
 pub(super) struct Sources {
