@@ -120,7 +120,7 @@ impl Disk {
             assert!(events.iter().any(told), "{events:?} instead of {through:?}");
         }
         if random.below(10) == 0 {
-            // The mark trails what is durable.
+            // The mark lags behind the durable end of the log.
             self.mark = self.mark.max(self.durable.last());
         }
         while self.pending.front().is_some_and(|(id, _)| *id <= through) {

@@ -1,7 +1,7 @@
 //! A member that behaves as the Go server does. It confirms entries before it syncs them, and
 //! counts confirmations index by index. While it catches up, it ignores new entries and never
 //! confirms the entries of the catch-up. As a leader, it sends one window and waits to be asked
-//! again. It also truncates the entries that follow a matching entry.
+//! again. When it receives an entry that it already has, it truncates the entries that follow.
 //!
 //! In this model the membership is fixed, and the member is only ever killed. A power loss would
 //! lose entries that it had confirmed, and reordered messages would make it truncate its log. Both

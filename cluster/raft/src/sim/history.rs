@@ -1,7 +1,8 @@
 //! Checks the replies that clients received against the group's final state.
 //!
-//! An operation answered before another was requested is ordered before it; no confirmed operation
-//! is lost or reordered; all members apply the same entries; a term has at most one leader.
+//! The rules are as follows. If an operation was answered before another operation was requested,
+//! the first operation is ordered before the second. No confirmed operation is lost or reordered.
+//! All members apply the same entries. A term has at most one leader.
 
 use std::collections::BTreeMap;
 
@@ -74,14 +75,14 @@ impl History {
             }
         }
 
-        // A request made after a reply must see a list at least as long as that answer showed.
+        // A request made after a reply must see a list at least as long as that reply showed.
         let length = |response: &Answer| match response.outcome {
             Outcome::At(place) => (place, place + 1),
             Outcome::Rejected(length) => (length, length),
         };
         let mut by_response: Vec<&Answer> = self.responses.iter().collect();
         by_response.sort_by_key(|response| response.replied);
-        // For each reply, the longest list that it or an earlier answer has shown.
+        // For each reply, the longest list that this reply or an earlier reply has shown.
         let longest_shown: Vec<_> = by_response
             .iter()
             .scan(0, |longest, response| {

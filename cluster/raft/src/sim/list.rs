@@ -1,5 +1,5 @@
 //! The replicated state: a list to which operations append. Each operation appends at most once,
-//! and some only if the list has an expected length.
+//! and some operations append only if the list has an expected length.
 
 use std::collections::BTreeSet;
 

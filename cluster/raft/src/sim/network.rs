@@ -25,7 +25,8 @@ impl Network {
         Network { members, links: vec![Link::default(); members * members] }
     }
 
-    /// Returns the arrival times of a message that is sent now. It arrives never, once or twice.
+    /// Returns the arrival times of a message that is sent now. The message may be lost, arrive
+    /// once, or arrive twice.
     pub(super) fn arrivals(
         &mut self,
         from: usize,

@@ -50,7 +50,8 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
     let log = std::env::var("RAFT_LOG").is_ok();
-    // 6100455: a conflict lies more than one catch-up window after the follower's commit index.
+    // In seed 6100455, a conflict lies more than one catch-up window after the follower's commit
+    // index.
     for seed in seeds::chosen((0..100).chain([6_100_455])) {
         let options = Options { log, is_mixed: true, ..Options::new(seed) };
         failures.extend(attempt(&options).err());

@@ -45,7 +45,7 @@ pub(super) struct World {
     servers: Vec<Server>,
     network: Network,
     faults: Faults,
-    /// The run has successions (see `succession`) and no other faults.
+    /// Whether the run has the leader succession scenarios (see `succession`) and no other faults.
     has_successions: bool,
     succession: Option<Succession>,
     history: History,
@@ -94,8 +94,8 @@ struct Running {
 
 enum SimEvent {
     Message(usize, Incoming),
-    /// This and the next three events apply only to one run of a server, identified by its start
-    /// count.
+    /// This event and the next three events apply only to one run of a server, identified by its
+    /// start count.
     Synced(usize, u64, WriteId),
     Read(usize, u64, LogRead),
     Wake(usize, u64),
@@ -410,7 +410,8 @@ impl World {
 
         let mut peers = self.members.1.clone();
         if !self.managed {
-            // A new group expects its members; a server that comes later knows how many there are.
+            // The first servers expect the number of initial members. A server that joins later
+            // expects the current number of members, including itself.
             let new = !first && !peers.peers.contains(&server.id);
             let expected = peers.cluster_size + u32::from(new);
             peers = PeerState::expecting(expected, &[server.id]);

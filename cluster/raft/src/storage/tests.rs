@@ -288,7 +288,7 @@ fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() 
         assert!(write(&mut log, &[LogWrite::Append(Arc::new(Record::new(quarter)))], at(0)));
         disk.sync_counts().files > before
     };
-    // The first write syncs, to record that the log has unsynced entries.
+    // The first write is synced, to record that the log has unsynced entries.
     assert_eq!([1, 2, 3, 4, 5, 6].map(&mut is_synced), [true, false, false, false, true, false]);
 }
 

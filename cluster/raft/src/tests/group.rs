@@ -1,5 +1,5 @@
-//! A group without faults of its own: messages arrive at once, syncs end at once, and time jumps to
-//! the next deadline. Tests cut connections and stop members.
+//! A test group that injects no random faults. Messages arrive at once, syncs end at once, and time
+//! jumps to the next deadline. Tests cut connections and stop members.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -216,7 +216,8 @@ fn a_catch_up_from_a_go_leader_is_not_interrupted_at_any_link_speed() {
         Vec::from_iter(responses(group).into_iter().filter_map(|(_, inbox)| inbox))
     };
 
-    // Milliseconds for each entry, and the pause after which the rest must be requested.
+    // Each case has the milliseconds between two entries, and the pause after which the remaining
+    // entries must be requested.
     for (interval, pause) in [(1, 200), (25, 500), (100, 1500), (1000, 2000), (3500, 2000)] {
         let mut group = member();
         let inboxes = requests_until_heartbeat(&mut group, 0);
@@ -256,8 +257,8 @@ fn entries_that_a_new_leader_lacks_are_replaced_from_where_the_logs_agree() {
     }
     hear(&mut group, heartbeat(B, 1, (1, 1), 1), None);
     responses(&mut group);
-    // Entries 3 and 4 of the new leader follow entry 2, which a quorum has although no member knows
-    // that.
+    // Entries 3 and 4 of the new leader follow entry 2, which is on a quorum of members although no
+    // member knows that.
     hear(&mut group, entry(C, 2, (2, 3), normal()), None);
     let (request, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     assert_eq!(request.position, Position::new(1, 1));
@@ -369,7 +370,7 @@ fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
 }
 
-/// A Go server that a single replica moves to campaigns like any other member.
+/// When a single replica moves to a Go server, that Go server campaigns like any other member.
 #[test]
 fn the_member_with_the_only_state_wins_against_an_empty_one_that_campaigns_first() {
     let mut group = Group::of(true);

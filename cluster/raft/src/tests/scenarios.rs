@@ -50,7 +50,7 @@ fn a_split_vote_of_two_survivors_does_not_wait_for_the_dead_member() {
     let survivors = group.followers();
     group.stop(group.leader().unwrap());
 
-    // Both time out before either hears of the other.
+    // Both members time out before either member hears from the other.
     group.now += 10 * SECOND;
     survivors.iter().for_each(|at| group.step(*at, Input::Time));
     assert_eq!(group.states(), [State::Candidate; 2]);
@@ -591,8 +591,8 @@ fn a_reply_from_a_restarted_leader_does_not_end_a_damaged_members_recovery() {
     };
     let (record, reply) = group.sent.iter().rev().find_map(heartbeat).unwrap();
 
-    // As far as the damaged member knows, it and `other` may have confirmed entries that the leader
-    // has lost.
+    // As far as the damaged member knows, the damaged member and `other` may have confirmed entries
+    // that the leader has lost.
     group.stop(other);
     group.restart(leader);
     group.stop(damaged);
@@ -661,8 +661,8 @@ fn a_damaged_member_stops_waiting_for_the_entries_of_a_removed_one() {
     assert_eq!(group.wait_for_leader(), other);
 }
 
-/// Eviction is refused here, because the four that remain are a majority; but two of them cast
-/// empty votes.
+/// Eviction is refused here, because the four remaining members are a majority. However, two of
+/// them cast empty votes.
 #[test]
 fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
     let mut group = Group::new(5);
@@ -815,7 +815,7 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
 }
 
 /// Regression test: the eviction made two of three members lose an election that they would have
-/// won without it.
+/// won without the eviction.
 #[test]
 fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
     let mut group = Group::new(3);

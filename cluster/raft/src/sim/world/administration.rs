@@ -78,7 +78,8 @@ impl World {
     }
 
     /// Whether a late request for catch-up has made a retired server a member of `_meta_` again. If
-    /// another member is damaged, the group needs that server's vote, and the operator starts it.
+    /// another member is damaged, the group needs that server's vote, and the operator starts the
+    /// server.
     fn is_added_again(&self, at: usize) -> bool {
         let members = self.servers.iter().filter(|it| self.members.1.peers.contains(&it.id));
         let mut running = members.flat_map(|server| &server.running);

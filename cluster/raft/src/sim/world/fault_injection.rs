@@ -22,8 +22,8 @@ pub(super) enum DamagePattern {
     /// of its log, and gets some of those entries again from old messages.
     WithLateEntries(usize),
     /// A group of two has gained a third member while its follower was cut off. The leader loses
-    /// its disk and the new member is cut off. The follower then believes that it has the votes of
-    /// all members when it gets the leader's empty vote.
+    /// its disk and the new member is cut off. When the follower then gets the leader's empty vote,
+    /// the follower believes that it has the votes of all members.
     WithUnknownMember {
         leader: usize,
         newcomer: usize,

@@ -14,8 +14,8 @@ enum Scenario {
     /// The former leader's disk is still busy with its last entries when they are replaced.
     LateSync,
     /// The former leader leads again, sends its old entries to a majority, and fails before that
-    /// majority has an entry of its new term. Then the intermediate leader, which has an entry of
-    /// its own, comes back.
+    /// majority has an entry of the former leader's new term. Then the intermediate leader, which
+    /// has an entry of its own, comes back.
     OldTerms,
     /// A voter forgets its vote and meets the former leader.
     ForgottenVote,

@@ -130,7 +130,7 @@ fn entries_after_a_gap_that_follows_the_snapshot_are_removed_and_reported_as_dam
     let leaders = snapshot(Position::new(1, 6));
     let next = LogWrite::Append(entry(leaders.last, 1, "next"));
     assert!(write(&mut log, &[LogWrite::HardState(VOTE), LogWrite::Install(leaders), next], at(0)));
-    // An older snapshot in place of the one that the log follows.
+    // Replace the snapshot that the log follows with an older snapshot.
     let other = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&other, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &[LogWrite::Install(snapshot(Position::new(1, 4)))], at(0)));

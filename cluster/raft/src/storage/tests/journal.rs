@@ -168,7 +168,7 @@ fn the_journal_restores_the_entries_of_a_group_that_cannot_be_opened() {
 fn without_a_journal_each_log_syncs_its_own_files() {
     let disk = SimDisk::new(1);
     let (_, mut logs) = with_logs(&disk, &None, NAMES);
-    // The write to the journal follows those to the five logs.
+    // The write to the journal follows the writes to the five logs.
     disk.set_fault(disk.calls() + 5, Fault::Fail);
     assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
     disk.power_loss();
@@ -197,9 +197,9 @@ fn a_log_that_failed_on_a_full_disk_keeps_all_confirmed_entries() {
     }
 }
 
-/// Returns a step for all logs; some steps run together and some alone. Entries that were truncated
-/// and rewritten must not come back from the journal in place of the entries that were confirmed
-/// since.
+/// Returns one step of the workload for all logs. In some steps the logs' jobs run together, and in
+/// other steps each job runs alone. Entries that were truncated and rewritten must not come back
+/// from the journal in place of the entries that were confirmed since.
 fn step(number: usize) -> (bool, Vec<LogWrite>) {
     let append = |previous: (u64, u64), term, data| {
         LogWrite::Append(entry(Position::new(previous.0, previous.1), term, data))
@@ -217,7 +217,7 @@ fn step(number: usize) -> (bool, Vec<LogWrite>) {
     }
 }
 
-/// The end of the log after each step is durable.
+/// The end of the log once each step is durable.
 const ENDS: [Position; 8] = [
     Position::new(1, 2),
     Position::new(1, 4),
