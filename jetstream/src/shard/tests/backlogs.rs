@@ -8,7 +8,7 @@ use jetstream_util::work_counter;
 pub(crate) const MESSAGES: usize = 20_000;
 /// The step limit of a turn. A turn that visited half of the messages would exceed it.
 pub(crate) const MAX_STEPS: u64 = 9_000;
-/// What the simulated disk counts for the creation of a file.
+/// The number of steps that the simulated disk counts for the creation of a file.
 const STEPS_OF_A_NEW_FILE: u64 = 5_000;
 
 fn config(rest: &str) -> String {
@@ -181,8 +181,8 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
     assert_eq!(bench.deliveries().len(), 3, "the waiting request gets the held message at once");
 }
 
-/// Regression test: in the turn that started it, the consumer counted its messages and gave up
-/// those that had expired meanwhile.
+/// Regression test: in the turn in which it started, the consumer counted its messages and dropped
+/// the messages that had expired meanwhile.
 #[test]
 #[ignore = "long"]
 fn a_stored_consumer_starts_in_short_turns() {

@@ -192,7 +192,7 @@ fn backups_can_be_restored_from_memory_to_files_and_back() {
     assert_eq!(code(&bench.api("CONSUMER.INFO.S.c", "")), 0);
 }
 
-/// Sequences after the last message, and those of expired messages, stay used.
+/// The sequences after the last message and the sequences of expired messages are not reused.
 #[test]
 fn sequences_without_messages_stay_used() {
     let mut bench = Bench::new();

@@ -148,8 +148,8 @@ fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
     });
 }
 
-/// The stream has limits, so only the consumer's own files record the acknowledgements: first a new
-/// log, then an existing log, then a log beside a newer `o.dat`.
+/// The stream has limits retention, so only the consumer's own files record the acknowledgements.
+/// The cases are first a new log, then an existing log, then a log beside a newer `o.dat`.
 #[test]
 #[ignore = "long"]
 fn confirmed_acks_survive_a_crash_and_no_other_message_is_skipped() {

@@ -6,7 +6,7 @@ use super::*;
 pub(crate) const CONSUMERS: usize = 300;
 /// More acknowledgements than can be sent in one turn.
 pub(crate) const MESSAGES: usize = 17_000;
-/// A turn that handled all consumers, or all streams, would take more than 500,000.
+/// A turn that handled all consumers, or all streams, would take more than 500,000 steps.
 pub(crate) const MAX_STEPS: u64 = 200_000;
 
 /// An interest stream `s` with one message, which all its consumers need.
@@ -93,7 +93,7 @@ fn unneeded_messages_are_removed_in_short_turns_when_a_stream_is_opened() {
         let config = jetstream_api::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
-        // Startup needs this file. It keeps the first message, which is pending anyway.
+        // Startup needs this file. The file keeps the first message, which is pending anyway.
         let dir = std::path::Path::new("/js/$G/streams/s");
         crate::shard::entry::kept::save_restored(engine.files().disk(), dir, 1.into())
             .expect("the disk works");
@@ -147,7 +147,7 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
     }
 }
 
-/// Unlinking used to share the queue of syncs, and answers waited for it.
+/// Regression test: unlinks shared a queue with syncs, so replies waited for the unlinks.
 #[test]
 fn nothing_waits_for_the_files_of_deleted_streams_to_be_unlinked() {
     let mut bench = Bench::new();

@@ -60,7 +60,7 @@ fn prepared(is_encrypted: bool, is_killed: bool) -> SimDisk {
     disk
 }
 
-/// A client that accepts a failure or the right reply, and remembers what was acknowledged.
+/// A client that accepts either an error or the correct reply, and remembers what was acknowledged.
 struct Client {
     server: TestServer,
     /// The streams for which a request has failed.

@@ -237,7 +237,7 @@ fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
     let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
     let work = watched.under_lock(|watched| {
         watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
-        // It takes the place of the acknowledged message, and displaces none.
+        // The new message takes the place of the acknowledged message, and displaces no message.
         watched.bench.publish_in("$G", "S", "", "", "x");
     });
     assert_eq!(work.syncs, 0);
@@ -273,8 +273,8 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
     }
 }
 
-/// A subject's first and last block say nothing about the blocks between them. One turn used to
-/// read all those blocks.
+/// A subject's first and last block say nothing about the blocks between them. Regression test: a
+/// single turn read all those blocks.
 #[test]
 #[ignore = "long"]
 fn a_consumer_searches_a_few_blocks_in_each_turn() {
@@ -376,7 +376,7 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
 /// with `S.0`.
 pub(crate) const STORED: usize = 100;
 
-/// A stream whose blocks are neither loaded nor marked, as after a start.
+/// A stream whose blocks are not loaded or marked, as after a startup.
 pub(crate) fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
     let Watched { mut bench, disk, .. } = Watched::new();
     bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
@@ -523,8 +523,8 @@ fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     assert_eq!(watched.numbers("answer"), [7]);
 }
 
-/// A cluster applies entries right after each turn of the engine, so the replica used to get the
-/// store every time.
+/// A cluster applies entries right after each turn of the engine, so in an earlier version the
+/// replica got the store every time.
 #[test]
 #[ignore = "long"]
 fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
@@ -541,8 +541,8 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     watched.bench.after(60);
     let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     watched.ask("CONSUMER.MSG.NEXT.S.c", &BLOCKS.to_string());
-    // The consumer has a match in each block from the first on, and the replica's entries need one
-    // block each from the last on.
+    // The consumer has a match in each block, and reads from the first block forwards. Each of the
+    // replica's entries needs one block, from the last block backwards.
     let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
     let mut borrowers = String::new();
     for _ in 0..100 {
@@ -620,8 +620,8 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
     assert!(!get(&mut bench, "answer", batch));
 }
 
-/// Regression test: a turn that ended between readers left the stream ahead of some of them in the
-/// queue, and one reader leased the store again.
+/// Regression test: when a turn ended between two readers, the stream stayed ahead of some readers
+/// in the run queue, and one reader leased the store again.
 #[test]
 #[ignore = "long"]
 fn refused_replica_gets_the_store_before_the_next_reader() {

@@ -3,7 +3,8 @@
 use super::*;
 use serde_json::json;
 
-/// The purge's long token was once scanned twice for each filter: billions of bytes here.
+/// Regression test: the purge's long token was scanned twice for each filter, which would be
+/// billions of bytes in this test.
 #[test]
 #[ignore = "long"]
 fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
@@ -21,7 +22,7 @@ fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
     }
 }
 
-/// The origin's subjects were once collected for each of its sources.
+/// Regression test: the origin's subjects were collected for each of its sources.
 #[test]
 fn an_origin_with_many_sources_is_compared_with_a_prefix_once() {
     let mut bench = Bench::new();
@@ -77,7 +78,8 @@ fn every_filter_of_a_request_has_the_same_limits() {
     }
 }
 
-/// Forty consumers with long filters once took 750 MB of an account that may store 64.
+/// Regression test: forty consumers with long filters used 750 MB in an account that may store 64
+/// MB.
 #[test]
 #[ignore = "long"]
 fn total_weight_of_the_consumers_of_a_limited_account_is_bounded() {
@@ -101,7 +103,8 @@ fn total_weight_of_the_consumers_of_a_limited_account_is_bounded() {
     }
 }
 
-/// The allowance of a turn once counted only subjects, regardless of the cost of matching them.
+/// Regression test: the allowance of a turn counted only subjects, regardless of the cost of
+/// matching them.
 #[test]
 #[ignore = "long"]
 fn searches_with_costly_filters_or_among_long_subjects_run_outside_the_turn() {
@@ -146,7 +149,7 @@ fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
     }
 }
 
-/// One page of 15,000 long subjects once took a gigabyte.
+/// Regression test: one page of 15,000 long subjects used a gigabyte.
 #[test]
 fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
     let mut server = test_server::TestServer::new();
@@ -163,7 +166,7 @@ fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
     }
 }
 
-/// The subjects of one stream once took 20 MB.
+/// Regression test: the subjects of one stream used 20 MB.
 #[test]
 fn total_tokens_of_a_streams_subjects_are_bounded_and_shared_tokens_count_once() {
     let mut bench = Bench::new();

@@ -373,7 +373,7 @@ fn usage_of_an_account_is_what_its_streams_hold() {
         }
         assert_eq!(server.messages("STAYER"), 0);
         assert_eq!(used(&mut server), 0);
-        // Publishing ends before the limit is passed.
+        // Publishes are refused before the limit is exceeded.
         let refused = (0..200).find_map(|_| {
             let ack = server.publish_with("STAYER", &[], "one more, until the account is full up");
             ack["error"]["err_code"].as_u64()
@@ -738,7 +738,7 @@ fn server_above_its_storage_limit_accepts_no_more_messages() {
         let settings = Settings { max_memory: 1000, max_store: 1000, ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         server.stream(json!({"name": "S", "storage": storage}));
-        // The message that exceeds the limit is still accepted, but no message after it.
+        // The message that exceeds the limit is still accepted, but all later messages are refused.
         server.publish("S", &"x".repeat(1001));
         let refused = server.publish_with("S", &[], "x");
         assert_eq!(code(&refused), 10023, "{refused}");

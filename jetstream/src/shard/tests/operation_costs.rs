@@ -4,10 +4,10 @@
 //! the other, after the caches have expired. The costs are the bytes read from the disk and the steps
 //! of [`work_counter`], so no clock is involved. `--nocapture` prints both.
 //!
-//! Two loops in memory count no steps: a search asks the Bloom filter of each block between two
-//! matches, and a wildcard before the last literal token visits subjects that do not match. A restore
-//! is left out, because it creates its stream. `store/file/tests/read_costs.rs` has the operations
-//! of replicas, and streams that are encrypted, compressed or restarted.
+//! Two in-memory loops are not counted in the steps: a search asks the Bloom filter of each block
+//! between two matches, and a wildcard before the last literal token visits subjects that do not
+//! match. A restore is left out, because it creates its stream. `store/file/tests/read_costs.rs`
+//! has the operations of replicas, and streams that are encrypted, compressed or restarted.
 
 use super::test_server::TestServer;
 use super::*;
@@ -22,8 +22,8 @@ const VERSIONS: u64 = 4;
 const PAYLOAD_BYTES: usize = 300;
 /// The number of messages that are stored in each millisecond.
 const PER_MILLISECOND: u64 = 100;
-/// The larger stream may read this much more: the blocks at the same places differ, and the Bloom
-/// filters pass some blocks in error.
+/// The larger stream may read this many more bytes than the smaller stream, because the blocks at
+/// the same positions differ, and the Bloom filters have some false positives.
 const SLACK_BYTES: u64 = 48 << 10;
 const SLACK_STEPS: u64 = 6_000;
 
@@ -305,7 +305,7 @@ const READS: &[Operation] = &[
         let last = it.subjects * VERSIONS;
         it.consume(from_sequence(last - 1, "s.>"), &[last - 1, last]);
     }),
-    // The pending count is half of the stream, for which the indexes of those blocks are read.
+    // The pending count covers half of the stream, so the indexes of those blocks are read.
     ("consumer: wide wildcard from the middle", Follows::Messages, |it| {
         it.consume_first(from_sequence(it.version(0, 2), "s.>"), it.version(0, 2));
     }),
@@ -371,7 +371,7 @@ fn from_time(time: String, filter: &str) -> Value {
     json!({"deliver_policy": "by_start_time", "opt_start_time": time, "filter_subject": filter})
 }
 
-/// Each operation has subjects of its own. Those that remove the oldest messages come late.
+/// Each operation has subjects of its own. The operations that remove the oldest messages run late.
 const CHANGES: &[Operation] = &[
     ("publish with an id", Follows::Result, |it| it.publish("other.a", &[("Nats-Msg-Id", "1")])),
     ("put at the limit of a key", Follows::Result, |it| it.publish("s.130.e", &[])),

@@ -6,8 +6,8 @@ use super::test_server::{TestServer, both};
 use super::*;
 use serde_json::json;
 
-/// A provided consumer that is recreated with its stream delivers to the same subject again. Its
-/// messages used to be skipped and acknowledged.
+/// A user-provided consumer that is recreated with its stream delivers to the same subject again.
+/// In an earlier version, its messages were skipped and acknowledged.
 #[test]
 fn recreated_provided_consumer_loses_no_messages() {
     let mut server = TestServer::new();

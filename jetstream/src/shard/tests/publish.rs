@@ -106,7 +106,8 @@ fn state_reports_the_times_of_the_first_and_last_message() {
         let state = server.state("foo");
         assert_eq!(state["first_ts"], "2023-11-14T22:13:20Z");
         assert_eq!(state["last_ts"], "2023-11-14T22:13:20.25Z");
-        // A purge leaves no first message; the next one is first and last.
+        // After a purge, the stream has no first message. The next message is both the first and
+        // the last message.
         server.purge("foo", "");
         assert_eq!(server.state("foo")["first_ts"], zero);
         server.seconds(1);

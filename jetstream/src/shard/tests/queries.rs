@@ -323,7 +323,7 @@ fn direct_get_returns_many_last_messages_in_pages() {
             if batch > 0 {
                 request["batch"] = batch.into();
             }
-            // A page knows which messages were sent before only from its start sequence.
+            // A page can tell which messages were already sent only from its start sequence.
             let got = server.responses("$JS.API.DIRECT.GET.TEST", &request.to_string());
             assert_eq!(got.len() as u64, page + 1, "{request}");
             for (message, sequence) in got.iter().zip(&sequences) {

@@ -7,7 +7,7 @@ use jetstream_api::error::ErrorKind;
 use sublist::subject::is_valid_literal_subject;
 
 impl Bench {
-    /// Names of all streams, each with those of its consumers.
+    /// Returns the names of all streams, each with the names of its consumers.
     fn assets(&self) -> BTreeMap<String, Vec<String>> {
         let streams = self.engine.streams.values();
         streams

@@ -184,7 +184,8 @@ fn names_spread_evenly_and_requests_follow_their_stream() {
             let held = held(count * 400, pattern);
             assert!(held.iter().all(|streams| (320..480).contains(streams)), "{pattern}: {held:?}");
         }
-        // Seven of the load generator's eight streams once shared one of two shards.
+        // Regression test: with two shards, seven of the load generator's eight streams were on the
+        // same shard.
         assert_eq!(held(count, "LG#"), vec![1; count]);
     }
     for (shard, name) in names().iter().enumerate() {
@@ -205,8 +206,8 @@ fn names_spread_evenly_and_requests_follow_their_stream() {
 }
 
 /// The store of a large stream takes a new configuration on another thread. The request is handled
-/// a second time afterwards, and must then neither have lost its subjects nor count its reservation
-/// twice.
+/// a second time afterwards, and at that point the stream must still have its subjects, and its
+/// reservation must not be counted twice.
 #[test]
 fn update_keeps_its_subjects_and_reservation_while_its_store_is_leased() {
     let settings = Settings { max_memory: 10 << 20, ..settings() };
@@ -313,8 +314,8 @@ fn snapshots_of_all_shards_count_against_their_account() {
     assert_eq!(codes.iter().filter(|code| **code == 0).count(), 16, "{codes:?}");
 }
 
-/// The stores of an account that was added by a reload or a login used to be opened under the locks
-/// of the shards.
+/// Regression test: the stores of an account that was added by a reload or a login were opened
+/// while the shards' locks were held.
 #[test]
 fn streams_of_a_returning_account_are_opened_outside_the_shard_locks() {
     let disk = Arc::new(SimDisk::new(1));

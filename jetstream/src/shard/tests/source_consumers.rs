@@ -80,7 +80,7 @@ fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
     let mut server = with_origin("interest");
     server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
     ask_and_leave(&mut server);
-    // A durable as a Go server leaves it behind.
+    // A durable consumer like the one that a Go server leaves behind.
     let inherited = json!({
         "durable_name": "JS_SRC_old", "deliver_subject": "nobody", "sourcing": true,
         "ack_policy": "flow_control", "inactive_threshold": 10 * SECOND
@@ -249,7 +249,7 @@ fn source_keeps_its_backlog_when_other_sources_are_added_and_removed() {
 
             let case = format!("{retention} {restarts}: {before} to {after}");
             assert_eq!(server.messages("T"), 4, "{case}");
-            // A restart amid the rename leaves the former durable, which holds its messages.
+            // A restart during the rename leaves the former durable, which holds its messages.
             let expected: u64 = if restarts { consumers + 1 } else { consumers };
             assert_eq!(server.state("O")["consumer_count"], expected, "{case}");
             assert_eq!(server.messages("O") > 0, restarts, "{case}");
@@ -314,8 +314,8 @@ fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     assert_eq!((server.messages("T"), server.messages("O")), (3, 0));
 }
 
-/// The work queue `T`, which has had the jobs on `o.a` and `o.b`, but not the older one on `o.c`.
-/// Returns its source too.
+/// Returns the work queue `T` and its source. `T` has had the jobs on `o.a` and `o.b`, but not the
+/// older job on `o.c`.
 fn with_finished_jobs() -> (TestServer, Value) {
     let mut server = with_origin("limits");
     for subject in ["o.c", "o.a", "o.b"] {

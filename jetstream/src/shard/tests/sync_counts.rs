@@ -5,8 +5,8 @@ use super::*;
 use jetstream_disk::{Disk, JOURNAL_DIR};
 use std::path::Path;
 
-/// The syncs that the server makes for what `requests` publishes. The bench runs jobs one after
-/// the other, so none of them overlap.
+/// Returns the syncs that the server makes for the messages that `requests` publishes. The bench
+/// runs jobs one after the other, so no jobs overlap.
 fn syncs_of(bench: &mut Bench, disk: &SimDisk, requests: impl FnOnce(&mut Bench)) -> u64 {
     let count = || disk.sync_counts().files + disk.sync_counts().directories;
     let before = count();
@@ -222,7 +222,7 @@ fn a_job_in_a_steady_flow_takes_one_sync() {
     run_jobs(&mut bench, 12, "");
     assert_eq!(syncs_of(&mut bench, &disk, |bench| run_jobs(bench, 20, "")), 20);
 
-    // Each publish has made the acknowledgement before it durable.
+    // Each publish has made the preceding acknowledgement durable.
     let info = after_power_loss(bench, &disk).api("CONSUMER.INFO.Q.c", "");
     assert!(info["ack_floor"]["consumer_seq"].as_u64() >= Some(31), "{info}");
 }
@@ -388,7 +388,8 @@ fn an_erased_message_is_not_left_in_the_journal() {
     assert!(!journal_has(&disk, "a secret"));
 }
 
-/// Erasures once took all threads of a shard, and other accounts' publishes waited for seconds.
+/// Regression test: erasures occupied all threads of a shard, and other accounts' publishes waited
+/// for seconds.
 #[test]
 fn few_erasures_run_at_once() {
     let (mut bench, _) = with_queue();

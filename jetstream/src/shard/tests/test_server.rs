@@ -27,8 +27,8 @@ impl Message {
         self.header.lines().next().unwrap_or_default().trim_start_matches("NATS/1.0").trim()
     }
 
-    /// The numbers of an acknowledgement subject: deliveries, stream sequence, consumer sequence,
-    /// time, pending.
+    /// Returns the numbers in an acknowledgement subject: the delivery count, the stream sequence,
+    /// the consumer sequence, the time and the pending count.
     fn numbers(&self) -> [u64; 5] {
         let tail: Vec<u64> =
             self.reply.rsplit('.').take(5).filter_map(|t| t.parse().ok()).collect();
@@ -87,7 +87,7 @@ struct Watched {
 #[derive(Default)]
 struct Router {
     subscriptions: Vec<Subscription>,
-    /// Account, the subject by which it is routed, the message.
+    /// Each entry has the account, the subject by which the message is routed, and the message.
     queue: VecDeque<(String, String, Message)>,
     /// The deliver subjects that consumers watch.
     watched: BTreeMap<Watcher, Watched>,

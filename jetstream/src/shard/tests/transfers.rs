@@ -281,8 +281,8 @@ fn a_snapshot_waits_a_moment_for_its_receiver_and_ends_without_it() {
 fn a_snapshot_waits_for_a_subscription_of_its_own() {
     let mut bench = Bench::new();
     bench.with_data();
-    // A wildcard subscription matches, like that of a client with one subscription for all replies.
-    // Chunks that are sent to it would be lost.
+    // Only a wildcard subscription matches, as with a client that has one subscription for all its
+    // replies. Chunks that are sent to that subscription would be lost.
     bench.world.listeners.push("*".to_owned());
     bench.api("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
     assert_eq!(bench.arrived().chunks.len(), 0);

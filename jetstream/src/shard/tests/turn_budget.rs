@@ -3,8 +3,8 @@
 //! tests measure the work of each call of the engine in steps ([`jetstream_util::work_counter`]),
 //! without the work of jobs.
 //!
-//! The inputs have a fifth of a megabyte, and may take a fourth of the steps that a megabyte may
-//! take. Superlinear costs still show at that size, and the test finishes sooner.
+//! The inputs are a fifth of a megabyte in size, and may take a quarter of the steps that are
+//! allowed for a megabyte. Superlinear costs still show at that size, and the test finishes sooner.
 //!
 //! One message of 40 bytes once stopped JetStream for seconds, for all accounts.
 
@@ -14,7 +14,8 @@ use jetstream_store::file::archive::{ArchiveWriter, Entry};
 use jetstream_store::file::compression::StreamEncoder;
 use jetstream_util::work_counter;
 
-/// Steps that a call of the engine may take for a megabyte: some ten milliseconds.
+/// The number of steps that one call of the engine may take for a megabyte of input, which
+/// corresponds to some ten milliseconds.
 pub(crate) const MAX_STEPS: u64 = 2_500_000;
 const LENGTH: usize = 200_000;
 
@@ -660,7 +661,8 @@ fn check_many_pending(retention: &str) {
     }
 }
 
-/// The allocator's next size is a quarter larger, which an idle consumer would pay in full.
+/// The allocator's next size class is a quarter larger, and every idle consumer would use that
+/// whole size.
 #[test]
 fn a_consumer_fits_into_one_kibibyte() {
     let size = size_of::<crate::shard::ConsumerEntry>();

@@ -36,7 +36,7 @@ fn work_queue_gives_each_subject_to_one_consumer() {
             assert_eq!(code(&server.create_consumer("JOBS", explicit("B", second))), 10100);
             server.delete_consumer("JOBS", "A");
         }
-        // The same holds for push consumers, durable or not.
+        // Also check push consumers, durable or not.
         let push = json!({
             "durable_name": "pushed", "deliver_subject": "floor", "ack_policy": "explicit"
         });
