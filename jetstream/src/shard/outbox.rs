@@ -29,14 +29,14 @@ pub enum ShardEvent {
     Encoded(GroupId, Vec<u8>),
     /// See [`ShardContext::spawn_decode`](crate::shard::ShardContext::spawn_decode).
     Decoded(JobId, DecodedState),
-    /// The consumer with this id could not find its start: see
+    /// The consumer with this id could not find its start position; see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
     /// A job has read a block of this group's stream, whose other replicas are about to be removed.
     Verified(GroupId, StoreResult<Option<ScrubProgress>>),
     /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
-    /// A job has ended that a change of the assignments of this account's stream waits for.
+    /// A job has ended, and an assignment change of this stream was waiting for that job.
     Ready(StreamKey),
     /// A job for a change of assignments has failed, for the stream or for the consumer of that
     /// name.
