@@ -1,5 +1,5 @@
-//! The whole server under the loads that `compare.py` does not have: TLS, permissions, imports,
-//! fan-in and large messages, with the plain loads that they are compared with.
+//! Measures the whole server under the loads that `compare.py` does not cover: TLS, permissions,
+//! imports, fan-in and large messages. Plain loads are included as a baseline.
 //!
 //! Starts the release binary (or `NATS_SERVER_BIN`, to measure another server of the same
 //! protocol), drives it over loopback sockets and prints, for each scenario, the rate and the
@@ -45,7 +45,7 @@ enum Setup {
 /// The number of streams, and of services, that the clients' account imports.
 const IMPORTS: usize = 1000;
 
-/// An authority and the certificate of a server that it issued.
+/// A certificate authority, and a server certificate that the authority issued.
 struct Certificates {
     authority: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
     server: rcgen::Certificate,
@@ -318,7 +318,7 @@ fn imported_stream(server: &Server, size: usize, messages: usize) -> Fallible<us
     Way { from, subject: "stream.7.a", to, seen_as: "of.stream.7.a" }.flow(1, size, messages)
 }
 
-/// Several publishers of subjects of their own, all received by one subscriber.
+/// Several publishers, each with its own subject, and one subscriber that receives all messages.
 fn fan_in(server: &Server, publishers: usize, size: usize, messages: usize) -> Fallible<usize> {
     let mut subscriber = Client::open(&server.target())?;
     subscriber.send("SUB fan.in.* 1\r\n")?;

@@ -19,7 +19,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 use support::{Fallible, Server};
 
-/// Starts two servers with that kind of link. A compression mode may follow a `+`.
+/// Starts two servers that are connected by the kind of link that `way` names. In `way`, a `+` and
+/// a compression mode may follow the kind.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
     let (first, second) = (reserved_address(), reserved_address());
     let (way, mode) = way.split_once('+').unwrap_or((way, "off"));
@@ -71,7 +72,7 @@ impl Client {
         Ok(seen)
     }
 
-    /// Reads that many bytes.
+    /// Reads and discards the given number of bytes.
     fn skip(&mut self, mut bytes: usize) -> Fallible<()> {
         let mut chunk = vec![0; 256 * 1024];
         while bytes > 0 {
@@ -210,8 +211,8 @@ fn interest(count: usize) -> Fallible<String> {
     let mut second = None;
     let arrival = || -> Fallible<()> {
         let second = second.insert(Server::without_jetstream(&config)?);
-        // Subscriptions arrive in no particular order: the last of these comes within the last
-        // percent.
+        // Subscriptions arrive in no particular order, so the loop waits for a sample of 200. The
+        // last subscription of the sample arrives within the last percent of all subscriptions.
         for n in (0..count).step_by(count / 200) {
             reach(second, &format!("interest.{n}"))?;
         }

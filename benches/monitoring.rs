@@ -163,7 +163,7 @@ fn poll(address: SocketAddr, stop: &AtomicBool) {
     }
 }
 
-/// Sends messages to itself over another connection; returns how long it took.
+/// Sends messages from `publisher` to `subscriber`, and returns how long the delivery took.
 fn deliver(publisher: &mut TcpStream, subscriber: &mut TcpStream) -> Duration {
     let burst = b"PUB measured 16\r\n0123456789abcdef\r\n".repeat(BURST);
     // The size of each delivered message.
@@ -178,7 +178,7 @@ fn deliver(publisher: &mut TcpStream, subscriber: &mut TcpStream) -> Duration {
         let mut left = MESSAGES * message;
         let mut block = vec![0; 256 * 1024];
         while left > 0 {
-            // A PING of the server may be among them.
+            // The bytes may include a PING from the server.
             left = left.saturating_sub(subscriber.read(&mut block).expect("messages"));
         }
     });

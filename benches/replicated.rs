@@ -1,5 +1,6 @@
-//! Streams with three replicas on three servers of one machine: a thousand of them, and how long
-//! publishers wait when a leader goes. `compare.py` measures publishing and consuming.
+//! Measures streams with three replicas on three servers of one machine: the cost of a thousand
+//! streams, and how long publishers wait when a leader is lost. `compare.py` measures publishing
+//! and consuming.
 //!
 //! CPU is that of all three servers. `NATS_SERVER_BIN` measures another server of the same
 //! protocol, `BENCH_SYNC` sets its `sync_interval`. Arguments select scenarios by a part of their
@@ -44,7 +45,8 @@ impl Cluster {
         let places = (0..3).map(place).collect::<Fallible<_>>()?;
         let mut cluster = Cluster { servers: Vec::new(), places };
         cluster.start_all()?;
-        // Placement needs the statistics of all three, which come after the election.
+        // Stream placement needs the statistics of all three servers, which arrive after the
+        // election.
         let mut client = cluster.client(0)?;
         client.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
         until("a first stream", || client.requests(1, [replicated("S")].into_iter()).is_ok())?;
@@ -167,8 +169,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
         thread::sleep(time);
         (cluster.cpu() - cpu) / time.as_secs_f64() * 100.0
     };
-    // Within three minutes every new log syncs its own files, takes its first snapshot and closes
-    // them.
+    // Within three minutes, every new log syncs its own files, takes its first snapshot and closes
+    // the files.
     let (settling, percent) = (load(18 * idle), load(2 * idle));
     let beside = lone_publish(&cluster, publishes)?;
     let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
@@ -183,8 +185,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
     ))
 }
 
-/// The longest time without an acknowledgement after a signal to the stream's leader, for a
-/// publisher on another server that tries again every 20 ms.
+/// Sends a signal to the stream's leader, and measures the longest time without an acknowledgement.
+/// The publisher is connected to another server, and retries every 20 ms.
 fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
     let mut cluster = Cluster::start()?;
     let mut waits = Vec::new();

@@ -395,8 +395,9 @@ fn in_memory(
     let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
     for _ in 0..20 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
-        // The allocator gives the memory back over ten seconds, of which the next fill takes the
-        // rest. A purge within that time competes with it for the second processor.
+        // The allocator returns the freed memory over ten seconds. This sleep covers a part of that
+        // time, and the next fill covers the rest. A purge within that time would compete with the
+        // allocator for the second processor.
         bench.observe(&mut afterwards, || {
             std::thread::sleep(3 * idle);
             Ok(())
@@ -509,7 +510,8 @@ fn with_pending(
     bench.measure("pending/delete", || bulk.request("DELETE", ""))
 }
 
-/// Other work that visits all pending messages of a consumer, or all keys that it has to deliver.
+/// Measures other operations that visit all pending messages of a consumer, or all keys that the
+/// consumer has to deliver.
 fn with_backlogs(
     bench: &mut Bench<'_>,
     bulk: &mut Publisher,

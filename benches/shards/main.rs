@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Messages that a publisher sends together, and the most that are unacknowledged.
+/// The number of messages that a publisher sends together, and the maximum number of unacknowledged
+/// messages.
 const BURST: usize = 500;
 const WINDOW: usize = 4 * BURST;
 const PAYLOAD: [u8; 128] = [b'x'; 128];

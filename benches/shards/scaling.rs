@@ -1,10 +1,11 @@
 //! How storing scales with processors: 1, 2 and 8 threads each publish to a memory stream of their
 //! own, and wait for the acknowledgements.
 //!
-//! The speed of a shared machine drifts by more than what is to be measured. So three servers take
-//! short turns in one process: one on the first processor, one on the second, and one on both. A
-//! round divides the rate on both by the mean of the other two. It then runs those two at the same
-//! time, which shows what the machine allows when nothing is shared.
+//! The speed of a shared machine drifts by more than the effect that is measured. Three servers
+//! therefore take short turns in one process: one on the first processor, one on the second, and
+//! one on both. Each round divides the rate of the two-processor server by the mean rate of the
+//! single-processor servers. The round then runs both single-processor servers at the same time,
+//! which shows what the machine allows when nothing is shared.
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
 use jetstream::shard::shard_of_stream;
@@ -32,7 +33,7 @@ mod affinity {
         Ok((0..CpuSet::count()).filter(|processor| set.is_set(*processor) == Ok(true)).collect())
     }
 
-    /// Confines this thread, and those that it starts.
+    /// Restricts this thread, and the threads that it starts, to the given processors.
     pub fn confine(processors: &[usize]) -> Fallible<()> {
         let mut set = CpuSet::new();
         processors.iter().try_for_each(|processor| set.set(*processor))?;

@@ -28,7 +28,7 @@ impl Message {
         self.status().is_some() || self.payload.starts_with(br#"{"error""#)
     }
 
-    /// Its text as an error.
+    /// Returns the message's text for use as an error.
     pub fn to_error(&self) -> String {
         String::from_utf8_lossy(&[self.header.as_slice(), &self.payload].concat()).into_owned()
     }
@@ -72,7 +72,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether the next message has begun to arrive. If not, it is time to send the replies so far.
+    /// Returns whether the next message has begun to arrive. If not, the caller should send the
+    /// replies that it has collected so far.
     pub fn has_message(&self) -> bool {
         let received = self.transport.received();
         received.starts_with(b"MSG ") || received.starts_with(b"HMSG ")

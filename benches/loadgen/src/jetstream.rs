@@ -8,13 +8,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 const STREAM: &str = "LOAD0";
-/// The subjects of a stream.
+/// The number of subjects in a stream.
 const KEYS: usize = 100;
-/// The messages that a worker asks for. It asks again after half, as `Consume()` of nats.go does.
+/// The number of messages that a worker requests. The worker sends its next request after half of
+/// them have arrived, as `Consume()` of nats.go does.
 const WORKER_BATCH: usize = 500;
 /// The size of the messages into which the clients cut an object.
 const CHUNK_SIZE: usize = 128 * 1024;
-/// The streams that are created at once.
+/// The number of streams that are created concurrently.
 const CREATIONS_IN_FLIGHT: usize = 20;
 /// The API's errors while a cluster forms: no peers, not available, not the leader.
 const NOT_READY: [u64; 3] = [10005, 10008, 10009];
@@ -58,8 +59,9 @@ fn create(address: &str, subject: &str, body: &Value) -> Fallible<()> {
     call(address, subject, &body.to_string())?.map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Waits until `subject` is served: in a cluster the reply to a creation may overtake the interest.
-/// The probe is refused, as a publish for another stream and as a malformed request.
+/// Waits until `subject` has a responder. In a cluster, the reply to a create request may arrive
+/// before the interest in the subject has propagated. The probe has no effect: a stream refuses it
+/// as a publish for another stream, and the API refuses it as a malformed request.
 fn wait_until_served(address: &str, subject: &str) -> Fallible<()> {
     let probe = ("NATS/1.0\r\nNats-Expected-Stream: none\r\n\r\n", "{");
     request(address, subject, probe, |_| true).map(drop)
@@ -375,7 +377,8 @@ fn work(
     Ok(latencies)
 }
 
-/// Reads the stream through a consumer like the clients' ordered ones, without flow control.
+/// Reads the stream through a consumer that resembles the ordered consumer of the client libraries,
+/// but has no flow control.
 pub fn ordered(arguments: &Arguments) -> Fallible<Load> {
     let streams = Streams::new(arguments)?;
     streams.fill(streams.messages)?;

@@ -52,7 +52,7 @@ impl Arguments {
     }
 }
 
-/// Clients that are connected and subscribed. Only what they do from here on is measured.
+/// Clients that are already connected and subscribed. The measurement excludes that setup.
 pub struct Load {
     operations: usize,
     clients: Vec<Box<dyn FnOnce() -> Fallible<Latencies> + Send>>,

@@ -80,7 +80,8 @@ pub fn queue(arguments: &Arguments) -> Fallible<Load> {
                     Err(_) => return Ok(()),
                 }
             }
-            // The other members wait for messages that will not come. Some are closed already.
+            // The other members of the queue group are waiting for messages that will not come, so
+            // shut their sockets down. Some sockets are already closed.
             sockets.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Read));
             Ok(())
         });
@@ -169,7 +170,8 @@ fn many_subscriptions(
     Ok(load)
 }
 
-/// For the servers' resident memory, which is read while the connections are still open.
+/// Opens idle connections to measure the servers' resident memory, which is read while the
+/// connections are still open.
 pub fn idle(arguments: &Arguments) -> Fallible<Load> {
     let (count, address) = (arguments.count("conns", 1_000)?, arguments.address.clone());
     let mut load = Load::new(count);

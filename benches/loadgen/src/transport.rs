@@ -42,7 +42,8 @@ impl Transport {
         self.send_repeated(bytes.as_ref(), 1)
     }
 
-    /// Sends `one` `count` times, in large writes that are encoded once.
+    /// Sends the bytes in `one` repeatedly, `count` times in total. The writes are large, and are
+    /// encoded only once.
     pub fn flood(&mut self, one: &[u8], count: usize) -> Fallible<()> {
         let in_chunk = CHUNK_BYTES.div_ceil(one.len());
         self.send_repeated(&one.repeat(in_chunk), count / in_chunk)?;
@@ -115,7 +116,7 @@ fn upgrade(socket: &mut TcpStream, host: &str) -> Fallible<()> {
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: bG9hZGdlbmxvYWRnZW5sbw==\r\n\r\n"
     );
     socket.write_all(request.as_bytes())?;
-    // Byte by byte, because the first frame follows at once.
+    // Read byte by byte, because the first frame follows immediately after the HTTP response.
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
         socket.read_exact(&mut byte)?;
