@@ -1,5 +1,6 @@
-//! Any bytes are an archive or none, the same whatever pieces they arrive in, and the messages in
-//! them ascend. What is written is read back.
+//! Checks that reading arbitrary bytes as an archive gives the same result however the input is
+//! split, and that the messages are in ascending order. An archive that was written must be
+//! readable again.
 #![no_main]
 
 use arbitrary::Arbitrary;
@@ -16,7 +17,8 @@ struct Input<'a> {
     piece: u16,
 }
 
-/// The files of an archive with their content, up to where it ends or breaks.
+/// Returns the files of an archive with their content, up to the end of the archive or the first
+/// error.
 fn read(data: &[u8], piece: usize) -> (Vec<(String, Vec<u8>)>, bool) {
     let mut reader = ArchiveReader::default();
     let mut files: Vec<(String, Vec<u8>)> = Vec::new();
@@ -79,7 +81,7 @@ fuzz_target!(|input: Input<'_>| {
     let mut archive = Vec::new();
     let mut expected = Vec::new();
     for (name, content) in &input.entries {
-        // A name with a zero byte, or none, cannot stand in an archive.
+        // An archive cannot contain an empty name, or a name with a zero byte.
         if name.is_empty() || name.contains('\0') {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Any bytes below the compression are a backup or none, the same whatever pieces they arrive in;
-//! messages come in ascending order and within the limits.
+//! Checks that reading arbitrary bytes as the decompressed content of a backup gives the same
+//! result however the input is split. Messages must be in ascending order and within the limits.
 #![no_main]
 
 use jetstream::backup::{BackupError, BackupItem, BackupReader, MAGIC};

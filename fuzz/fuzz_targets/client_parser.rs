@@ -1,8 +1,8 @@
-//! Client bytes cut anywhere give what they give whole; every slice handed out
-//! lies in the buffer, and what has to be carried is bounded.
+//! Checks that the client parser gives the same result however its input is split. Every returned
+//! slice must lie within the buffer, and the data carried over between reads must be bounded.
 //!
-//! The first byte chooses the limits, the second the cuts, the rest is the
-//! client's.
+//! The first input byte selects the limits, and the second selects where the input is split. The
+//! remaining bytes are the client's data.
 
 #![no_main]
 
@@ -51,7 +51,8 @@ fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, limits: &Limits) -> Vec<E
                     assert!(worth_it && pos >= before && pos <= carry.len());
                     check_slices(&op, &carry);
                     match op {
-                        // Whether a line is announced depends on the cuts.
+                        // Whether the parser reports the PUB line separately depends on where the
+                        // input is split.
                         Op::PubLine(_) => continue,
                         Op::Pub(mut publication) => {
                             assert!(publication.header_len as usize <= publication.payload.len());
@@ -110,7 +111,7 @@ fn check_slices(op: &Op<'_>, buf: &[u8]) {
     assert!(slices.into_iter().all(inside));
 }
 
-/// Cuts of 1 to 17 bytes, determined by the seed.
+/// Splits the input into pieces of 1 to 17 bytes. The seed determines the lengths.
 struct Pieces<'a> {
     rest: &'a [u8],
     seed: u64,

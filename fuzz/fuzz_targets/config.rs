@@ -1,5 +1,5 @@
-//! Any text either parses, to a digest that stays the same, or is refused with a line; loading it
-//! into options and validating them never panics.
+//! Checks that arbitrary text either parses, with a stable digest, or fails with a line number.
+//! Loading the text into options and validating the options must never panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -40,7 +40,7 @@ fuzz_target!(|data: &[u8]| {
         let mut options = Options::default();
         if options.load_text(&Bare, text).is_ok() {
             options.apply_defaults();
-            // Any reply will do, as long as there is one.
+            // Any result is acceptable, as long as validation returns.
             let _ = validate(&mut options, &UnverifiedClaims);
         }
     }

@@ -1,5 +1,5 @@
-//! Any bytes decode to a consumer's state or fail; what decodes is written and read back
-//! unchanged, but for entries the format cannot tell apart from none.
+//! Decodes arbitrary bytes as a consumer's state. A state that decodes must survive encoding and
+//! decoding unchanged, except for entries that the format cannot distinguish from absent entries.
 #![no_main]
 
 use jetstream_consumer::store::codec;
@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let Ok(mut state) = codec::decode(bytes) else { return };
-    // Times too far apart for the difference to be told are not kept.
+    // The format does not preserve times that are too far apart to encode their difference.
     let now = Timestamp::from_seconds(1_700_000_000);
     let floor = state.ack_floor.stream;
     state.redelivered.remove(&floor);

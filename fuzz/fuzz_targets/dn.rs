@@ -1,4 +1,4 @@
-//! Any text is a distinguished name or none, and a name is the same as itself.
+//! Parses arbitrary text as a distinguished name, and checks that a valid name equals itself.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,6 @@
-//! Header blocks of any bytes: nothing panics or runs away, what is found lies
-//! where it says, and an edit changes only the field that it names.
+//! Checks operations on arbitrary header blocks. No operation may panic or run without bound, a
+//! field must be at the position that the search reports, and an edit must change only the named
+//! field.
 //!
 //! The input is `<key> NUL <value> NUL <header block>`.
 
@@ -33,7 +34,7 @@ fuzz_target!(|data: &[u8]| {
         assert!(headers::get_ignore_case(header, key).is_some());
     }
 
-    // With a proper key the edits promise more.
+    // The remaining guarantees of the edits apply only to a well-formed key.
     if key.is_empty() || !key.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-') {
         return;
     }

@@ -1,5 +1,5 @@
-//! Any bytes are a request to the HTTP gateway or an error. What is taken from a request cannot
-//! begin another NATS command, and a body is the same however it is cut.
+//! Parses arbitrary bytes as a request to the HTTP gateway. No value from a request may inject
+//! another NATS command, and the body must be the same however the input is split.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -9,7 +9,8 @@ use nats_connections::http::responder::{AwaitedEvent, Responder};
 
 const MAX_BODY: u64 = 64;
 
-/// The body and the length of the input behind it, when the input arrives in pieces of this length.
+/// Feeds the input in pieces of `piece` bytes. Returns the body, and the length of the input that
+/// follows the body.
 fn body(mut state: Body, input: &[u8], piece: usize) -> Option<(Vec<u8>, usize)> {
     let (mut body, mut used, mut arrived) = (Vec::new(), 0, 0);
     loop {
@@ -24,7 +25,8 @@ fn body(mut state: Body, input: &[u8], piece: usize) -> Option<(Vec<u8>, usize)>
     }
 }
 
-/// A publisher chooses header and payload of a message: they make one response, or one event.
+/// Checks that a message produces exactly one response or one event, whatever header and payload
+/// its publisher chooses.
 fn check_responses(header: &[u8], payload: &[u8]) {
     let line = format!("HMSG a 1 {} {}\r\n", header.len(), header.len() + payload.len());
     for awaited in [AwaitedEvent::Reply, AwaitedEvent::MessageGet, AwaitedEvent::Events(true)] {

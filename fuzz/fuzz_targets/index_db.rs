@@ -1,6 +1,9 @@
-//! Any bytes are an index file or none; what is read is written and read back unchanged. An index
-//! whose checksum is right and that lies beside a block is found out or costs no more than answers:
-//! nothing is served that was not stored.
+//! Decodes arbitrary bytes as an index file. An index that decodes must survive encoding and
+//! decoding unchanged.
+//!
+//! The bytes are also stored, with a correct checksum, as the index of real blocks. The store must
+//! either detect a false index or, at worst, fail to find messages. It must never serve a message
+//! that was not stored.
 #![no_main]
 
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! Requests and messages that mean no good reach JetStream of a server on a simulated disk. Every
-//! reply is JSON with a type and, if it is an error, with one of the codes there are; an error
-//! leaves streams and consumers as they were; what is stored comes back after a restart.
+//! Sends malicious requests and messages to JetStream on a simulated disk. Every reply must be JSON
+//! with a type, and every error must have a known code. A failed request must leave streams and
+//! consumers unchanged, and stored data must survive a restart.
 #![no_main]
 
 use bytes::Bytes;
@@ -191,6 +191,6 @@ fuzz_target!(|input: &[u8]| {
     js.stop(now, &mut world);
     drop(js);
     let restarted = engine(disk, &mut World::default(), now);
-    // Streams in memory do not come back, and everything that does was there.
+    // Memory streams do not survive a restart, and a restart must not add messages.
     assert!(restarted.totals().messages <= messages);
 });

@@ -1,5 +1,5 @@
-//! Any text is a token or none; claims that are signed are read or refused, and what was read is
-//! written so that it is read again.
+//! Decodes arbitrary text as a token, and as the claims of a correctly signed token. Account claims
+//! that decode must decode again after they have been encoded.
 #![no_main]
 
 use data_encoding::BASE64URL_NOPAD;
@@ -31,7 +31,8 @@ fuzz_target!(|data: &[u8]| {
             let _ = claims.validate(1);
             let token = claims.encode(&KEY, 1).expect("its subject is an account");
             let Ok(Claims::Account(again)) = decode(&token) else { panic!("not read again") };
-            // Limits without tiers are written as they are; with tiers there are no others.
+            // Limits without tiers are encoded unchanged. Claims with tiers have no untiered
+            // limits.
             assert!(again.account.signing_keys.keys().eq(claims.account.signing_keys.keys()));
             assert_eq!(again.account.limits, claims.account.limits);
         }

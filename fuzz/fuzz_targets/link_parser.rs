@@ -1,8 +1,9 @@
-//! Bytes of another server cut anywhere give what they give whole, every slice handed out lies in
-//! the buffer, and what has to be carried is bounded. JSON that was read and written is read alike
-//! again.
+//! Checks that the link parser gives the same result however the bytes from another server are
+//! split. Every returned slice must lie within the buffer, and the data carried over between reads
+//! must be bounded. Parsed JSON must survive encoding and parsing unchanged.
 //!
-//! The first byte chooses the rules, the second the cuts, the rest is the peer's.
+//! The first input byte selects the rules, and the second selects where the input is split. The
+//! remaining bytes are the peer's data.
 
 #![no_main]
 
@@ -62,7 +63,7 @@ fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, rules: &Rules) -> Vec<Str
         carry.drain(..pos);
         assert!(parser.wanted() > carry.len());
         if rules.max_payload != UNLIMITED_PAYLOAD {
-            // A verb, blanks, an argument, a payload, and the ends of both.
+            // The bound allows for a verb, blanks, an argument, a payload, and two line endings.
             let line = 8 + 2 * rules.max_control_line as usize + 2;
             assert!(carry.len() <= line + rules.max_payload as usize + 2, "carry is bounded");
         }

@@ -1,6 +1,7 @@
-//! A store whose block file holds anything, proper records among it, opens. It serves nothing that
-//! was not written, its accounts agree with what it serves, and it is the same store when it is
-//! opened again, with or without its index.
+//! Checks that a store opens when its block file contains arbitrary bytes mixed with valid records.
+//! The store must serve only messages that were written, and its counters must agree with the
+//! messages that it serves. Reopening the store, with or without its index, must give the same
+//! state.
 #![no_main]
 
 use std::collections::{BTreeMap, BTreeSet};

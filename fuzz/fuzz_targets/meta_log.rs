@@ -1,5 +1,6 @@
-//! Any bytes are an operation of the meta group's log or an error, and what is understood means the
-//! same when it is written back: applied, and as part of a snapshot.
+//! Decodes arbitrary bytes as an operation of the meta group's log. An operation that decodes must
+//! survive encoding and decoding unchanged, and the state after applying it must survive a snapshot
+//! and a restore.
 #![no_main]
 
 use cluster::meta::Assignments;
@@ -10,7 +11,7 @@ fuzz_target!(|data: &[u8]| {
     let mut state = Assignments::default();
     if let Ok(op) = Op::decode(data) {
         assert_eq!(Op::decode(&op.encode()).as_ref(), Ok(&op));
-        // A server skips these.
+        // A server skips nameless operations.
         if !op.is_nameless() {
             state.apply(op);
         }

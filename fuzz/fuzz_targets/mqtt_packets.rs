@@ -1,7 +1,9 @@
-//! Packets of MQTT clients cut anywhere give what they give whole; what was read of a message is
-//! read again when it is written anew; topics come back from their subjects.
+//! Checks that the MQTT parser gives the same result however a client's packets are split. A parsed
+//! message must survive encoding and parsing, and a topic must survive the conversion to a subject
+//! and back.
 //!
-//! The first byte chooses version and options, the rest is the client's.
+//! The first input byte selects the version and the options. The remaining bytes are the client's
+//! data.
 
 #![no_main]
 
@@ -30,7 +32,7 @@ fuzz_target!(|data: &[u8]| {
             Err(_) => return,
         };
         assert!(frame.len <= MAX_PACKET);
-        // The packet is there with its last byte, not earlier.
+        // The packet is complete only when its last byte has arrived.
         let cut = mqtt::frame(&rest[..frame.len - 1], Some(MAX_PACKET));
         assert!(matches!(cut, Ok(Framing::Incomplete { wanted }) if wanted <= frame.len));
         if std::mem::take(&mut first) {

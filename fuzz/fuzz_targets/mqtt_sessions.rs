@@ -1,5 +1,5 @@
-//! Sessions of MQTT clients survive whatever connections want and JetStream answers, in any order,
-//! and packet ids are never used twice.
+//! Checks that MQTT sessions survive arbitrary client requests and JetStream replies, in any order,
+//! and that a packet id is never assigned while it is in use.
 
 #![no_main]
 
@@ -13,10 +13,10 @@ use nats_connections::mqtt::sessions::{Command, Connect, Effect, Hosting, Leave,
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{HashMap, VecDeque};
 
-/// Steps of one run.
+/// The maximum number of steps in one run.
 const MAX_STEPS: usize = 400;
 
-/// What JetStream may say; whatever the input has comes on top.
+/// Predefined JetStream replies. The fuzzer's input supplies additional replies.
 const ANSWERS: [&str; 12] = [
     "{}",
     "null",
@@ -73,7 +73,7 @@ fn leave(u: &mut Unstructured<'_>) -> Result<Work> {
     }))
 }
 
-/// What a connected client wants.
+/// Generates a request of a connected client.
 fn wish(u: &mut Unstructured<'_>) -> Result<Work> {
     if u.ratio(1, 4)? {
         return Ok(Work::Unsubscribe(vec!["a".to_owned(), "a.>".to_owned()]));
@@ -103,7 +103,7 @@ const CLIENTS: [&str; 2] = ["one", "two"];
 fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
     let mut sessions = Sessions::new(settings(u)?, 1);
     let (mut now, mut requested) = (1_000_000, VecDeque::new());
-    // Each connection has one of two clients, by its number.
+    // The number of a connection determines which of the two clients it belongs to.
     let mut connections: Vec<(u64, State)> = Vec::new();
     let session = |connection: u64| IdHash::of(CLIENTS[connection as usize % 2]);
     for step in 0..MAX_STEPS as u64 {
@@ -220,7 +220,7 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
         };
         match u.int_in_range(0..=8)? {
             0..=2 => match deliveries.offer(source, qos, 1, b"$JS.ACK.x") {
-                // A message with a held id is repeated under that.
+                // A message that already has a packet id is resent with the same id.
                 Offer::Send(id) if ids.get(&id) == Some(&source) => {}
                 Offer::Send(id) => {
                     assert!(ids.insert(id, source).is_none(), "an id that is in use");

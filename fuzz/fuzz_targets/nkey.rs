@@ -1,4 +1,5 @@
-//! Any text is a key or none; a public key has one type, and is no seed.
+//! Parses arbitrary text as a key. A public key must have exactly one type, and must not be
+//! accepted as a seed.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

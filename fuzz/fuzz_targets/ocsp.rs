@@ -1,5 +1,5 @@
-//! No bytes but those that a responder signed say anything of a certificate: what is taken says
-//! what was signed, and everything else is an error.
+//! Checks that only an OCSP response that the responder has signed is accepted. An accepted
+//! response must report the signed values, and all other input must be an error.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -22,7 +22,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(response.this_update.as_second(), 1_767_225_600);
     }
     if let Some(certificate) = Certificate::parse(bytes) {
-        // Whoever looks at it asks these questions, whatever it is.
+        // The server makes these calls on any certificate, so they must not panic.
         let _ = (certificate.check_signed_by(&certificate), certificate.is_valid_at(0));
         let _ = (certificate.fingerprint(), request(&certificate, &certificate));
     }

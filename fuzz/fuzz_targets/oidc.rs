@@ -1,5 +1,6 @@
-//! Any bytes are a key set or an error, and no token passes without the key's signature. Whatever
-//! claims a provider signs, they fill a placeholder with one token of a subject.
+//! Parses arbitrary bytes as a key set, and checks that no token is accepted without the key's
+//! signature. Whatever claims a provider signs, a claim must fill a placeholder with exactly one
+//! subject token.
 #![no_main]
 
 use data_encoding::BASE64URL_NOPAD;

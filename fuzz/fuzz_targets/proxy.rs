@@ -1,7 +1,7 @@
-//! PROXY protocol headers cut anywhere give what they give whole and leave the
-//! same bytes to the next layer; what has to be carried is bounded.
+//! Checks that parsing a PROXY protocol header gives the same result, and leaves the same bytes to
+//! the next layer, however the input is split. The data carried over between reads must be bounded.
 //!
-//! The first byte tells the length of the pieces, the rest is the peer's.
+//! The first input byte selects the length of the pieces. The remaining bytes are the peer's data.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! A whole RAFT group from one seed: the first eight bytes. Nothing that was confirmed is lost, and
-//! the group works again when all faults have ended.
+//! Simulates a whole RAFT group, with the first eight input bytes as the seed. No confirmed entry
+//! may be lost, and the group must work again after all faults have ended.
 #![no_main]
 
 use cluster_raft::sim::{Options, run};

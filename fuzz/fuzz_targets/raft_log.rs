@@ -1,5 +1,5 @@
-//! Whatever becomes of the files of a RAFT group, it can be opened, what it lacks is admitted, and
-//! it goes on.
+//! Corrupts the files of a RAFT group in arbitrary ways. The log must still open, must report that
+//! entries are missing, and must accept new entries.
 #![no_main]
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use jetstream_store::RandomSource;
 use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
-/// The files of a group, and some that might lie there as well.
+/// The files of a group, and other files that might be in its directory.
 const FILES: [&str; 9] = [
     "msgs/1.blk",
     "msgs/2.blk",

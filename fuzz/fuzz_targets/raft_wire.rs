@@ -1,6 +1,6 @@
-//! Any bytes are a message of RAFT or none, and what is read is written back with the same meaning.
-//! Records, which are stored as they came, are written back to the byte where the Go server could
-//! have written them.
+//! Decodes arbitrary bytes as each kind of RAFT message. A message that decodes must keep its
+//! meaning when it is encoded again. Records are stored as they were received, and must encode to
+//! exactly the same bytes if the Go server could have written them.
 #![no_main]
 
 use bytes::Bytes;
@@ -13,7 +13,8 @@ fuzz_target!(|data: &[u8]| {
         let entries: usize = read.entries.iter().map(|entry| 5 + entry.data.len()).sum();
         assert!(entries <= data.len());
         let written = read.encode().expect("it came in a message");
-        // Only the sender's term can have been longer than it had to be, or missing.
+        // Only the sender's term may differ: in the input, it can be missing or have a longer
+        // encoding than necessary.
         let same = 42 + entries;
         assert_eq!(written[..same], data[..same]);
         assert_eq!(AppendEntry::decode(&written).as_ref(), Ok(&read));

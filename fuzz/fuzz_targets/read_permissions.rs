@@ -1,5 +1,5 @@
-//! A request that the check of read permissions lets pass names only readable subjects when
-//! JetStream decodes it, which it does with another parser.
+//! Checks that a request that passes the check of read permissions names only readable subjects
+//! when JetStream decodes it. JetStream uses a different parser than the permission check.
 #![no_main]
 
 use jetstream_api::decode::decode;

@@ -1,6 +1,6 @@
-//! Any bytes are a record or none. What is read has its parts inside the bytes and is written again
-//! as it was; what is written is read back, and any change of it is noticed or changes a border
-//! only.
+//! Reads arbitrary bytes as a record, whose parts must lie within those bytes. A record that was
+//! written must be read back unchanged. Corruption of the record must be detected, unless it only
+//! moves a boundary between subject, header and payload.
 #![no_main]
 
 use arbitrary::Arbitrary;
@@ -43,7 +43,7 @@ fuzz_target!(|input: Input<'_>| {
     assert_eq!(&good[read.subject.clone()], subject);
     assert_eq!(&good[read.header.clone()], input.header);
     assert_eq!(&good[read.payload.clone()], input.payload);
-    // Whatever stands before it, the record is found, or one that ends no later than it.
+    // Whatever bytes precede the record, the search finds either this record or an earlier record.
     let (at, found) = find_next(&bytes, 0, &hash, &|_| true).expect("there is one");
     assert!(at <= start && at + found.len <= bytes.len());
     if let Some((at, mask)) = input.flip {
@@ -51,7 +51,7 @@ fuzz_target!(|input: Input<'_>| {
         let at = usize::from(at) % bad.len();
         bad[at] ^= mask;
         if let Ok(other) = Record::read(&bad, &hash) {
-            // The checksum covers the parts in a row, without where one ends and the next begins.
+            // The checksum covers the concatenated parts, but not the boundaries between the parts.
             let parts = |bytes: &[u8], record: &Record| {
                 let mut all = bytes[4..20].to_vec();
                 for part in [&record.subject, &record.header, &record.payload] {

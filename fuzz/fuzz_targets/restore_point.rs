@@ -1,5 +1,5 @@
-//! Any bytes, as they are and below the compression, are a restore point or an error. A point
-//! survives its encoding.
+//! Decodes arbitrary bytes as a restore point, both as the raw file and as its decompressed
+//! content. A restore point must survive encoding and decoding.
 #![no_main]
 
 use jetstream_store::file::compression::StreamEncoder;

@@ -1,5 +1,6 @@
-//! What a peer compresses gives the same bytes however it is cut, and whatever it sends instead is
-//! refused without taking much memory. What this side compresses comes back as it was.
+//! Checks that compressed data from a peer decompresses to the same bytes however it is split, and
+//! that invalid data is refused without using much memory. Data that this server compresses must
+//! decompress to the original.
 
 #![no_main]
 

@@ -1,5 +1,6 @@
-//! Any bytes decode to schedules or fail, and any header block is a schedule or not: no panic,
-//! valid schedules, and a next time that is not in the past.
+//! Decodes arbitrary bytes as stored schedules, and as the header block of a scheduled message.
+//! Decoding must not panic, decoded schedules must be valid, and the next time must not be in the
+//! past.
 #![no_main]
 
 use jetstream_store::schedules::{Firing, Schedules, next_firing};

@@ -1,5 +1,5 @@
-//! Any bytes decode to a valid set or fail; what decodes is written and read back unchanged, and
-//! goes on behaving as an ordered set.
+//! Decodes arbitrary bytes as a sequence set. A set that decodes must be valid, must survive
+//! encoding and decoding unchanged, and must continue to behave as an ordered set.
 #![no_main]
 
 use jetstream_store::seqset::SequenceSet;

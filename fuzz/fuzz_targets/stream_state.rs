@@ -1,5 +1,5 @@
-//! Any bytes decode to a replicated stream state or fail; what decodes is written and read back
-//! unchanged, as far as the format carries deletes at all.
+//! Decodes arbitrary bytes as a replicated stream state. A state that decodes must survive encoding
+//! and decoding unchanged, except in the cases where the format omits the deleted sequences.
 #![no_main]
 
 use jetstream_store::deletes::{ReplicatedState, count_deleted};

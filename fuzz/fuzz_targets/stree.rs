@@ -1,4 +1,5 @@
-//! Operations on a subject tree against a sorted map, and filters against a scan of it.
+//! Compares operations on a subject tree with the same operations on a sorted map, and filter
+//! matches with a scan of the map.
 
 #![no_main]
 
@@ -66,7 +67,8 @@ fuzz_target!(|steps: Vec<Step>| {
             Step::Interest(filters) => {
                 let mut list = SimpleSublist::new();
                 for filter in filters {
-                    // Filters that are no subjects are refused, which is as good here.
+                    // The sublist refuses a filter that is not a valid subject, which does not
+                    // affect this check.
                     let _ = list.insert(&filter, ());
                 }
                 list.check_invariants();

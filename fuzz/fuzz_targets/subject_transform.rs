@@ -1,5 +1,6 @@
-//! Transforms of any source, destination and subject: a made transform applies exactly to the
-//! subjects its source matches, and a reversible one leads back.
+//! Checks subject transforms with an arbitrary source, destination and subject. A valid transform
+//! must apply to exactly the subjects that its source matches, and the reverse transform must
+//! restore the original subject.
 
 #![no_main]
 
@@ -25,8 +26,8 @@ fuzz_target!(|input: (Vec<u8>, Vec<u8>, Vec<u8>, u32)| {
     let result = transform.match_subject(&subject, || bits);
     let matched = matches!(result, Ok(_) | Err(TransformError::ResultTooLong));
     assert_eq!(matched, applies || takes_all);
-    // Tokens of the source that read like functions, or match more than themselves, do not survive
-    // the way back.
+    // The reverse transform cannot restore source tokens that look like functions, or that match
+    // more than their literal text.
     let plain = source
         .split(|&b| b == b'.')
         .all(|token| token == b"*" || !token.iter().any(|b| b"*${".contains(b)));

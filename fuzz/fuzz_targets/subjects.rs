@@ -1,11 +1,11 @@
-//! Subjects of any bytes: every relation agrees with its naive definition over
-//! token vectors, and a sublist with and one without cache agree with a list
-//! that is searched from end to end.
+//! Checks subjects that consist of arbitrary bytes. Every relation between subjects must agree with
+//! its naive definition over token vectors. A sublist, with or without a cache, must agree with a
+//! linear search of a list.
 //!
-//! The input is lines; the first two are related to each other. Each line is
-//! then a step by its first byte: `-` removes what is subscribed to the rest of
-//! the line, `?` publishes on it, anything else
-//! subscribes to the whole line, in a queue group when it holds a tab.
+//! The input consists of lines. The relations are checked on the first two lines. Each line is then
+//! executed as a step, which its first byte selects: `-` removes the subscriptions to the rest of
+//! the line, and `?` publishes on the rest of the line. Any other line is a subject to subscribe
+//! to, in a queue group if the line contains a tab.
 
 #![no_main]
 
@@ -26,7 +26,7 @@ fuzz_target!(|data: &[u8]| {
     for (a, b) in [(a, b), (b, a)] {
         check_relations(a, b);
     }
-    // A sequence of steps costs their square.
+    // The cost grows with the square of the number of steps.
     let steps: Vec<_> = data.split(|byte| *byte == b'\n').take(64).collect();
     for list in [Sublist::with_cache(), Sublist::without_cache()] {
         check_steps(&list, &steps);
@@ -68,7 +68,7 @@ fn check_subject(subject: &[u8]) {
     assert_eq!(is_valid_literal_subject(subject), is_subscribable(subject) && !wildcard);
 }
 
-/// Every token of the subject stands for itself.
+/// Returns whether `subject` matches `filter`, with every token of `subject` taken literally.
 fn fits(subject: &[&[u8]], filter: &[&[u8]]) -> bool {
     match (subject, filter) {
         ([], []) => true,
@@ -81,7 +81,7 @@ fn fits(subject: &[&[u8]], filter: &[&[u8]]) -> bool {
     }
 }
 
-/// Some literal subject fits both. Both are valid for subscribing.
+/// Returns whether some literal subject matches both filters. Both must be valid for subscribing.
 fn meet(a: &[&[u8]], b: &[&[u8]]) -> bool {
     match (a, b) {
         ([], []) => true,
@@ -100,7 +100,7 @@ fn check_relations(a: &[u8], b: &[u8]) {
     let overlap = meet(&split(a), &split(b));
     assert_eq!(subjects_overlap(a, b), overlap);
     assert!(!overlap || subjects_collide(a, b), "a collision may be a false yes, never a false no");
-    // Tokens that merely start with `*` are the Go server's corner.
+    // Tokens that start with `*` but are not wildcards are a special case in the Go server.
     let plain = |subject| split(subject).iter().all(|t| is_wildcard(t) || !t.starts_with(b"*"));
     if plain(a) && plain(b) {
         if subject_is_literal(a) {

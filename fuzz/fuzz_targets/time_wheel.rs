@@ -1,5 +1,5 @@
-//! Any bytes decode to a wheel or fail; what decodes is written and read back unchanged, and
-//! everything in it expires.
+//! Decodes arbitrary bytes as a time wheel. A wheel that decodes must survive encoding and decoding
+//! unchanged, and all its entries must expire.
 #![no_main]
 
 use jetstream_store::timewheel::TimeWheel;

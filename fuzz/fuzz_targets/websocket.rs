@@ -1,8 +1,8 @@
-//! WebSocket frames mean the same however they are cut and read, and what the server makes of a
-//! protocol's bytes is read back as they were.
+//! Checks that WebSocket frames give the same result however they are split and read, and that
+//! protocol bytes which the server has framed are read back unchanged.
 //!
-//! The first byte tells what was agreed on, the second the length of the pieces, the rest is the
-//! peer's.
+//! The first input byte selects the negotiated options, and the second selects the length of the
+//! pieces. The remaining bytes are the peer's data.
 
 #![no_main]
 
@@ -27,13 +27,14 @@ fuzz_target!(|data: &[u8]| {
     for (piece, room) in [(1, 7), (usize::from(*piece).max(1), 300)] {
         let cut = received(framing, stream, piece, room);
         if matches!((&cut.1, &whole.1), (Err(a), Err(b)) if is_damage(a) || is_damage(b)) {
-            // How much an inflater gives out before it sees damage depends on the room it has.
+            // How much output an inflater produces before it detects corruption depends on the size
+            // of its output buffer.
             assert!(cut.0.starts_with(&whole.0) || whole.0.starts_with(&cut.0));
         } else {
             assert_eq!(cut, whole, "in pieces of {piece}");
         }
     }
-    // The same bytes as those of a protocol, there and back.
+    // Treat the same bytes as protocol output: frame them, and read them back.
     let mut sent = Vec::new();
     write_frame(&mut sent, FINAL | BINARY, stream, framing.masked.then_some([1, 2, 3, 4]));
     let (got, end, _) = received(framing, &sent, usize::from(*piece).max(1), 300);
@@ -47,7 +48,8 @@ fn is_damage(text: &str) -> bool {
     text.starts_with("flate: corrupt input")
 }
 
-/// What the protocol gets, how it ends, and what the peer is told then.
+/// Returns the bytes that the protocol receives, how the connection ends, and what the server then
+/// sends to the peer.
 fn received(
     framing: Framing,
     stream: &[u8],
@@ -88,7 +90,7 @@ fn received(
     (all, end, goodbye)
 }
 
-/// The payload of what is sent for these bytes, handed over in pieces.
+/// Passes `bytes` to the framing layer in pieces, and returns the payload of the resulting frames.
 fn replied(framing: Framing, bytes: &[u8], piece: usize) -> Vec<u8> {
     let mut frames = Frames::new(framing, Vec::new());
     let mut chunks: Staged =
