@@ -104,7 +104,7 @@ fn in_memory(name: &str) -> Config {
     }
 }
 
-/// A stream of memory with messages "0", "1", ... on `name.0`, `name.1`, ...
+/// Creates a memory stream with the messages "0", "1", ... on `name.0`, `name.1`, ...
 async fn filled(js: &Context, name: &str, count: u32) -> Result<Stream, Failure> {
     let stream = js.create_stream(in_memory(name)).await?;
     for n in 0..count {

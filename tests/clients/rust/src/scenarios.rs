@@ -100,7 +100,8 @@ fn text(message: &Message) -> String {
 /// Returns the messages that have already arrived.
 fn received(sub: &mut Subscriber) -> Vec<String> {
     let mut all = Vec::new();
-    // Unconstrained, because the runtime makes a task that reads many at once pause.
+    // The future is unconstrained, because the runtime otherwise pauses a task that reads many
+    // messages at once.
     while let Some(Some(message)) = unconstrained(sub.next()).now_or_never() {
         all.push(text(&message));
     }
@@ -356,7 +357,7 @@ async fn reconnect(_: &Server) -> Outcome {
         let got = received(sub);
         check!(got == numbers(0..5), "after the restart {got:?}");
     }
-    // One of its three messages came before the restart.
+    // One of the limited subscription's three messages arrived before the restart.
     let got = until_end(&mut limited).await?;
     check!(got == numbers(0..2), "limited subscription after the restart {got:?}");
     client.publish("again.plain", "mine".into()).await?;

@@ -15,7 +15,8 @@ pub const STEP: Duration = Duration::from_secs(15);
 /// Anything that makes a scenario fail.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// A server on a port of its own, which it keeps when it is started again; killed when dropped.
+/// A server with its own port, which stays the same after a restart. Dropping the value kills the
+/// server.
 pub struct Server {
     args: Vec<String>,
     pub port: i32,
