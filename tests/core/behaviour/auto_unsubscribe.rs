@@ -136,7 +136,7 @@ fn queue_members_leave_their_group_at_the_limit() {
             _ => assert_eq!(line, "ok"),
         }
     }
-    // The other member gets what the first one may not take.
+    // The second member gets all messages beyond the first member's limit.
     assert_eq!(counts, [3, 197]);
 }
 

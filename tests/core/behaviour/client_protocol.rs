@@ -278,7 +278,7 @@ fn an_overlong_line_fails_before_its_end_comes() {
         client.send(format!("{verb}{}", "2".repeat(257)));
         client.expect_error("maximum control line exceeded");
         client.expect_close();
-        // Nothing is wrong with as many bytes as are allowed.
+        // A message of exactly the maximum size is accepted.
         let mut client = server.client("\"headers\":true");
         client.send(format!("{verb}{}", "2".repeat(256)));
         let mut other = server.client("");

@@ -126,7 +126,7 @@ fn a_second_connect_drops_the_subscriptions_and_keeps_other_options() {
     client.expect_nothing();
     client.send("CONNECT {\"pedantic\":true}\r\nPUB foo 2\r\nok\r\n");
     client.expect_nothing();
-    // Not verbose as before, headers and no responders as before.
+    // The earlier settings still apply: verbose is off, and headers and no responders are on.
     client.send("SUB rep 2\r\nPUB foo rep 2\r\nok\r\n");
     let n = 32 + "foo".len();
     client.expect(format!("HMSG rep 2 {n} {n}\r\nNATS/1.0 503\r\nNats-Subject: foo\r\n\r\n\r\n"));

@@ -110,7 +110,8 @@ fn no_503_is_sent_if_the_request_had_a_receiver_or_the_reply_has_none() {
     let mut client = server.client("\"headers\":true,\"no_responders\":true");
     client.send("SUB rep 7\r\nPUB foo rep 2\r\nok\r\n");
     client.expect_nothing();
-    // No reply subject; no subscription for the reply; only one in a queue group.
+    // No status is sent without a reply subject, without a subscription to the reply subject, or if
+    // the only such subscription is in a queue group.
     client.send("PUB bar 2\r\nok\r\nPUB bar other 2\r\nok\r\n");
     client.send("SUB qrep q 8\r\nPUB bar qrep 2\r\nok\r\n");
     client.expect_nothing();

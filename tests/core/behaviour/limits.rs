@@ -81,7 +81,7 @@ fn exceeding_the_subscription_limit_again_and_again_does_not_flood_the_log() {
     server.wait_for_log("maximum subscriptions exceeded");
     let lines = server.log_lines();
     let logged = lines.iter().filter(|l| l.contains("maximum subscriptions exceeded")).count();
-    // Once every two seconds.
+    // The error is logged only once every two seconds.
     assert!(logged < 20, "{logged}");
 }
 

@@ -96,8 +96,8 @@ fn a_publisher_that_outpaces_its_readers_does_not_exhaust_memory() {
     let payload = "x".repeat(1000);
     let before = server.resident_bytes();
 
-    // Twice the limit in all. The reader waits for the end of each burst, so that the backlog does
-    // not depend on the scheduler.
+    // The bursts add up to twice the limit. The reader waits for the end of each burst, so that the
+    // backlog does not depend on the scheduler.
     for _ in 0..4 {
         publisher.send(format!("PUB foo 1000\r\n{payload}\r\n").repeat(BURST));
         publisher.expect_nothing();

@@ -281,7 +281,7 @@ fn errors_are_traced_before_they_are_logged() {
         while client.try_line().is_some() {}
         let lines = wait_until("its end", || {
             let lines = server.log_lines();
-            // One of them is logged after the connection was closed.
+            // One of the lines is logged after the connection was closed.
             let has = |text: &str| lines.iter().any(|l| l.contains(&id) && l.contains(text));
             let ended = has("Client connection closed: ") && has(first) && has(second);
             ended.then_some(lines)

@@ -102,7 +102,7 @@ fn connections_without_a_header_are_served() {
     let mut client = server.connect();
     client.send("PING\r\n");
     client.expect("PONG\r\n");
-    // A verb that begins like a header, and one that is not valid.
+    // Send a valid verb that begins like a PROXY header, and then an invalid verb.
     let mut client = server.connect();
     client.send("PROXYX\r\n");
     client.expect_error("Unknown Protocol Operation");

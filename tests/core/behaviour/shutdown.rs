@@ -113,7 +113,7 @@ fn a_taken_port_is_fatal() {
     assert!(output.contains(&text), "{output}");
     assert!(output.contains("address already in use"), "{output}");
     assert!(!output.contains("Server is ready"));
-    // The first one was not disturbed.
+    // The first server was not disturbed.
     first.client("");
 }
 

@@ -164,7 +164,7 @@ fn a_failed_write_is_logged() {
         let mut publisher = server.client("");
         publisher.send(publication(0).repeat(20));
         gone.line();
-        // There are bytes it has not read, so this resets the connection.
+        // The subscriber has unread bytes, so closing its socket resets the connection.
         drop(gone);
         publisher.send(publication(0).repeat(20));
         publisher.expect_nothing();
@@ -234,7 +234,7 @@ fn a_backlog_larger_than_one_write_deadline_covers_is_delivered_completely() {
     publisher.expect_nothing();
     let connections = server.monitor("/connz");
     let mut pending = connections["connections"].as_array().expect("a list").iter();
-    // Above the 64 MiB that are written under one deadline.
+    // The backlog exceeds the 64 MiB that the server writes under one deadline.
     assert!(pending.any(|c| c["pending_bytes"].as_u64() > Some(64 << 20)), "{connections}");
     for n in 0..8_u8 {
         assert_eq!(slow.line(), format!("MSG foo 1 {SIZE}"));

@@ -70,7 +70,7 @@ fn a_check_of_a_good_file_leaves_nothing_behind() {
     assert!(!server.path("js").exists());
 }
 
-/// The configuration of the official image is one of these.
+/// The configuration of the official image also has a cluster without routes.
 #[test]
 fn a_cluster_without_routes_waits_for_others() {
     let config = "cluster { name: c, listen: \"127.0.0.1:-1\", authorization { user: r, password: p }, \

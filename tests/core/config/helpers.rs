@@ -73,7 +73,7 @@ pub fn load(text: &str) -> Options {
     }
 }
 
-/// What is printed about a text, warnings first.
+/// Returns the messages that loading a configuration text prints, with the warnings first.
 pub fn printed(text: &str) -> Vec<String> {
     let mut options = Options::default();
     match options.load_text(&Machine::new(), text) {

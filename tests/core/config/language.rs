@@ -140,7 +140,8 @@ fn key_without_a_value_names_the_map() {
 #[test]
 fn a_closing_bracket_ends_a_number() {
     assert_eq!(parse("a = [1, 2 ]"), "{a=[1 2]}");
-    // The Go server takes the bracket for a part of the number, and then does not find it.
+    // The Go server treats the bracket as a part of the number, and then reports that the closing
+    // bracket is missing.
     assert_eq!(parse("a = [1, 2]"), "{a=[1 2]}");
     assert_eq!(parse("a = [-1]"), "{a=[-1]}");
     assert_eq!(parse("a = [1.5]"), "{a=[1.5]}");
@@ -196,7 +197,7 @@ fn environment_variables_are_parsed_as_values() {
 fn environment_variables_refer_to_each_other_but_not_in_cycles() {
     let machine = Machine::new().variable("A", "$B").variable("B", "7");
     assert_eq!(parse_on(&machine, "a = $A").as_deref(), Ok("{a=7}"));
-    // Keys of the configuration are not seen from the environment.
+    // An environment variable cannot refer to a key of the configuration.
     let machine = Machine::new().variable("A", "$key");
     assert_eq!(
         parse_on(&machine, "key = 1\na = $A"),
@@ -215,7 +216,7 @@ fn environment_variables_refer_to_each_other_but_not_in_cycles() {
     );
     let machine = Machine::new().variable("A", "$B").variable("B", "$A");
     assert!(parse_on(&machine, "a = $A").unwrap_err().ends_with("reference cycle for 'A'"));
-    // Files are included by configurations, not by variables.
+    // Only a configuration file can include files; a variable cannot.
     let machine = Machine::new().variable("A", "include x");
     assert_eq!(
         parse_on(&machine, "port = 4222\na = $A"),
@@ -250,7 +251,7 @@ fn json_is_a_subset() {
     );
     assert_eq!(parse(&json.to_string()), expected);
 
-    // At the end of a line, a comma may be missing or spare.
+    // A comma at the end of a line is optional, and a trailing comma is allowed.
     let pretty = format!("\n{json:#}\n");
     for text in [pretty.replace(',', ""), pretty.replace("]\n", "],\n"), pretty] {
         assert_eq!(parse(&text), expected, "{text}");
@@ -431,7 +432,7 @@ fn digest_depends_on_content_alone() {
         of("{ f: \"<&>\\x01\\xff\", d: {e: 2031-10-27T06:15:09Z}, c: [x, yes], b: 1.5, a: 1 }")
     );
 
-    // Variables are content where they are defined and where they are used.
+    // A variable affects the digest both where it is defined and where it is used.
     assert_ne!(of("Z = eu\nzone = $Z"), of("zone = eu"));
 
     // The digests are those that `-t` of the Go server prints.

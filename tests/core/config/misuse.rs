@@ -1,5 +1,5 @@
-//! Values of the wrong type, unknown fields and settings that exclude each other, block by block:
-//! the problems `-t` reports, with their places.
+//! Tests the problems that `-t` reports for each block, with their positions: values of the wrong
+//! type, unknown fields, and mutually exclusive settings.
 
 use crate::config::helpers::{check_problems, load, printed, problems};
 

@@ -1,4 +1,5 @@
-//! Configurations from text to checked options, with every text an operator may see.
+//! Tests the path from configuration text to validated options, including every message that an
+//! operator may see.
 //!
 //! The expected texts were compared with those of the Go server.
 

@@ -256,7 +256,7 @@ fn connections_are_in_the_order_asked_for() {
         ("bytes_from", "bac"),
         ("pending", "abc"),
         ("uptime", "cba"),
-        // c was delivered to when b published; a published before that.
+        // c last received a message when b published; a published earlier.
         ("idle", "abc"),
     ];
     for (sort, expected) in table {

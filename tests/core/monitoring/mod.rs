@@ -115,14 +115,14 @@ impl Monitored {
         serde_json::from_str(&response.body).unwrap_or_else(|e| panic!("{path}: {e}"))
     }
 
-    /// Checks that a path is answered with a bad request and that text.
+    /// Checks that a request for `path` gets the status Bad Request and the given text.
     pub fn expect_bad_request(&self, path: &str, text: &str) {
         let response = self.get(path);
         assert_eq!((response.status, response.body.as_str()), (400, text), "{path}");
         assert_eq!(response.header("Content-Type"), Some("text/plain; charset=utf-8"), "{path}");
     }
 
-    /// Waits until that many connections have been closed.
+    /// Waits until `count` connections have been closed.
     pub fn wait_for_closed(&self, count: usize) {
         wait_until("connections are closed", || {
             (self.server.core().closed_clients().len() == count).then_some(())

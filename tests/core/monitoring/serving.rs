@@ -262,7 +262,7 @@ fn a_peer_that_sends_without_reading_is_cut_off() {
     let mut flood = connect(&m);
     flood.set_write_timeout(Some(DEADLINE)).expect("timeout");
     let requests = "GET /subsz?subs=1&limit=5000 HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2_000);
-    // Far more than the bound; sending fails as soon as the connection is closed.
+    // Send far more than the limit. Sending fails as soon as the server closes the connection.
     let cut = (0..1_000).any(|_| flood.write_all(requests.as_bytes()).is_err());
     assert!(cut);
     assert_eq!(m.get("/healthz").status, 200);

@@ -47,7 +47,7 @@ fn ended_subscriptions_get_nothing() {
             sub.close();
             let text = "Not delivered because subscription is closed";
             assert_eq!(error_of_egress(&mut sees, only), text);
-            // Its subscription is gone before another takes its place.
+            // The client's subscription is removed before the next client subscribes.
             drop(wire);
             m.wait_for_closed(1);
         } else {

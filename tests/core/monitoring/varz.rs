@@ -28,7 +28,7 @@ const FIELDS: [&str; 59] = [
     "version",
     "proto",
     "go",
-    // The only one that the Go server lacks.
+    // The only field that the Go server lacks.
     "implementation_version",
     "host",
     "port",
@@ -220,7 +220,8 @@ fn configuration_is_shown() {
     assert_eq!(m.json("/accountz")["accounts"], json!(["$G"]));
 }
 
-/// The document of a server that is made but not started: it comes from the options.
+/// Returns the document of a server that was created but not started, so all values come from the
+/// options.
 fn document(options: Options) -> Value {
     let server = Server::new(options.into(), Arc::new(Logger::new())).expect("a server");
     serde_json::to_value(varz(server.services())).expect("plain data")
@@ -412,7 +413,7 @@ fn slow_consumers_are_counted_by_kind_and_account() {
     slow.sync();
     let mut publisher = m.client("");
     let payload = "x".repeat(512 * 1024);
-    // The socket buffers take some of it first.
+    // The socket buffers absorb some of the data first.
     while m.server.core().client_count() == 2 {
         publisher.send(format!("PUB big {}\r\n{payload}\r\n", payload.len()));
         publisher.sync();

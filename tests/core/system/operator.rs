@@ -317,7 +317,7 @@ fn user_tokens_are_shown_unless_they_are_bearer_tokens() {
         drop(wire);
         let closed = server.wait_for_monitor("/connz?state=closed", |c| c["total"] == 1);
         let closed = &closed["connections"][0];
-        // Closed connections show it all, with the name of the user.
+        // A closed connection shows all these fields, with the user's name as `name_tag`.
         assert_eq!((&closed["jwt"], &closed["issuer_key"]), (&jwt, &json!(a.id())));
         assert_eq!((&closed["tags"], &closed["name_tag"]), (&json!(["blue"]), &json!("ada")));
         let closed = server.monitor("/connz?state=closed&auth=1")["connections"][0].clone();
@@ -480,7 +480,7 @@ fn a_stream_is_traced_into_an_account_as_long_as_its_claims_allow_it() {
     for allowed in [false, true, false] {
         b.claims.account.imports[0].allow_trace = allowed;
         admin.push(&realm, &b);
-        // The connection of the subscriber follows its account a moment later.
+        // The subscriber's connection is updated a moment after its account.
         let trace = wait_until("the import follows its claims", || {
             let trace = trace(&mut publisher, "info");
             if events(&trace, "se").is_empty() {

@@ -395,7 +395,7 @@ fn the_configuration_is_reloaded_on_request() {
         refused.as_str().is_some_and(|text| text.contains("Expected a top-level value to end"))
     );
     assert_eq!(server.connect().info["max_payload"], 12345);
-    // Other accounts cannot ask for it.
+    // Other accounts cannot request a reload.
     let mut other = PendingRequest::new(&server, "a");
     let response = other.respond(&reload, "");
     assert!(response.header.starts_with(b"NATS/1.0 503"), "no responders");

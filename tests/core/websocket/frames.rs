@@ -154,7 +154,7 @@ fn compressed_messages_are_bounded() {
     let (lines, goodbye) = client.end();
     assert_eq!(lines, ["-ERR 'Maximum Payload Violation'"]);
     assert_eq!(goodbye, Some((1009, "Maximum Message Payload Exceeded".to_owned())));
-    // The largest one goes through in one message.
+    // A message of the maximum size is accepted in a single WebSocket message.
     let mut client = Client::greeted(&server, DEFLATE, "");
     let publication = format!("SUB a 1\r\nPUB a 4096\r\n{}\r\n", "x".repeat(4096));
     client.send_frame(FINAL | COMPRESSED | BINARY, &deflated(publication.as_bytes()));

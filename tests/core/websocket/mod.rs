@@ -22,7 +22,8 @@ use support::{Server, connect_line};
 /// The members of a WebSocket block without TLS.
 const PLAIN: &str = "listen: \"127.0.0.1:-1\", no_tls: true";
 
-/// A server with a WebSocket port; `members` are those of its block, `others` more configuration.
+/// Starts a server with a WebSocket port. `members` are the settings in its `websocket` block, and
+/// `others` is additional configuration.
 fn start(members: &str, others: &str) -> Server {
     Server::start(&format!("websocket {{ {PLAIN}\n{members} }}\n{others}"))
 }

@@ -51,7 +51,7 @@ pub struct Client {
     payload: Vec<u8>,
     /// The lengths of the frames with messages that came so far.
     pub frames: Vec<usize>,
-    /// Messages came compressed.
+    /// Whether any message arrived compressed.
     pub compressed: bool,
     deflated: Vec<u8>,
     /// The close frame: code and reason.
@@ -222,7 +222,7 @@ impl Client {
         self.until_pong()
     }
 
-    /// The payload of the next message, whose line must be this.
+    /// Returns the payload of the next message, whose control line must equal `line`.
     pub fn expect_message(&mut self, line: &str) -> Vec<u8> {
         let got = self.line();
         if got == "PING" {
