@@ -60,7 +60,8 @@ impl Mode {
     pub fn restrict(self, mut step: Step) -> Option<Step> {
         let (calls, fields): (&[&str], &[&str]) = match self {
             Mode::Go => (&[], &[]),
-            // Only single Go servers are a reference for this header. `Replicas` carries it over.
+            // Only single Go servers are a reference for this header. The `Replicas` mode extends
+            // that comparison to clusters.
             Mode::GoCluster => (&[], &["Nats-Expected-Last-Msg-Id"]),
             Mode::Replicas => (&["STEPDOWN", "PEER", "MOVE"], &["num_replicas", "persist_mode"]),
             Mode::Storage => (&["restart"], &["storage", "max_bytes", "persist_mode"]),

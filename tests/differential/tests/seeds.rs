@@ -1,4 +1,5 @@
-//! A seed names a program. Because of this test, `cargo test` also builds the binary for `.ci/run`.
+//! Checks that a seed identifies a program. Because this test exists, `cargo test` also builds the
+//! binary for `.ci/run`.
 
 use std::process::Command;
 

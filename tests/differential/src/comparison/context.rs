@@ -52,13 +52,14 @@ impl Context<'_> {
         self.steps().any(Step::purges)
     }
 
-    /// Returns the left side's object, as its leader shows it, in which a mismatch has `field`.
+    /// Returns the object on the left side that contains the mismatched `field`. If the mismatch is
+    /// on a follower, returns the leader's object.
     pub(super) fn holder_of(&self, at: &Mismatch, field: &str) -> &Value {
         let path = at.before(field).trim_end_matches("/follower");
         self.left.pointer(&format!("/{path}")).unwrap_or(&Value::Null)
     }
 
-    /// Returns whether an update ever made such a change to the consumer that a mismatch is about.
+    /// Returns whether any update of the mismatch's consumer made a change that `is_such` accepts.
     pub(super) fn has_changed(&self, at: &Mismatch, is_such: fn(&Value, &Value) -> bool) -> bool {
         self.configs(|name| at.is_about(name)).windows(2).any(|pair| is_such(pair[0], pair[1]))
     }
@@ -146,7 +147,8 @@ impl Context<'_> {
         configs.windows(2).any(|pair| pair[0][setting] != pair[1][setting])
     }
 
-    /// Returns whether an update changed the start of `M`'s first source before it had copied anything.
+    /// Returns whether an update changed the start position of `M`'s first source before that
+    /// source had copied any message.
     pub(super) fn has_moved_unused_start(&self) -> bool {
         let mut old = &Value::Null;
         let mut has_copied = false;
@@ -243,8 +245,8 @@ impl Context<'_> {
         messages.any(|it| it["reply_to"].is_object() && it["body"] == "" && it["headers"].is_null())
     }
 
-    /// Returns whether the consumer that a mismatch is about has given up a message that is not
-    /// below its stream's first one.
+    /// Returns whether the mismatch's consumer has given up on a message whose sequence is at or
+    /// above the stream's first sequence.
     pub(super) fn holds_exhausted_message(&self, at: &Mismatch) -> bool {
         let Some(consumer) = at.path.split('/').nth(1) else { return false };
         let Some((stream, _)) = consumer.split_once('.') else { return false };
@@ -296,12 +298,14 @@ impl Context<'_> {
         steps.filter(|(_, before)| position(before) < end).collect()
     }
 
-    /// Returns whether a consumer was loaded again amid the initial messages of `last_per_subject`.
+    /// Returns whether a `last_per_subject` consumer was reloaded while it was delivering its
+    /// initial messages.
     pub(super) fn has_reloaded_initial(&self, consumer: &str) -> bool {
         self.initial_steps(consumer).iter().any(|(step, _)| step.reloads())
     }
 
-    /// Returns whether the step changes a consumer amid the initial messages of `last_per_subject`.
+    /// Returns whether the step changes a `last_per_subject` consumer that is still delivering its
+    /// initial messages.
     pub(super) fn passes_initial(&self, consumer: &str) -> bool {
         self.initial_steps(consumer).last().is_some_and(|&(step, before)| {
             std::ptr::eq(step, self.step)
@@ -326,8 +330,9 @@ impl Context<'_> {
         self.steps().zip(self.history.iter().chain([self.left]))
     }
 
-    /// Returns the configurations that the left side has replied with for a stream or consumer of
-    /// the owner. The neighbour has others of the same names.
+    /// Returns the configurations that the left side has returned for a stream or consumer of the
+    /// owner's account. The neighbour's account has different streams and consumers with the same
+    /// names.
     fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
         let own = self.observed_steps().filter(|(step, _)| step.by != User::Neighbour);
         let configs = own.map(|(_, it)| &it["reply"][0]["body"]["config"]);

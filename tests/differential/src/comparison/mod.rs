@@ -54,7 +54,8 @@ pub struct Divergence {
 pub struct Difference {
     /// The number of the step, from 1.
     pub step: usize,
-    /// The kind of step and the first place that differs. One cause has few signatures.
+    /// The kind of step, and the first place that differs. A single cause produces only a few
+    /// signatures.
     pub signature: String,
     mismatches: Vec<Mismatch>,
     /// The logs of both sides, if a server failed.
@@ -203,7 +204,7 @@ impl Mismatch {
             || self.has("messages/")
     }
 
-    /// Returns the path without names and numbers, and the errors that are at it.
+    /// Returns the path without names and numbers, together with the errors at that path.
     fn kind(&self) -> String {
         let is_word = |token: &&str| token.len() > 1 && token.parse::<u64>().is_err();
         let mut kind = self.path.split(['/', '.']).filter(is_word).collect::<Vec<_>>().join(".");
@@ -236,7 +237,7 @@ impl Difference {
         Difference { step: steps.len(), signature, mismatches: Vec::new(), logs: Some(logs) }
     }
 
-    /// Returns whether each side did in another run what it did in this one.
+    /// Returns whether each side behaved the same way in `other`, which comes from another run.
     pub fn repeats(&self, other: &Difference) -> bool {
         let is_same_place = self.step == other.step && self.signature == other.signature;
         is_same_place && self.mismatches.first() == other.mismatches.first()

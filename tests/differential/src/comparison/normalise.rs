@@ -185,7 +185,7 @@ impl Normaliser {
 }
 
 /// Returns whether this is the error of a mirror or source that has refused a message. The Go
-/// server shows none, and ours ends on a timer.
+/// server shows no such error, and our server clears the error on a timer.
 fn is_refusal(parent: &str, value: &Value) -> bool {
     matches!(parent, "mirror" | "sources")
         && value["description"].as_str().is_some_and(|it| it.starts_with("cannot store message"))

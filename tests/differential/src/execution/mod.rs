@@ -30,8 +30,8 @@ use std::time::{Duration, Instant};
 /// How long a run waits for the effects of each step.
 #[derive(Clone, Copy)]
 pub struct Pace {
-    /// The time before the first comparison. Without it, two sides that have both not yet acted
-    /// look the same, and the next step races with this one.
+    /// The delay before the first comparison. Without the delay, the sides look the same when
+    /// neither has acted yet, and the next step races with the current step.
     rest: Duration,
     /// How long the sides may differ.
     patience: Duration,

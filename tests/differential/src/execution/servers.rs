@@ -14,7 +14,8 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The numbers of the accounts. All have two digits, because names count in sizes.
+/// The numbers of the accounts. All have two digits, because the length of a name affects the
+/// reported sizes.
 pub const TENANTS: Range<usize> = 10..42;
 
 /// One server or a cluster. Dropping it kills the processes and removes their files.

@@ -76,7 +76,7 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "is_default")]
         fast: String,
     },
-    /// Answers a delivery; 0 is the latest one.
+    /// Acknowledges a delivery. A `back` of 0 selects the latest delivery.
     Ack { back: usize, body: String },
     /// Subscribes to a subject, which a queue group may follow.
     Subscribe(String),
@@ -134,7 +134,8 @@ impl Step {
         self.fields().is_some_and(|fields| fields.contains_key(field))
     }
 
-    /// Returns whether the step can purge. A rollup does, also that of a schedule or in a batch.
+    /// Returns whether the step can purge messages. A rollup purges too, including a rollup in a
+    /// schedule or in a batch.
     pub fn purges(&self) -> bool {
         let headers = ["Nats-Rollup", "Nats-Schedule", "Nats-Schedule-Next", "Nats-Batch-Commit"];
         self.call() == "STREAM.PURGE" || headers.iter().any(|header| self.sends(header))

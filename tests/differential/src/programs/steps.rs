@@ -23,7 +23,7 @@ pub const SUBJECTS: Names = &["a.x", "a.x", "a.x", "a.y", "a.y", "a.z.1", "a.z.2
 pub const PAYLOADS: Names =
     &["", "1", "two", "three", "a payload that is longer than forty bytes."];
 
-/// Makes operations, of whose settings a share is empty, zero, extreme or wrong.
+/// Generates operations. A percentage of their settings is empty, zero, extreme or invalid.
 #[derive(Clone, Copy)]
 pub struct Operations {
     pub odd_percent: u32,

@@ -20,7 +20,7 @@ const CONSUMERS: Names = &["A.C", "A.C", "A.D", "A.P"];
 const NEXT: Names = &["CONSUMER.MSG.NEXT"];
 const GETS: Names = &["STREAM.MSG.GET", "DIRECT.GET"];
 
-/// For the set-up, which has to succeed.
+/// Generates the operations of the set-up, which must succeed.
 const USUAL: Operations = Operations { odd_percent: 0 };
 const MIXED: Operations = Operations { odd_percent: 15 };
 const ODD: Operations = Operations { odd_percent: 70 };

@@ -325,7 +325,7 @@ pub const SNAPSHOT: &str = r#"
     "deliver_subject": ["", "a..x"]
 "#;
 
-/// Requests for a restore that are refused. A backup step makes the one that works.
+/// Restore requests that the server refuses. A backup step sends the valid request.
 pub const RESTORE: &str = r#"
     "config": [{"name": "other"}, {"max_age": -1}], "state": [{}, {"messages": -1}]
 "#;

@@ -106,7 +106,8 @@ const TABLE: &[Deliberate] = &[
             let is_count =
                 (at.has("num_ack_pending") || at.has("num_redelivered")) && !at.has("follower");
             let has_new_filters = cx.has_changed(at, |old, new| filters(old) != filters(new));
-            // At `max_ack_pending` the next delivery takes its place, so the counts agree.
+            // At `max_ack_pending`, the next delivery replaces the terminated message, so the
+            // counts agree.
             let is_unnoticed = at.has("MSG_TERMINATED")
                 && at.right.is_none()
                 && !cx.is("ack")
@@ -328,7 +329,7 @@ const TABLE: &[Deliberate] = &[
             let is_single =
                 cx.history.last().and_then(count) == count(cx.left).map(|left| left + 1);
             let rollup = cx.step.fields().and_then(|it| it.get("Nats-Rollup")?.as_str());
-            // The rollup's message can replace another one by a limit first.
+            // A limit can first make the rollup's message replace another message.
             let rolls_up_one =
                 rollup == Some("all") && cx.history.last().and_then(count) <= Some(2);
             ((cx.is("STREAM.PURGE") && is_single) || rolls_up_one)
@@ -656,7 +657,8 @@ const TABLE: &[Deliberate] = &[
             let is_whole = at.path.split('/').count() == 2 && !at.has("MSG_");
             let is_replaced = at.path == "state/A/state/consumer_count"
                 || (at.is_about_copy_consumer() && (is_whole || at.has("push_bound")));
-            // It asks on a timer, so either of two of our servers can be the one that waits.
+            // The mirror or source requests its consumer on a timer. If both sides run our server,
+            // either side can be the one that is still waiting.
             let is_either = !WITH_GO.contains(&cx.mode);
             let is_behind =
                 at.path.ends_with("/M/state/last_seq") && (is_either || !at.is_left_ahead());
@@ -1181,7 +1183,8 @@ const TABLE: &[Deliberate] = &[
     },
 ];
 
-/// The rules that yield to those of clusters, which explain a follower's state first.
+/// The rules that are tried after the cluster rules, so that the cluster rules explain a follower's
+/// state first.
 const FALLBACKS: &[Deliberate] = &[
     Deliberate {
         sentence: "Deleting a message that does not exist gives error 10043 in memory",
