@@ -21,7 +21,7 @@ pub(super) fn import(kind: &str, account: &str, subject: &str, to: &str) -> Valu
     json!({kind: {"account": account, "subject": subject}, "to": to})
 }
 
-/// One account with the users `owner` and `guest`, of whom the guest has these `publish` rules.
+/// Returns one account with the users `owner` and `guest`. The guest has the given `publish` rules.
 fn with_guest(publish: &Value) -> String {
     let guest = json!({"user": "guest", "password": "pwd", "permissions": {"publish": publish}});
     let users = json!([{"user": "owner", "password": "pwd"}, guest]);

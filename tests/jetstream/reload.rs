@@ -100,7 +100,7 @@ fn a_domain_keeps_its_subjects() {
     let mut wire = client(&server, "\"user\":\"a\",\"pass\":\"x\"");
     let mut system = client(&server, "\"user\":\"sys\",\"pass\":\"x\"");
     let mut check = |create: bool| {
-        // A user of the system account asks one domain of several, too.
+        // A user of the system account can also address one specific domain.
         let responses = ["$JS.hub.API.INFO", "$JS.API.INFO"].map(|to| request(&mut system, to, ""));
         assert!(responses[0].contains("account_info_response"), "{responses:?}");
         assert_eq!(responses[0], responses[1]);

@@ -62,7 +62,8 @@ fn timestamp() -> impl Strategy<Value = Timestamp> {
     unsigned().prop_map(|bits| Timestamp::from_nanos(bits.cast_signed()))
 }
 
-/// The first and last moments of years at which some representation ends, in any time zone.
+/// Generates the first and last moments of the years that are the limits of some date
+/// representation, in any time zone.
 fn date() -> impl Strategy<Value = String> {
     let year = select(vec![0, 1, 1677, 1970, 2262, 9999]);
     let moment = select(vec!["01-01T00:00:00", "12-31T23:59:59.999999999"]);

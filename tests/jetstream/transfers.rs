@@ -159,8 +159,8 @@ impl Sites {
         }
     }
 
-    /// Waits until the hub has the number before `end`, and asserts that it has each lower number
-    /// exactly once.
+    /// Waits until the hub has stored the number `end - 1`, and asserts that the hub has each lower
+    /// number exactly once.
     fn expect_copied(&self, end: u64) {
         let mut wire = client(&self.hub, "");
         let encoded = |number: u64| data_encoding::BASE64.encode(number.to_string().as_bytes());

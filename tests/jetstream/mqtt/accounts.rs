@@ -171,7 +171,7 @@ fn mappings_and_imports_work_together() {
             let id = format!("{user}-{topic}-{qos}");
             let mut device = connect(&server, &id, user);
             assert_eq!(device.subscribe(&[(topic, qos), ("t/+", qos)]), [qos, qos]);
-            // What is published to foo becomes bar in B, and foo again in A.
+            // A message published to foo arrives as bar in account B, and as foo in account A.
             listeners.push((
                 device,
                 topic,

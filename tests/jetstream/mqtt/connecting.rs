@@ -177,7 +177,7 @@ fn a_newer_client_of_the_same_id_wins() {
     assert!(second.present);
     first.expect_end();
     server.wait_for_log("Replacing old client");
-    // The replaced client reconnects at once, and has to wait.
+    // The replaced client reconnects at once, and the server delays the new connection.
     let mut again = Device::open(&server);
     again.send(Hello::new("same").packet());
     again.expect_end();

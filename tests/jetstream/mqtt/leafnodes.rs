@@ -37,7 +37,7 @@ fn edge_config(hub: SocketAddr, login: &str, mqtt: &str, others: &str) -> String
     )
 }
 
-/// Waits until the leafnode knows how to reach JetStream there.
+/// Waits until the leafnode can reach the hub's JetStream.
 fn wait_for_hub(edge: &Server) {
     edge.wait_for_monitor("/leafz?subs=1", |leafz| {
         let interest = leafz["leafs"][0]["subscriptions_list"].to_string();
@@ -131,14 +131,15 @@ fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
     assert_eq!(kept[0].brief(), ("kept", "at the edge", 0));
 }
 
-/// A leafnode without JetStream: messages with QoS 1 go both ways through the hub's.
+/// On a leafnode without JetStream, QoS 1 messages travel in both directions through the hub's
+/// JetStream.
 #[test]
 #[ignore = "long"]
 fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
     for (domain, mqtt, others) in [
         ("hub", "js_domain: hub", ""),
         ("hub", "", "default_js_domain: { \"$G\": hub }"),
-        // A leafnode with its own streams, which are not used.
+        // The leafnode has its own JetStream, which MQTT does not use.
         ("hub", "js_domain: hub", "jetstream { domain: other, store_dir: store }"),
         // A hub whose JetStream has no domain.
         ("", "", "default_js_domain: { \"$G\": \"\" }"),
@@ -287,7 +288,7 @@ fn without_domains_each_server_keeps_its_own_sessions() {
             let jsz = server.monitor("/jsz?accounts=1&streams=1");
             let streams = jsz["account_details"][0]["stream_detail"].as_array().expect("streams");
             let sessions = streams.iter().find(|stream| stream["name"] == "$MQTT_sess");
-            // Two records, and the packet ids of the subscriber with QoS 2.
+            // The stream holds two session records, and the packet ids of the QoS 2 subscriber.
             assert_eq!(sessions.expect("a stream")["state"]["messages"], 3, "{of_hub}{of_edge}");
         }
     }

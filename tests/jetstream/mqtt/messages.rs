@@ -263,7 +263,7 @@ fn unacknowledged_messages_of_an_ended_subscription_free_their_window_slots() {
     device.send(packet(0x82, &[&[9, 9][..], &support::mqtt_wire::text("a"), &[0]].concat()));
     let mut got: Vec<u8> = (0..3).map(|_| device.packet().expect("a packet").0).collect();
     got.sort_unstable();
-    // The retained message, the one that waited, and SUBACK.
+    // The packets are the retained message, the queued message, and the SUBACK.
     assert_eq!(got, [0x31, 0x32, 0x90]);
     // A late reply does no harm.
     device.acknowledge(&open);

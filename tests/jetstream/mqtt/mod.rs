@@ -24,7 +24,8 @@ mod version5;
 
 use support::Server;
 
-/// A server with an MQTT port; `members` are those of its block, `others` more configuration.
+/// Starts a server with an MQTT port. `members` are the settings in its `mqtt` block, and `others`
+/// is additional configuration.
 fn start(members: &str, others: &str) -> Server {
     Server::start(&config(members, others))
 }

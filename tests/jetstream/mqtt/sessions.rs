@@ -71,7 +71,7 @@ fn sessions_survive_restarts_and_kills() {
     let server = Server::start(&config);
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     publisher.publish("t", 2, false, "second");
-    // Killed.
+    // Dropping the server kills it.
     drop(server);
     let server = Server::start(&config);
     let mut device = Device::connect(&server, &Hello::new("device"));
@@ -118,7 +118,7 @@ fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
 
     let mut device = Device::connect(&server, &Hello::new("device"));
     assert_eq!(hold_all(&mut device), held);
-    // Killed.
+    // Dropping the server kills it.
     drop(server);
     let server = Server::start(&config);
     let mut device = Device::connect(&server, &Hello::new("device"));

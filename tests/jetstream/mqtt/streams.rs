@@ -79,7 +79,7 @@ fn a_store_written_by_the_go_server_is_usable() {
     }
     let releases = "$MQTT_out/obs/$MQTT_PUBREL_rcEUdCrp";
     assert_eq!(description(fresh.path(), releases), description(&recorded, releases));
-    // Names of the others have a random part.
+    // The names of the other consumers have a random part.
     let consumers = |root: &Path| {
         let names = fs::read_dir(streams(root).join("$MQTT_msgs/obs")).expect("a directory");
         let mut all: Vec<Value> = names
@@ -140,7 +140,7 @@ fn malformed_records_cause_no_harm() {
     for (subject, record) in [
         ("$MQTT.rmsgs.null", json!(null)),
         ("$MQTT.rmsgs.number", json!(7)),
-        // A subject that no topic has.
+        // This subject corresponds to no topic.
         (
             "$MQTT.rmsgs.\u{7f}",
             json!({"subject": "\u{7f}", "topic": "\u{7f}", "flags": 1, "msg": ""}),
@@ -180,7 +180,7 @@ fn retained_messages_can_be_stored_and_removed_externally() {
         messages.into_iter().map(|message| message.payload).collect::<Vec<_>>()
     };
     assert_eq!(kept(), ["ours"]);
-    // Another server of the cluster stores a newer one.
+    // Simulate another server of the cluster that stores a newer retained message.
     let mut nats = server.client("\"headers\":true");
     let header =
         "NATS/1.0\r\nNmqtt-ROrigin: OTHER\r\nNmqtt-RTopic: foo/bar\r\nNmqtt-RFlags: 1\r\n\r\n";
@@ -188,7 +188,7 @@ fn retained_messages_can_be_stored_and_removed_externally() {
     nats.send(format!("HPUB $MQTT.rmsgs.foo.bar {size} {}\r\n{header}theirs\r\n", size + 6));
     nats.sync();
     wait_until("the newer one", || (kept() == ["theirs"]).then_some(()));
-    // Somebody removes it from the stream.
+    // A client deletes the retained message from the stream.
     let deleted = ask(&mut nats, "$JS.API.STREAM.MSG.DELETE.$MQTT_rmsgs", &json!({"seq": 2}));
     assert_eq!(deleted["success"], true, "{deleted}");
     assert!(kept().is_empty());
@@ -364,7 +364,8 @@ fn small_limits() -> [String; 2] {
     [config("", "").replace("1GB", "20000"), config("", &format!("{account}\nno_auth_user: a"))]
 }
 
-/// Stores ever smaller messages on `prefix` and a number until none fits. Returns their count.
+/// Stores smaller and smaller messages until no message fits, and returns their count. Each subject
+/// is `prefix` followed by a number.
 fn fill(server: &Server, prefix: &str) -> usize {
     let mut nats = server.client("");
     nats.reply_to_pings();
@@ -568,7 +569,7 @@ fn retained_messages_can_be_copied_from_another_account() {
     a.publish("foo/x", 0, true, "");
     is("a", &[]);
     is("b", &[]);
-    // Nothing is left of it in the stream either.
+    // The stream keeps nothing of the retained message either.
     wait_until("the marker is gone", || {
         let info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_rmsgs", &Value::Null);
         (info["state"]["messages"] == 0).then_some(())

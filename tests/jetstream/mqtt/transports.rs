@@ -148,8 +148,8 @@ fn certificates_are_mapped_to_users() {
     assert_eq!(jim.message().brief(), ("ok", "hello", 0));
     let stranger = Setup::new(&authority).with_certificate(&authority.client("joe"));
     assert_eq!(connect(&stranger).hello(&Hello::clean("joe")), 5);
-    // The certificate is the only proof, also for devices that come over WebSocket, whose users are
-    // those of the MQTT block.
+    // The certificate is the only credential. The same applies to devices that connect over
+    // WebSocket, which use the users of the MQTT block.
     let framed = |setup: &Setup| {
         let stream = StreamOwned::new(setup.session(), open(websocket_port(&server)));
         Device::over(Framed::over(stream))

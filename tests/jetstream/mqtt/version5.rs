@@ -198,7 +198,7 @@ fn a_member_that_unsubscribes_finishes_its_message_and_returns_the_rest() {
     let first = leaving.message();
     let mut staying = Device::connect(&server, &Hello::v5("staying", &[]));
     staying.subscribe(&[("$share/workers/jobs", 1)]);
-    // It has joined the group by the time that this PINGREQ is answered.
+    // The device has joined the group by the time that this PINGREQ is answered.
     let mut got = staying.drain();
 
     leaving.unsubscribe(&["$share/workers/jobs"]);
@@ -288,7 +288,7 @@ fn a_will_is_delayed_so_that_the_client_can_reconnect() {
     watcher.expect_nothing();
     drop(device);
     assert_eq!(watcher.receive().brief(), ("will", "gone", 1));
-    // Disconnecting with its will.
+    // The device sends a DISCONNECT that asks the server to publish its will.
     let mut device = Device::connect(&server, &hello(0));
     device.send([0xe0, 1, 4]);
     assert_eq!(watcher.receive().brief(), ("will", "gone", 1));
@@ -480,7 +480,7 @@ fn allow_responses_permits_one_response_to_each_request_with_any_qos() {
     for filter in ["svc", "$share/workers/svc"] {
         assert_eq!(responder.subscribe(&[(filter, 1)]), [1]);
         for request_qos in 0..=2 {
-            // In the group, all but the first wait for the window.
+            // In the group, every request after the first waits for room in the window.
             (0..3).for_each(|_| request(&mut requester, request_qos));
             (0..3).for_each(|_| drop(responder.receive()));
             for qos in 0..=2 {
