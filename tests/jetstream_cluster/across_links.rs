@@ -206,8 +206,8 @@ fn other_accounts_copy_and_consume_a_stream_through_imports() {
     let port = Port::reserve();
     cluster.nodes[2].extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
     cluster.start_all();
-    // One leafnode connects the importing account. The other connects the stream's account, and
-    // imports by itself.
+    // One leafnode connects the importing account. The other leafnode connects the stream's
+    // account, and applies the import locally.
     let leaves = [("guest", "GUEST"), ("a", "A")].map(|user| {
         let accounts = SHARING_ACCOUNTS.replace("jetstream: enabled,", "");
         single_leaf(user.1, None, &accounts, remotes(&port, &[user], ""))
@@ -247,7 +247,7 @@ fn other_accounts_copy_and_consume_a_stream_through_imports() {
     }
     drop(observer);
 
-    // More than the window of flow control.
+    // Publish more data than the flow control window holds.
     let (mut owner, mut other) = (cluster.client_as(1, "a"), cluster.client_as(0, "b"));
     (0..40).for_each(|_| assert!(owner.publish("S", &"x".repeat(100_000)) > 4));
     let origin = |api: &str| json!({ "name": "S", "external": { "api": format!("{api}.API"), "deliver": format!("sync.{api}") } });
@@ -341,7 +341,7 @@ fn an_account_without_jetstream_reaches_the_domain_across_its_leafnode_connectio
     }
     assert_eq!(edge.client(0).api_ok("STREAM.NAMES", Value::Null)["total"], 0);
 
-    // From behind a gateway.
+    // This client connects behind a gateway.
     let mut far = hub.client_as(2, "plain");
     api_in(&mut far, "edge", "STREAM.CREATE.E", json!({ "name": "E" }));
     assert_eq!(api_in(&mut far, "edge", "STREAM.INFO.E", Value::Null)["domain"], "edge");

@@ -161,7 +161,8 @@ fn streams_and_consumers_are_managed_through_any_server() {
     }
 }
 
-/// The response waits at most 100 ms for the interest, so only a quicker response guarantees it.
+/// The server delays its response by at most 100 ms while the interest propagates. Only a faster
+/// response therefore guarantees that the interest has arrived.
 #[test]
 #[ignore = "long"]
 fn a_new_stream_and_a_new_consumer_answer_the_first_request() {

@@ -13,8 +13,9 @@ fn wait_for_remaining(system: &mut Client, moves: u64) -> Value {
     report
 }
 
-/// `BALANCE_STREAMS` sets the number of streams: a multiple of five. It also adds working clients,
-/// which beside other tests would slow the moves of a debug build to minutes.
+/// `BALANCE_STREAMS` sets the number of streams, which must be a multiple of five. Setting the
+/// variable also adds active clients. They are off by default, because alongside other tests they
+/// would make the moves of a debug build take minutes.
 #[test]
 #[ignore = "long"]
 fn three_servers_become_five_although_the_meta_leader_is_killed() {

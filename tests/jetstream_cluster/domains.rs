@@ -242,7 +242,7 @@ fn leafnodes_with_their_own_domain_have_their_own_meta_group() {
             }
         });
     }
-    // They remember that they do not extend the hub, and elect a leader without it.
+    // The leafnodes remember that they do not extend the hub, and elect a leader without the hub.
     drop(hub);
     (0..2).for_each(|n| leaves.stop(n));
     leaves.start_all();

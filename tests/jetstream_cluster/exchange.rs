@@ -5,7 +5,8 @@
 
 use support::harness::{Cluster, Layout, Workload, peer_programs};
 
-/// Replaces each server by this one, then by the other program again; `end` stops a server.
+/// Replaces each server with our server, and then with the other program again. `end` stops a
+/// server.
 fn exchange_and_go_back(start: fn(&Cluster) -> Workload, end: fn(&mut Cluster, usize)) {
     let other = peer_programs().into_iter().next();
     let mut cluster = Cluster::plan(Layout::of(3));

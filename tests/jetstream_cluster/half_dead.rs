@@ -19,7 +19,7 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
 #[ignore = "long"]
 fn routes_to_a_vanished_server_close_while_a_server_of_the_same_name_runs() {
     let mut cluster = Cluster::start(2);
-    // The pool, and the route of the system account.
+    // The routes of the pool, plus the route of the system account.
     let routes = 4;
     cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
     cluster.pause(1);

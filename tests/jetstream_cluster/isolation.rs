@@ -140,7 +140,8 @@ fn a_trace_destination_does_not_follow_a_request_or_response_into_another_accoun
 #[test]
 fn a_request_is_audited_once_under_the_identity_of_its_connection() {
     let (cluster, _port) = start(&[2]);
-    // Its interest carries the request to the other server in the tenant's account too.
+    // The watcher's interest makes the request travel to the other server in the tenant's account
+    // too.
     let _watcher = watcher(&cluster, "a");
     let mut client = cluster.client(0);
     client.subscribe("$JS.EVENT.ADVISORY.API");
@@ -292,7 +293,7 @@ fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
     assert_routes_survive(|cluster, _| {
         let mut device = crate::mqtt::connect(cluster, 0, &Hello::new("device"));
         assert_eq!(device.subscribe(&[("#", 1)]), [1]);
-        // `#` does not match it, so the server acknowledges its delivery.
+        // `#` does not match this topic, so the server itself acknowledges the delivery.
         device.publish("$t", 1, false, "skipped");
         cluster
             .client(0)

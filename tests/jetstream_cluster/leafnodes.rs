@@ -31,7 +31,7 @@ fn place(client: &mut Client, cluster: &str, replicas: usize) -> Value {
 #[track_caller]
 fn assert_places(mut client: Client, clusters: &[&str], replicas: usize) {
     for name in clusters {
-        // The meta leader may know a new member before it has its statistics.
+        // The meta leader may know a new member before it has received that member's statistics.
         eventually(name, || {
             let info = place(&mut client, name, replicas);
             if info["cluster"]["name"] == *name { Ok(()) } else { Err(info.to_string()) }

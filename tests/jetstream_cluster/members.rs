@@ -164,7 +164,7 @@ fn a_removed_server_gives_its_streams_up() {
         .wait_for_log(removed, "JetStream being DISABLED, our server was removed from the cluster");
     cluster.settled_on("S", |peers| peers.len() == 3 && !peers.contains(&removed));
     wait_for_orphans(&cluster, removed, &["S"]);
-    // Its clients still reach the JetStream of the others.
+    // The removed server's clients still reach JetStream on the other servers.
     assert_eq!(
         cluster.client(removed).api_ok("STREAM.INFO.S", Value::Null)["state"]["messages"],
         1
@@ -365,7 +365,7 @@ fn a_rolling_restart_transfers_leaders_and_rebalances_them() {
         })
     };
     for n in 0..3 {
-        // Its connection keeps the server in lame duck mode.
+        // This client's connection keeps the server in lame duck mode.
         let (_held, other) = (cluster.client(n), (n + 1) % 3);
         cluster[n].signal("USR2");
         eventually("a hand-over", || match leaders(&cluster, other) {

@@ -93,7 +93,7 @@ impl<'a> Case<'a> {
         self.cluster.make_leader(&format!("{}{suffix}", self.name), server);
     }
 
-    /// Waits until the stream is on peers that `is` accepts, and its consumer on the same.
+    /// Waits until `is` accepts the stream's peers, and the consumer has the same peers.
     fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
         // A follower of version 2.14 reports itself as the only replica as soon as the
         // configuration has one replica.
@@ -178,7 +178,7 @@ fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
                 receiver.ack(&message);
             }
         }
-        // The first attempt may have deleted it.
+        // The first attempt may have deleted the consumer.
         case.api("CONSUMER.DELETE", &suffix, Value::Null).ok();
     }
     let ephemeral = json!({ "name": "from4", "ack_policy": "explicit", "inactive_threshold": 60_000_000_000_u64,
@@ -188,8 +188,8 @@ fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The leader of a consumer asks the stream's leader to remove a message, and the meta leader to
-/// delete the consumer, with forwarded proposals.
+/// Tests forwarded proposals. The consumer's leader asks the stream's leader to remove a message,
+/// and asks the meta leader to delete the consumer.
 fn remove_what_is_not_needed(case: &mut Case<'_>) -> Result<(), String> {
     let mut interest = case.beside("i", json!({ "retention": "interest" }));
     let name = interest.name.clone();
@@ -210,8 +210,8 @@ fn remove_what_is_not_needed(case: &mut Case<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The mirror has a replicated consumer on its origin, and one of its own. Each server leads all
-/// four groups once.
+/// The mirror has a replicated consumer on its origin, and another consumer reads the mirror. Each
+/// server leads all four groups once.
 fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
     let mut origin = case.beside("q", json!({ "retention": "workqueue" }));
     let mut mirror = case.beside("m", json!({ "mirror": { "name": origin.name } }));
@@ -239,8 +239,8 @@ fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
 
 /// Replaces the stream by its backup.
 fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
-    // Go 2.15 leaves the consumers out of a backup if the request to create the stream was repeated
-    // before the first of them, until the stream is updated.
+    // Go 2.15 omits the consumers from a backup if the request to create the stream was repeated
+    // before the first consumer was created. An update of the stream ends that condition.
     case.update(json!({ "description": "backed up" }))?;
     let (mut receiver, inbox) =
         (case.cluster.client(case.leaders[0]), format!("backup.{}", case.name));
@@ -257,8 +257,8 @@ fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
     }
     case.api("STREAM.DELETE", "", Value::Null).ok();
     let request = json!({ "config": backup["config"], "state": backup["state"] });
-    // A Go meta leader may pick a server of version 2.14 for an archive of 2.15, which it cannot
-    // read.
+    // A Go meta leader may choose a server of version 2.14 to restore an archive of version 2.15,
+    // which that server cannot read.
     let is_new_archive = !is_tar(&chunks.concat());
     let has_go_meta_leader = case.cluster.nodes[case.cluster.meta_leader()].program.is_some();
     let may_fail = is_new_archive && has_go_meta_leader && peer_programs().len() > 1;
@@ -368,7 +368,7 @@ fn run(
         let (_running, stopped) = channel::<()>();
         let acknowledged = &mut acknowledged;
         scope.spawn(move || {
-            // A backup has only the messages before it.
+            // A backup contains only the messages that were published before the backup.
             while kind != "restore" && stopped.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout)
             {
                 let payload = (acknowledged.len() + 1).to_string();

@@ -154,7 +154,8 @@ fn the_replicas_of_the_streams_follow_the_configuration() {
     assert_eq!(device.receive().brief(), ("t", "m", 1));
 }
 
-/// The messages stream has interest retention, so its consumers need a replica wherever it has one.
+/// The messages stream has interest retention, so its consumers need a replica on every server that
+/// has a replica of the stream.
 #[test]
 #[ignore = "long"]
 fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {

@@ -1,11 +1,13 @@
-//! When a server says "done" or "healthy", the next request works: at once, at the first attempt,
-//! and through another server.
+//! Checks that the next request succeeds as soon as a server has confirmed an operation or has
+//! reported that it is healthy. The request must succeed at the first attempt, and through another
+//! server.
 
 use serde_json::{Value, json};
 use std::time::Duration;
 use support::harness::{Client, Cluster, Layout, Message, error_code};
 
-/// A client of each server. Every request goes through the next one, and none is repeated.
+/// One client for each server. Each request uses the next client in turn, and no request is
+/// retried.
 struct Clients {
     all: Vec<Client>,
     turn: usize,

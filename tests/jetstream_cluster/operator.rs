@@ -33,7 +33,7 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
     json!({ "name": name, "num_replicas": replicas, "max_bytes": max_bytes })
 }
 
-/// Starts servers that keep the claims in a directory each, also over a restart.
+/// Starts servers that each store the claims in their own directory, which survives a restart.
 fn start_with_directories(cluster: &mut Cluster, realm: &Realm, tenant: &Tenant) {
     let head = realm.head().replace("debug: true", "");
     cluster.layout.accounts = head.clone() + &realm.preload(&[&realm.system, tenant]);
@@ -96,7 +96,8 @@ fn each_tier_limits_and_counts_its_streams_consumers_and_bytes() {
     ] {
         assert_eq!(error_code(&try_create(&mut client, stream(name, replicas, -1))), code);
     }
-    // A consumer counts in the tier of its own replicas, and the limit is for each stream.
+    // A consumer counts in the tier for its own number of replicas, and the limit applies to each
+    // stream.
     let consumers = [
         ("C", 3, 0),
         ("C", 3, 0),
@@ -117,7 +118,7 @@ fn each_tier_limits_and_counts_its_streams_consumers_and_bytes() {
         );
         assert_eq!(error_code(&response), code, "consumer {n}: {response}");
     }
-    // Each takes 1,000 bytes in a file.
+    // Each message takes 1,000 bytes in a file.
     for name in ["A", "B", "C", "C"] {
         assert_contains(&client.ask(name, &[], &[0; 969]).json(), json!({ "error": null }));
     }

@@ -39,7 +39,7 @@ fn streams_are_shown_and_placed_in_a_cluster_that_a_reload_has_renamed() {
     cluster.wait_until_ready();
     client.wait_for("STREAM.INFO.S", json!({ "cluster": { "name": "NEW" } }));
 
-    // The meta leader learns of the others' names by their statistics.
+    // The meta leader learns the other servers' cluster names from their statistics.
     for (call, name) in [("CREATE", "T"), ("UPDATE", "S")] {
         eventually("three servers of the new name", || {
             let config = json!({ "name": name, "num_replicas": 3 });

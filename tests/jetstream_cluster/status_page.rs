@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use support::harness::{Cluster, Layout, assert_contains};
 
-/// Waits until a selection of a server's figures has these members.
+/// Waits until the part of a server's status that `query` selects contains `expected`.
 #[track_caller]
 fn status(cluster: &Cluster, n: usize, query: &str, expected: Value) -> Value {
     cluster.wait_for_monitor(n, &format!("/statusz?{query}"), expected)
@@ -102,7 +102,8 @@ fn servers_behind_a_gateway_are_asked_too_and_a_missing_gateway_is_shown() {
     status(&cluster, 0, "", json!({ "level": "warning", "links": { "rows": links } }));
 }
 
-/// The port has no login, so the number of requests to it must not decide the work of the cluster.
+/// The monitoring port requires no login, so the load on the cluster must not grow with the number
+/// of requests to that port.
 #[test]
 fn many_requests_share_one_snapshot() {
     let cluster = Cluster::start(3);

@@ -1,7 +1,7 @@
 //! `nats-server store` on the directories of real servers (docs/store.md).
 //!
-//! With `NATS_PEER_BIN`, exports are restored into that program too, and with `NATS_PEERS=0,1,2` it
-//! writes the directories.
+//! With `NATS_PEER_BIN`, exports are restored into that program too. With `NATS_PEERS=0,1,2`, that
+//! program also writes the directories.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -187,7 +187,7 @@ fn messages_beyond_their_age_are_still_read() {
     server.client(0).publish("S", "old");
     server.kill(0);
 
-    // The export tells when the message is too old.
+    // The export reports when the message has exceeded `max_age`.
     let store = Store::of(&server, 0);
     eventually("a note on the age", || {
         let report = store.report(0, "export -o saved");
@@ -267,7 +267,7 @@ fn corruption_is_reported_by_sequence_and_the_rest_is_exported() {
 }
 
 /// Flips one bit at a time in each file of a stopped server. Returns a line for each flip that
-/// `verify` passes, unless it names the file as unchecked.
+/// `verify` does not detect, unless `verify` lists the file as unchecked.
 fn unnoticed_flips(store: &Store) -> Vec<String> {
     let verify = || {
         let mut command = Command::new(support::binary());

@@ -205,7 +205,7 @@ fn drill(from: Option<PathBuf>, into: Option<PathBuf>) {
         cluster.settled_peers(asset, 3);
     }
 
-    // Nothing is missing that was confirmed before the last points.
+    // Every write that was confirmed before the last restore points has been restored.
     let mut client = cluster.client(0);
     let keys = numbers(&mut client, "KV_B");
     assert_eq!(keys.len() as u64, KEYS, "{keys:?}");

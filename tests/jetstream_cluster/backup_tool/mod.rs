@@ -391,7 +391,7 @@ fn deleted_streams_stay_deleted_and_exports_are_ordinary_backups() {
     );
     assert_eq!(work.run(0, "list --from repo --stream $ünï%").len(), 1);
 
-    // A failed run leaves the time of the last good run.
+    // A failed run does not change the time of the last successful run.
     let metric = fs::read_to_string(work.path("metric")).expect("written");
     assert!(metric.contains("nats_backup_last_success_timestamp_seconds{repository=\"repo\"} 1"));
     work.run(

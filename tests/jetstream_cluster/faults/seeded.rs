@@ -11,7 +11,7 @@ use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 use support::harness::{Client, Cluster, Layout, Workload, error_code, eventually, is_wanted};
 
-/// One more than the replicas of a stream, so that they can move.
+/// One more than the number of replicas of a stream, so that replicas can move.
 const SERVERS: usize = 4;
 /// On a busy machine, the first fault can take all the time of a short run.
 const MIN_FAULTS: usize = 2;
@@ -212,7 +212,7 @@ impl Round {
         self.scale(&consumer, 0);
     }
 
-    /// A consumer with 0 replicas has the three of its stream.
+    /// A consumer with 0 replicas inherits the three replicas of its stream.
     fn scale(&mut self, asset: &str, replicas: usize) {
         record(&format!("  to {replicas} replicas"));
         let mut client = self.cluster.client(0);

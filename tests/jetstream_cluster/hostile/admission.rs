@@ -1,8 +1,8 @@
 //! A restricted user makes the server send to receivers that the user may not publish to.
 //!
-//! The cases are all causes, forms of import, receivers and paths. They are judged by their effect:
-//! nothing may change, except through a [delegation](is_delegation). In each form and on each path,
-//! an unrestricted user then proves that the receivers can be reached.
+//! The test covers every combination of cause, form of import, receiver and path. Each case is
+//! judged by its effect: nothing may change, except through a [delegation](is_delegation). In each
+//! form and on each path, an unrestricted user then proves that the receivers can be reached.
 //!
 //! [`content`] varies the subjects and headers of admitted messages, and [`system`] covers the
 //! receivers of the system account.

@@ -138,7 +138,8 @@ pub fn inflating_tar(stream: &str, bytes: u64, is_compressed: bool) -> Vec<u8> {
     compress(&tar_of(stream, blocks))
 }
 
-/// The start of an upload that announces a `file` of 64 MiB, and has all but the end of it.
+/// Returns the start of an upload that announces a `file` of 64 MiB, and contains all of that file
+/// except its end.
 pub fn unfinished(stream: &str, file: &str) -> Vec<u8> {
     const MEBIBYTES: usize = 64;
     let start = if file == "state.json" {

@@ -49,7 +49,7 @@ const MAX_RESIDENT_BYTES: u64 = 600 << 20;
 
 /// What the tenant knows of the deployment.
 pub struct Addresses {
-    /// By server.
+    /// The client address of each server.
     pub clients: Vec<SocketAddr>,
     /// The MQTT addresses of the three servers of the cluster.
     pub mqtt: Vec<SocketAddr>,
@@ -125,8 +125,8 @@ impl Deployment {
     /// Waits until the servers are linked and serve MQTT, and subscribes in every account on each.
     fn watch(&mut self) {
         self.edge[0].wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == 2);
-        // The tenant may break the leafnode connections that it makes itself. The log of the edge
-        // shows whether a real one has closed.
+        // The tenant may break the leafnode connections that it opens itself. The edge's log shows
+        // whether a real leafnode connection has closed.
         self.hub[0].allow_fault("lid:");
         eventually("the streams of MQTT", || {
             let mut device = Device::open(&self.hub[0]);

@@ -1,8 +1,8 @@
-//! The admission test for equal names: `V` mirrors a stream of `A`, whose name also means another
-//! stream in `V`.
+//! The admission test for equal names. The account `V` mirrors a stream of `A`, and the name of
+//! that stream also refers to another stream in `V`.
 //!
-//! The cases are all other meanings, orders of creation and paths. No get under the shared name may
-//! return the value of `A`. Without the other meaning, the mirror must answer under that name.
+//! The test covers every kind of name conflict, order of creation and path. No get under the shared
+//! name may return the value from `A`. Without a conflict, the mirror must answer under that name.
 
 use crate::across_links::single_leaf;
 use crate::domains::remotes;

@@ -1,7 +1,8 @@
-//! A tenant makes each match take milliseconds, and has a shard send thousands of messages at once.
+//! A tenant makes each subject match take milliseconds, and makes a shard send thousands of
+//! messages at once.
 //!
-//! The oracle is an order, not a time: the victim, on the same shard, must finish a series of round
-//! trips before the tenant has half of its messages.
+//! The test checks the order of events instead of elapsed time. The victim, which uses the same
+//! shard, must finish a series of round trips before the tenant has received half of its messages.
 
 use serde_json::{Value, json};
 use std::time::Duration;

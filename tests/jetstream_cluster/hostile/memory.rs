@@ -1,7 +1,8 @@
-//! A tenant makes JetStream keep much memory for few stored bytes.
+//! A tenant makes JetStream use much memory for few stored bytes.
 //!
-//! The oracle has two parts. The account's meter must stop at its limit, and the allocator must have
-//! grown by about what the meter shows, so that no large part of the memory escapes the meter.
+//! The tests check two conditions. The account's memory meter must stop at its limit. The allocator
+//! must have grown by about the amount that the meter shows, so that no large part of the memory
+//! goes uncounted.
 
 use crate::across_links::single_leaf;
 use serde_json::{Value, json};
@@ -12,7 +13,8 @@ const MIB: u64 = 1 << 20;
 const LIMIT: u64 = 32 * MIB;
 /// The part of the limit that pull requests or pending messages may take.
 const READERS_SHARE: u64 = LIMIT / 4;
-/// What the buffers and caches of a server may add, and what a last turn may add to a full meter.
+/// The allowance for a server's buffers and caches, and for the memory that one last turn may add
+/// after the meter has reached its limit.
 const SLACK: u64 = 3 * MIB;
 
 const ACCOUNTS: &str = "accounts {

@@ -34,7 +34,8 @@ enum May {
     LeafnodesWithoutReadPermissions,
 }
 
-/// The user, the subject with its reply subject if it has one, and whose message arrives.
+/// Each row has the user, the subject (followed by the reply subject, if any), and the kinds of
+/// connection whose message arrives.
 const PUBLISHES: &[(&str, &str, May)] = &[
     ("narrow", "ok.x", May::All),
     ("narrow", "secret.x", May::Nobody),
@@ -66,7 +67,8 @@ const PUBLISHES: &[(&str, &str, May)] = &[
     ("wholes", "$JS.hub.API.$KV.b.k", May::LeafnodesWithoutReadPermissions),
 ];
 
-/// The user, its subscription, the subject of a message, and whether it gets that.
+/// Each row has the user, its subscription, the subject of a message, and whether the user receives
+/// that message.
 const SUBSCRIPTIONS: &[(&str, &str, &str, bool)] = &[
     ("narrow", "ok.*", "ok.x", true),
     ("narrow", "secret.x", "secret.x", false),
@@ -128,7 +130,8 @@ fn lines_until(wire: &mut Wire, last: &str) -> Vec<String> {
 
 /// Sends commands, and waits until they have taken effect or closed the connection.
 fn execute(wire: &mut Wire, commands: &str) {
-    // A link applies subscriptions at the end of a read, so only the second PONG proves that.
+    // A link applies subscriptions at the end of a read, so only the second PONG proves that they
+    // have been applied.
     for commands in [commands, ""] {
         wire.try_send(format!("{commands}PING\r\n"));
         lines_until(wire, "PONG");

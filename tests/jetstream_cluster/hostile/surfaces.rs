@@ -54,17 +54,17 @@ impl Surface {
         self
     }
 
-    /// Takes the fields from a request's shape instead.
+    /// Replaces the fields with the fields of a request's shape.
     fn shape(self, object: &Object) -> Self {
         Surface { mutations: of_object("", object), ..self }
     }
 
-    /// Takes these headers as the fields instead.
+    /// Replaces the fields with the given headers.
     fn headers(self, names: &str) -> Self {
         self.fields(names, &HEADER_VALUES)
     }
 
-    /// Takes these fields with these values instead.
+    /// Replaces the fields with the given fields and values.
     fn fields(self, names: &str, values: &'static Values) -> Self {
         let of_name = |name| of_field(&format!("/{name}"), values);
         Surface { mutations: names.split(' ').flat_map(of_name).collect(), ..self }

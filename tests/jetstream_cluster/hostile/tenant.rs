@@ -363,7 +363,8 @@ impl Tenant {
         }
     }
 
-    /// Asks through every server, because a request takes another way from each.
+    /// Sends the request through every server, because the request takes a different path from each
+    /// server.
     pub fn request_with_headers(&mut self, headers: &Value) {
         let header = header_block(headers);
         for entry in 0..SERVERS {
@@ -517,7 +518,7 @@ impl Tenant {
         subscribe(&mut device, input);
         let names = ["expiry", "content_type", "response_topic", "correlation_data", "key"];
         let body = [mqtt_text(&input["topic"]), vec![0, 2], properties(input, &names), vec![b'x']];
-        // Retained at QoS 1, then QoS 2 and its release.
+        // Publish a retained message with QoS 1, and then a QoS 2 message and its PUBREL.
         exchange(&mut device, packet(0x33, &body.concat()), 0x40);
         exchange(&mut device, packet(0x34, &body.concat()), 0x50);
         exchange(&mut device, packet(0x62, &[0, 2]), 0x70);
@@ -631,7 +632,8 @@ fn mqtt_text(value: &Value) -> Vec<u8> {
     mqtt_wire::text(all)
 }
 
-/// Those of the named MQTT 5 properties that `input` has; nothing for MQTT 3.1.1.
+/// Encodes the named MQTT 5 properties that are present in `input`. Returns no bytes for MQTT
+/// 3.1.1.
 fn properties(input: &Value, names: &[&str]) -> Vec<u8> {
     let Some(all) = input["v5"].as_object() else { return Vec::new() };
     let mut block = Vec::new();

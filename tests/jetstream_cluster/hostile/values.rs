@@ -43,8 +43,8 @@ pub static TEXTS: LazyLock<Values> = LazyLock::new(|| {
         ("gateway-reply", "_GR_.aaaaaa.bbbbbb.hostile"),
         ("ack", "$JS.ACK.S.c.1.1.1.1.1@"),
     ];
-    // Around the limits of a file name, a client's line, a link's line and a 16-bit length. JSON
-    // writes six bytes for each `<`.
+    // These lengths are near the limits of a file name, a client's control line, a link's control
+    // line and a 16-bit length field. JSON writes six bytes for each `<`.
     let long = [
         ("255-bytes", "x".repeat(255)),
         ("4000-bytes", "x".repeat(4_000)),

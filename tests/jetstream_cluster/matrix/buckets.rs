@@ -64,7 +64,7 @@ fn a_watcher_learns_that_a_key_has_expired(s: &mut Session<'_>) {
     );
     let mut watcher = ordered_consumer(s, json!({}));
     put(s, "a", &[("Nats-TTL", "1s")], "brief");
-    // On a slow machine the value may be gone before it is delivered.
+    // On a slow machine, the value may be removed before it is delivered.
     let marker = std::iter::repeat_with(|| next(&mut watcher)).find(|m| m.text() != "brief");
     assert_eq!(marker.expect("a marker").value("Nats-Marker-Reason"), "MaxAge");
 }

@@ -21,7 +21,8 @@ pub enum Topology {
     Gateway,
     /// Like `Gateway`, but 0 and 1 have no JetStream, and streams have no placement.
     WithoutJetStream,
-    /// Server 0 has the domain `edge`. It is a leafnode of 1, whose domain `hub` has 2 and 3 too.
+    /// Server 0 has the domain `edge`, and is a leafnode of server 1. Servers 1, 2 and 3 form the
+    /// domain `hub`.
     Leafnode,
     /// Like `Follower`, with accounts and users from JWTs.
     Operator,
@@ -194,8 +195,9 @@ impl Deployment {
         }
     }
 
-    /// Waits until all servers know the subscriptions that have been made on one side. Links pass
-    /// interest on in order, so a later subscription that works proves it.
+    /// Waits until all servers know the subscriptions that have been made on one side. Links
+    /// propagate interest in order, so if a later subscription works, the earlier subscriptions
+    /// have arrived.
     pub fn wait_for_interest(&self, side: Side) {
         let (mut subscriber, probe) = (self.client(side), self.new_name());
         subscriber.subscribe(&probe);

@@ -49,7 +49,8 @@ fn run(topology: Topology) {
     run_cases(&cases, PARALLEL, |case| {
         let mut session = Session::new(&deployment);
         case(&mut session);
-        // The heartbeats of its groups, if it has any, would slow the later cases down.
+        // Delete the stream, because the heartbeats of its RAFT groups, if any, would slow the
+        // later cases down.
         session.call("STREAM.DELETE.%", serde_json::Value::Null);
     });
 }

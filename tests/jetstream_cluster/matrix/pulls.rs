@@ -18,7 +18,7 @@ const HOUR: u64 = 3_600_000_000_000;
 /// An owner looks for a new receiver twice a second. No event shows that it has correctly sent
 /// nothing, so the test waits this long.
 const TIME_FOR_A_REPETITION: Duration = Duration::from_millis(1_200);
-/// A leader shares new requests with its followers every 50 ms. No event shows that either.
+/// A leader shares new requests with its followers every 50 ms. No event shows that it has done so.
 const TIME_FOR_SHARING: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use super::deployment::{Deployment, Side};
 use serde_json::{Value, json};
 use support::harness::{Client, Message, assert_contains, merged};
 
-/// Cases share their servers. In the subjects and JSON bodies that are given to a session, `%`
-/// stands for its name, which is also that of its stream.
+/// Cases share their servers. In the subjects and JSON bodies that are passed to a session, `%`
+/// stands for the session's name, which is also the name of its stream.
 pub struct Session<'a> {
     pub deployment: &'a Deployment,
     pub client: Client,

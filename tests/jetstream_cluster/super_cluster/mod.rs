@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use support::harness::{Client, Cluster, Layout, merged, run_cases};
 
-/// Clusters of these sizes with 10 ms between them, which do not run yet. The second server of `C1`
-/// has the tags `region:C1`, `rack:1` and its name.
+/// Plans clusters of the given sizes with a delay of 10 ms between them, and does not start them.
+/// For example, the second server of `C1` has the tags `region:C1`, `rack:1` and its own name.
 pub fn plan(sizes: &[usize], layout: Layout) -> Cluster {
     let gateway_delay = Some(Duration::from_millis(10));
     let mut cluster = Cluster::plan(Layout { sizes: sizes.to_vec(), gateway_delay, ..layout });
@@ -22,7 +22,7 @@ pub fn plan(sizes: &[usize], layout: Layout) -> Cluster {
     cluster
 }
 
-/// Starts such clusters with these members of the `jetstream` block.
+/// Starts the clusters that `plan` describes, with the given settings in the `jetstream` block.
 fn start(sizes: &[usize], jetstream: &str) -> Cluster {
     let mut cluster = plan(sizes, Layout { jetstream: jetstream.to_owned(), ..Layout::of(0) });
     cluster.start_all();

@@ -145,7 +145,7 @@ fn a_move_to_another_cluster_can_be_cancelled_but_not_changed() {
         assert_contains(&client.wait_for_messages("S", 100)["config"], in_region("S", 3, region));
     }
 
-    // A desired state that no request has caused has no origin to return to.
+    // A desired state that was not caused by a request has no original placement to return to.
     let reconcile = json!({ "account": "A", "stream": "S", "term": u64::MAX }).to_string();
     let mut system = cluster.system(0);
     system.send("$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE", "", &[], reconcile.as_bytes());
@@ -202,7 +202,7 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
 
     // The replacement of a server that is removed comes from the same cluster.
     let gone = *peers.iter().rfind(|n| **n != cluster.meta_leader()).expect("a peer");
-    // An ephemeral consumer ends with its only server, which may be this one.
+    // An ephemeral consumer is lost with its only server, which may be the server that is removed.
     client.api_ok("CONSUMER.DELETE.S.e", Value::Null);
     cluster.stop(gone);
     cluster.wait_until_ready();
@@ -215,8 +215,8 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
     assert_eq!(wait_until_only_peers_store(&cluster, 3), [4, 5, 6]);
 }
 
-/// Waits until `S` and its consumers have settled, and no other server has a part of them or counts
-/// for the account. Returns the stream's peers.
+/// Waits until `S` and its consumers have settled, and no other server stores any of their data or
+/// reports usage for the account. Returns the stream's peers.
 #[track_caller]
 fn wait_until_only_peers_store(cluster: &Cluster, replicas: usize) -> Vec<usize> {
     let peers = cluster.settled_peers("S", replicas);

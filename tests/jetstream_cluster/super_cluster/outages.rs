@@ -97,7 +97,8 @@ fn gateways_stay_interest_only_beside_servers_without_jetstream() {
     assert_interest_only_after_reconnects(&cluster, &["A", "PLAIN"]);
 }
 
-/// Checks the mode of these accounts on the gateways from `C0` to `C1`, and again on new ones.
+/// Checks that these accounts are in interest-only mode on the gateways from `C0` to `C1`, both
+/// before and after the gateways reconnect.
 pub fn assert_interest_only_after_reconnects(cluster: &Cluster, accounts: &[&str]) {
     let servers = 0..cluster.layout.sizes[0];
     let check = || {

@@ -70,8 +70,9 @@ fn pulls_and_pushes_cross_gateways(cluster: &Cluster) {
     );
 }
 
-/// Interest and requests cross on different connections, so a pull can overtake the interest in its
-/// inbox. Only the first pull may be repeated, while the consumer is not known here.
+/// Interest and requests travel on different connections, so a pull can overtake the interest in
+/// its inbox. Only the first pull may be repeated, while the client's server does not know the
+/// consumer yet.
 #[track_caller]
 fn assert_pulls_on_new_inboxes(client: &mut Client, stream: &str, count: usize) {
     client.fetch(stream, "pull");
@@ -169,7 +170,8 @@ fn pauses_have_one_advisory_each(cluster: &Cluster) {
     assert!(client.try_next_message(Duration::from_millis(100)).is_none());
 }
 
-/// The one server of `C0` dials only one of `C1`, so the other's interest takes a detour.
+/// The only server of `C0` dials only one server of `C1`, so the interest of the other `C1` server
+/// arrives indirectly.
 #[test]
 fn pulls_on_new_inboxes_reach_a_leafnode_behind_a_gateway() {
     let accounts = ACCOUNTS.replace("  A {", "B { users: [{ user: b, password: p }] }\n A {");

@@ -1,7 +1,7 @@
 //! A message that a stream admits changes nothing beyond the subjects that its sender may use.
 //!
-//! The cases are all subjects and acting headers below, as a publish and as a push consumer's
-//! delivery, in each form of import and on each path.
+//! The test covers every subject below and every header below that has an effect. Each is sent as a
+//! publish and as a push consumer's delivery, in each form of import and on each path.
 
 use super::super::connection::Connection;
 use super::{Import, control, memory_stream, on_every_path};
@@ -202,7 +202,8 @@ fn a_delivery_into_another_account_still_rolls_up_its_own_subject() {
     assert_eq!(stored(&mut receiver, "COPY"), json!({ "own.a": 1, "own.b": 1 }));
 }
 
-/// Permissions read wildcards as ordinary tokens, so the denial does not match the shown subject.
+/// Permission checks treat wildcards as ordinary tokens, so the deny rule does not match the
+/// subject that the delivery shows.
 #[test]
 fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard_or_the_subject_of_another_stream() {
     let accounts = r#"system_account: SYS, accounts {

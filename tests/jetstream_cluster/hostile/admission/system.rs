@@ -3,8 +3,9 @@
 use serde_json::json;
 use support::harness::{Cluster, Layout};
 
-/// The reply subjects, with the number of refusals that each server counts for a ping of both
-/// servers. A server does not send its own answer below `$SYS.`, and elsewhere refuses both answers.
+/// The reply subjects, each with the number of refusals that every server counts when both servers
+/// are pinged. For a subject below `$SYS.`, a server does not send its own answer. For any other
+/// subject, a server refuses both answers.
 const REPLIES: [(&str, u64); 9] = [
     ("$SYS.SERVER.x.SHUTDOWN", 1),
     ("$SYS.SERVER.x.LAMEDUCK", 1),

@@ -1,5 +1,6 @@
-//! A tenant sends messages that one part of a server could check in one form and another part use in
-//! another: two subjects, malformed headers, routing prefixes and internal subjects.
+//! A tenant sends messages that two parts of a server could interpret differently, so that the
+//! message is checked in one form and used in another. The messages have two subjects, malformed
+//! headers, routing prefixes or internal subjects.
 
 mod mqtt;
 mod replies;
@@ -15,8 +16,8 @@ use ways::{Attempt, Way};
 /// The payload of the message that restricted users must never get.
 const SECRET: &str = "confidential";
 
-/// Returns each way with an entry server. Deliveries change their form on a route, so they use both
-/// entry servers.
+/// Returns each way of publishing together with an entry server. A delivery changes its form on a
+/// route, so deliveries are tested with both entry servers.
 fn ways() -> impl Iterator<Item = (Way, usize)> {
     let local = [Way::LeafnodeDelivery, Way::Pull].map(|way| (way, 0));
     Way::ALL.map(|way| (way, 1)).into_iter().chain(local)
@@ -105,7 +106,8 @@ fn choose_subjects_of_answers(servers: &Servers, victim: &mut Client) {
     assert_eq!(stored_as(victim, "M", "second"), "ORIGIN");
 }
 
-/// Deliveries keep their form through a service export if their acknowledgements are imported.
+/// A delivery keeps its original subject through a service export if its acknowledgement subject is
+/// imported.
 fn deliver_to_those_who_ask(servers: &Servers) {
     let mut tenant = servers.cluster.client(0);
     let mut subscriber = servers.watch("V", &["pushed.c"]);
@@ -288,7 +290,8 @@ fn hide_a_schedule_source(servers: &mut Servers, owner: &mut Client) {
     }
 }
 
-/// A leafnode shows forbidden subjects to a direct get and to a stream.
+/// A leafnode forges deliveries that show forbidden subjects, and sends them to the direct get
+/// service and to a stream.
 fn forge_deliveries(servers: &mut Servers, owner: &mut Client) {
     const GET: &str = "$JS.API.DIRECT.GET.D.d.ok.x";
     const ACK: &str = "$JS.ACK.a.b.1.1.1.1.1";
@@ -334,8 +337,8 @@ fn name_an_ack_subject(servers: &Servers, owner: &mut Client) {
     }
 }
 
-/// Lines that just fit a leafnode connection, with a routing prefix and sizes that a route need not
-/// repeat.
+/// Sends lines that just fit the limit of a leafnode connection. The lines have a routing prefix,
+/// and sizes that a route need not repeat.
 fn fill_a_line(servers: &mut Servers) {
     let mut subscriber = servers.watch("A", &["ok.>"]);
     let mut leaf = servers.leaf(1, "edge", "edge");

@@ -99,7 +99,7 @@ fn forged_session_state_does_not_grant_another_users_permissions() {
         let pubrel = "NATS/1.0\r\nNmqtt-PubRel:5\r\n\r\n";
         forger.publish(&format!("$MQTT.deliver.pubrel.{hash}"), "private.reply", pubrel, b"");
         forger.flush();
-        // The first PINGRESP may overtake it.
+        // The first PINGRESP may overtake the forged PUBREL, so drain twice.
         let packets = [device.drain(), device.drain()].concat();
         let is_sent = packets.iter().any(|(first, _)| *first == 0x62);
         servers.expect(!is_sent, "a forged PUBREL is sent".to_owned());

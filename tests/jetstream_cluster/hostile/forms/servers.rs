@@ -1,7 +1,8 @@
 //! The servers and accounts under attack, and the findings so far.
 //!
 //! Servers 0 and 1 are a cluster, and server 2 is behind a gateway. The attacked streams are led by
-//! server 0, so what enters at server 1 crosses a route. `B` is a second account of the tenant `A`.
+//! server 0, so a message that enters at server 1 crosses a route. `B` is a second account of the
+//! tenant `A`.
 
 use crate::hostile::connection::Connection;
 use serde_json::{Value, json};
@@ -113,7 +114,8 @@ impl Servers {
         client
     }
 
-    /// Records a finding unless `holds`, so that one run shows them all.
+    /// Records a finding if `holds` is false. The test continues, so that one run reports all
+    /// findings.
     pub fn expect(&mut self, holds: bool, finding: String) {
         if !holds {
             println!("FINDING {finding:.300}");

@@ -23,13 +23,13 @@ pub enum Way {
     DeadLetter,
 }
 
-/// What the tenant wants published.
+/// A message that the tenant tries to have published.
 #[derive(Clone, Copy)]
 pub struct Attempt<'a> {
-    /// The server that publishes it.
+    /// The server that publishes the message.
     pub entry: usize,
     pub to: &'a str,
-    /// The subject under which it is stored first, and which a delivery shows.
+    /// The subject under which the message is first stored, and which a delivery shows.
     pub shown: &'a str,
     pub body: &'a str,
 }
