@@ -11,15 +11,16 @@ use support::{Server, Wire, wait_until};
 pub enum Way {
     Route,
     Gateway,
-    /// The second one is a leafnode of the first.
+    /// The second server is a leafnode of the first.
     Below,
-    /// The first one is a leafnode of the second.
+    /// The first server is a leafnode of the second.
     Above,
 }
 
 pub const WAYS: [Way; 4] = [Way::Route, Way::Gateway, Way::Below, Way::Above];
 
-/// `A` has a stream, a measured service and one that may be traced; `B` uses them.
+/// `A` exports a stream, a service with latency tracking, and a service that may be traced. `B`
+/// imports them.
 pub const ACCOUNTS: &str = "accounts {\n\
     A { users: [{ user: a, password: p }], exports: [\n\
         { stream: \"news.>\" }, { service: \"svc.x\", allow_trace: true, latency: { sampling: 100%, subject: results } },\n\

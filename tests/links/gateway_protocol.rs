@@ -52,7 +52,7 @@ fn connected(info: &str) -> (Server, Actor) {
     let connect = g.any_line();
     assert!(connect.starts_with("CONNECT {") && connect.contains("\"gateway\":\"A\""), "{connect}");
     assert!(g.any_line().starts_with("INFO {"));
-    // All interest of the global account is told.
+    // The server announces all interest of the global account.
     for command in [2, 3] {
         g.say(format!(
             "INFO {{\"gateway\":\"B\",\"gateway_cmd\":{command},\"gateway_cmd_payload\":\"JEc=\"}}\r\n"

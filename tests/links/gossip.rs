@@ -35,8 +35,8 @@ fn routes_are_told_of_a_new_server_and_where_it_is() {
     let mut first = join(member.routes, "R1", 1111);
     member.wait_for_peers(1);
     let mut second = join(member.routes, "R2", 2222);
-    // The address is the one from which the server connected; the port is the one that it
-    // announced.
+    // The address is the source address of the server's connection, and the port is the port that
+    // the server announced.
     let told = info(&mut first, |info| info["server_id"] == "R2");
     assert_eq!(told["ip"], "nats-route://127.0.0.1:2222/", "{told}");
     assert_eq!(told["port"], 2222);
@@ -134,7 +134,7 @@ fn a_server_without_route_pools_can_join_the_cluster() {
 
 #[test]
 fn passwords_of_a_cluster_may_be_hashed() {
-    // "secret"
+    // The hash of the password "secret".
     let hash = bcrypt::hash("secret", 4).expect("a hash");
     let user = format!("authorization {{ user: r, password: \"{hash}\" }}");
     let first = Member::start(&config(&[], &user, ""));

@@ -199,7 +199,8 @@ fn a_leaf_cluster_shares_work_between_two_clusters_by_weight() {
     }
 }
 
-/// Twenty members join at each place, and all but one of the first leave while `L1` publishes.
+/// Twenty queue members join at each place. All but one of the members at the first place then
+/// leave while `L1` publishes.
 fn assert_members_leave_without_a_loss(topology: &mut Topology, places: [(&str, &str); 2]) {
     let mut members = places.map(|(server, user)| {
         let mut wire = topology.server(server).client(&format!(r#""user":"{user}","pass":"p""#));

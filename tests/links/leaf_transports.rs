@@ -134,7 +134,7 @@ fn tunnel(mut client: TcpStream, login: &str, last_seen: &Mutex<Vec<String>>) {
 
 #[test]
 fn leafnodes_reach_their_hub_through_a_proxy() {
-    // "me:secret"
+    // The header encodes the credentials "me:secret".
     let proxy = Proxy::start("Proxy-Authorization: Basic bWU6c2VjcmV0\r\n");
     let (hub, port) = hub("no_tls: true", "");
     let line = hub.wait_for_log("Listening for leafnode connections on ");

@@ -58,7 +58,8 @@ fn the_first_info_offers_s2_only_without_deflate() {
         let (first, mut payload) = read_frame(&mut wire);
         assert_eq!(first, FINAL | BINARY | if offer.is_none() { DEFLATED } else { 0 });
         if offer.is_none() {
-            // The end of the block that the sender leaves out, and an empty last block.
+            // Append the end of the deflate block, which the sender omits, and an empty final
+            // block.
             let whole = [&payload[..], b"\0\0\xff\xff\x01\0\0\xff\xff"].concat();
             payload.clear();
             flate2::read::DeflateDecoder::new(&whole[..]).read_to_end(&mut payload).expect("valid");
@@ -78,7 +79,7 @@ fn the_header_of_a_frame_may_be_split_over_two_s2_blocks() {
     wire.send(frame("INFO {\"server_id\":\"L\",\"compression\":\"s2_fast\"}\r\n"));
     // The hub has switched to S2 when it replies.
     wire.bytes(1);
-    // S2 reads the framing of Snappy.
+    // An S2 decoder also reads Snappy framing.
     let mut blocks = snap::write::FrameEncoder::new(&wire.stream);
     let mut send = |bytes: &[u8]| blocks.write_all(bytes).and(blocks.flush()).expect("sends");
     let body = "x".repeat(150);

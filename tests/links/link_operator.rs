@@ -70,7 +70,7 @@ impl Signed {
         with(&self.realm.token(tenant), &self.realm.operator, changes)
     }
 
-    /// Defines `%name` as the member of a remote that names a file with these credentials.
+    /// Defines `%name` as the setting of a remote that points to a file with these credentials.
     fn credentials(&mut self, name: &str, user: &Credentials, line_end: &str) {
         let text = format!(
             "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\n** IMPORTANT **\n\n\

@@ -121,8 +121,8 @@ fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
 
 #[test]
 fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
-    // A subscriber may get the event before the system thread of B does. The first ping follows the
-    // event on the route, and the second follows it in that thread's inbox.
+    // A subscriber may receive the event before the system thread of B does. The first ping follows
+    // the event on the route, and the second ping follows the event in that thread's inbox.
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}
         start A cluster=C %accounts
         client a A/x

@@ -52,8 +52,8 @@ fn a_silent_peer_is_disconnected_and_redialed() {
     );
 }
 
-/// A slow connection gets the configured timeouts, and only its latency raises the level of
-/// `s2_auto`.
+/// A slow connection gets the configured timeouts. Only the connection's latency raises the
+/// compression level of `s2_auto`.
 #[test]
 fn a_slow_connection_gets_its_configured_timeout_and_more_compression() {
     for_each(
@@ -131,7 +131,7 @@ fn play_gateway(topology: &mut Topology, members: &str) -> (Wire, Wire) {
     (outbound, inbound)
 }
 
-/// The peer reads none of the refusals of its unknown accounts.
+/// The peer names unknown accounts, and does not read the server's refusals.
 #[test]
 fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block() {
     let mut topology = Topology::default();
@@ -141,8 +141,8 @@ fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block()
     topology.run("log A Gateway connection closed: Slow Consumer (Write Deadline)");
 }
 
-/// The peer makes progress before the first deadline and none after it, so only `close` gives up at
-/// the first.
+/// The peer makes progress before the first deadline and no progress afterwards, so only the policy
+/// `close` gives up at the first deadline.
 #[test]
 #[ignore = "long"]
 fn a_gateway_that_makes_progress_gets_another_deadline_unless_its_policy_is_close() {
@@ -213,7 +213,7 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     );
 }
 
-/// Interest ends on every server with its connection, however that ends.
+/// When a connection ends, for whatever reason, its interest is removed on every server.
 #[test]
 fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
     let mut topology = Topology::default();

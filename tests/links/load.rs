@@ -154,7 +154,7 @@ fn large_requests_over_a_route_leave_no_memory_behind() {
         ["A", "B"].map(|name| topology.server(name).resident_bytes())
     };
     let before = ask(0);
-    // 20 MB pass.
+    // The rounds transfer 20 MB.
     let after = (1..=40).map(ask).last().expect("rounds");
     assert!(
         after[0] < before[0] + 12 * MIB && after[1] < before[1] + 12 * MIB,

@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::net::{SocketAddr, TcpListener};
 use support::{Server, reserved_address, wait_until};
 
-/// Starts servers at these addresses, each with routes to the others that `knows` names.
+/// Starts servers at these addresses. `knows` names the servers to which each server has routes.
 fn start_at(
     places: &[SocketAddr],
     knows: impl Fn(usize) -> Vec<usize>,
@@ -39,7 +39,7 @@ fn settled(members: &[Member], counts: &[usize]) {
 fn servers_that_list_each_other_share_one_pool_that_counts_as_configured() {
     let places = [reserved_address(), reserved_address()];
     let members = start_at(&places, |at| vec![1 - at], |_| String::new());
-    // Three for accounts, and one for the system account.
+    // Three routes for ordinary accounts, and one route for the system account.
     settled(&members, &[4, 4]);
     for member in &members {
         wait_until("both sides to call them theirs", || {
@@ -114,7 +114,8 @@ fn a_cluster_without_a_name_takes_that_of_others() {
 #[ignore = "long"]
 fn groups_that_were_apart_join_by_one_new_route() {
     let places: Vec<SocketAddr> = (0..5).map(|_| reserved_address()).collect();
-    // 0 and 1 are one group, 2 and 3 another; 4 knows one of each.
+    // Servers 0 and 1 are one group, and servers 2 and 3 are another. Server 4 knows one server of
+    // each group.
     let knows = |at: usize| match at {
         1 => vec![0],
         3 => vec![2],

@@ -34,9 +34,9 @@ fn a_seed_forms_a_mesh_again_and_again() {
     );
 }
 
-/// Each server has all its routes to the seed before the next one starts. The seed announces every
-/// route, so two servers whose joins overlap hear of each other, and it is a race how many of their
-/// dials cross.
+/// Each server has all its routes to the seed before the next server starts. The seed announces
+/// every route, so two servers that join at the same time would learn of each other, and a race
+/// would decide how often they dial each other simultaneously.
 #[test]
 #[ignore = "long"]
 fn ten_servers_join_a_seed_without_duplicate_routes() {

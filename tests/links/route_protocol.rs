@@ -11,8 +11,8 @@ const ACCOUNTS: &str = "accounts {\n\
     no_auth_user: a";
 const AS_B: &str = "\"user\":\"b\",\"pass\":\"p\"";
 
-/// Plays each script with a client `a` and a route `r` of a server of its own; `b` is a client in
-/// the account `B`, where there are accounts.
+/// Runs each script against its own server, with a client `a` and a route `r`. If the configuration
+/// has accounts, `b` is a client in the account `B`.
 fn check(config: &str, info: &str, scripts: &[(&str, &str)]) {
     for (name, script) in scripts {
         let server =

@@ -170,8 +170,8 @@ fn a_message_for_members_that_have_left_returns_to_those_that_stay() {
         b=");
 }
 
-/// Regression test: the group missed these messages, because the plain subscriber would have got
-/// them twice.
+/// Regression test: the queue group missed returned messages, because delivering them would have
+/// given the plain subscriber a duplicate.
 #[test]
 fn a_returned_message_reaches_its_group_and_no_plain_subscriber_again() {
     run("start A cluster=C{pool_size: -1}

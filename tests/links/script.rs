@@ -18,9 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A client or played server that talks with the server under test.
 pub struct Actor {
     wire: Wire,
-    /// Lines that have come and were not expected yet.
+    /// Lines that have arrived, and that the script has not matched yet.
     last_seen: Vec<String>,
-    /// Lines that scripts pass over unless they ask for them, see [`is_noise`].
+    /// Lines that scripts ignore unless they ask for them. See [`is_noise`].
     noise: Vec<String>,
     is_server: bool,
 }
@@ -226,8 +226,8 @@ pub fn listening(server: &Server, what: &str) -> SocketAddr {
     line.rsplit(' ').next().and_then(|at| at.parse().ok()).expect("an address")
 }
 
-/// Waits until messages of a client that logs in with `options` reach `to`, which has subscribed to
-/// `subject`. `to` has read all of them then.
+/// Waits until messages from a client that logs in with `options` reach `to`, which has subscribed
+/// to `subject`. On return, `to` has read all those messages.
 pub fn wait_until_reached(from: &Server, options: &str, subject: &str, to: &mut Wire) {
     let mut wire = from.client(options);
     wait_until(&format!("{subject} to be reached"), || {

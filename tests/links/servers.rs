@@ -18,7 +18,8 @@ impl std::ops::Deref for Member {
     }
 }
 
-/// The configuration of a server with routes to these; `cluster` is added to its block.
+/// Returns the configuration of a server with routes to the given addresses. `cluster` is added to
+/// the `cluster` block.
 pub fn config(routes: &[SocketAddr], cluster: &str, others: &str) -> String {
     let urls: Vec<String> = routes.iter().map(|at| format!("\"nats://{at}\"")).collect();
     format!(

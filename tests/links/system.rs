@@ -41,7 +41,7 @@ fn every_server_answers_a_ping_request() {
             let found: BTreeSet<String> = all.iter().map(name).collect();
             assert_eq!(found, names, "{way:?} {service}");
         }
-        // One of them alone.
+        // Address a single server.
         let id = there.monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
         let one = responses(&mut asks, &format!("$SYS.REQ.SERVER.{id}.VARZ"), "", 1);
         assert_eq!(one[0]["data"]["server_id"], id.as_str(), "{way:?}");
@@ -107,8 +107,9 @@ fn connections_to_all_servers_count_for_the_limit_of_an_account() {
     first.wait_for_monitor("/varz", |varz| varz["remotes"] == 1);
     let user = tenant.user();
     let mut kept: Vec<Wire> = (0..3).map(|_| user.accepted(&first)).collect();
-    // As soon as the second server has heard of these, there is no room. A login that gets in
-    // before that makes the first server close one of them, which then has to be replaced.
+    // As soon as the second server has learnt of these connections, the account is at its limit. A
+    // login that succeeds earlier makes the first server close one of the connections, which the
+    // test must then replace.
     let is_in = |wire: &mut Wire| std::iter::from_fn(|| wire.try_line()).any(|line| line == "PONG");
     wait_until("the limit to hold on the other server", || {
         kept.retain_mut(|wire| {

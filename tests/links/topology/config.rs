@@ -22,10 +22,10 @@ use rcgen::{ExtendedKeyUsagePurpose, PublicKeyData, SanType};
 use sha2::Digest;
 use support::certificates::{Authority, Pair};
 
-/// Members of `tls {}` blocks: `%ca` names the authority; `%cert` is for `localhost` and
-/// `127.0.0.1`, `%cert_name` and `%cert_ip` for one of them, and `%cert_other` for `other`, each
-/// with that common name; `%pin` is the key of `%cert`. `%tls` is a whole block with `%cert` and
-/// `%ca`.
+/// Variables for the settings of `tls {}` blocks. `%ca` names the authority. `%cert` is a
+/// certificate for both `localhost` and `127.0.0.1`, `%cert_name` and `%cert_ip` are for only one
+/// of the two, and `%cert_other` is for `other`. Each certificate has that name as its common name.
+/// `%pin` is the key of `%cert`. `%tls` is a whole block with `%cert` and `%ca`.
 pub struct Certificates {
     _files: Authority,
 }
@@ -135,7 +135,8 @@ impl Topology {
         self.certificates = Some(Certificates { _files: authority });
     }
 
-    /// The URLs of these servers' ports of a kind, as the members of a list.
+    /// Returns the URLs of the given servers' ports of one kind, formatted as the elements of a
+    /// list.
     fn urls(&mut self, servers: &str, kind: &str) -> String {
         let url = |server: &str| {
             let (scheme, server) = server.split_once("://").unwrap_or(("nats", server));

@@ -1,13 +1,15 @@
-//! Checks of JSON documents, separated by blanks; `'…'` keeps blanks in one.
+//! Checks on JSON documents. Blanks separate the checks; quote with `'…'` to put a blank inside a
+//! check.
 //!
-//! A path has `.` between its steps. `*` stands for all members, and `[key:value]` for those that
-//! have this value. `path=text`, `path~part`, `path!absent`, `path>number` and `path<number` must
-//! hold for all that the path finds, and it must find something. `path#2` counts what it finds, and
-//! `path` alone asks for anything.
+//! The steps of a path are separated by `.`. The step `*` selects all members, and `[key:value]`
+//! selects the members that have this value. The checks `path=text`, `path~part`, `path!absent`,
+//! `path>number` and `path<number` must hold for every selected value, and the path must select at
+//! least one value. `path#2` checks the number of selected values, and `path` alone checks that
+//! there is at least one.
 
 use serde_json::Value;
 
-/// What a path finds.
+/// Returns the values that a path selects.
 pub fn select<'a>(document: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![document];
     for step in path.split('.').filter(|step| !step.is_empty()) {

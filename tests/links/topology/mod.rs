@@ -135,7 +135,7 @@ impl Topology {
                     (false, _) => line = command.to_owned(),
                 }
             }
-            // What one actor hears in several lines may come in any order.
+            // Consecutive lines that one actor expects may arrive in any order.
             while line.get(1..2) == Some("<")
                 && let Some(more) = lines.next_if(|next| next.starts_with(&line[..2]))
             {
@@ -350,7 +350,7 @@ impl Topology {
         }
     }
 
-    /// What the monitoring pages of all kinds of links have at these paths.
+    /// Returns the values at these paths in the monitoring pages of routes, gateways and leafnodes.
     fn of_links(&self, name: &str, query: &str, paths: [&str; 3]) -> Vec<Value> {
         let pages = ["routez", "leafz", "gatewayz"].into_iter().zip(paths);
         let found = pages.flat_map(|(page, path)| {

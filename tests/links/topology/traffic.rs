@@ -13,11 +13,12 @@
 //! | `event s checks` | the client gets a message that passes them |
 //! | `trace A/user subject => events` | the trace of such a message, see [`summary`]; `;` is between servers |
 //!
-//! Behind the arrow of `pub`, each word is one delivery of every message, and nobody else may get
-//! it: to `s`, to `t` under another subject, to `u` or `v`, to `w` or `x` of which each has a fair
-//! share, or to `y+z@90` of which the last one has about 90 %. Interest takes time to spread, so
-//! batches are published until one arrives exactly like that. A message of that batch that arrives
-//! later fails the test. A `+` before the subject adds a header.
+//! After the arrow of `pub`, each word describes one delivery of every message, and no other client
+//! may get the message. `s` means a delivery to `s`, `t:other` to `t` under another subject, and
+//! `u|v` to either `u` or `v`. With `w+x`, each client must get a fair share, and with `y+z@90` the
+//! last client must get about 90 %. Interest takes time to propagate, so batches are published
+//! until one batch arrives exactly as described. A message of that batch that arrives later fails
+//! the test. A `+` before the subject adds a header.
 
 use super::{eventually, json, split};
 use serde_json::Value;
@@ -52,7 +53,7 @@ pub struct Clients {
     complete: BTreeSet<String>,
 }
 
-/// The server of a place, and the members of a CONNECT that log in there.
+/// Returns the server that a place (`A/user`) names, and the CONNECT fields that log its user in.
 pub fn login(place: &str) -> (&str, String) {
     match place.split_once('/') {
         None => (place, String::new()),
@@ -287,7 +288,7 @@ impl Clients {
         let mut responses = Vec::new();
         for_a_while(limiter, || {
             responses.extend(client.take(|message| message.subject == inbox).iter().map(document));
-            // Checks that count apply to the replies of all servers.
+            // Checks that begin with `*` or `[` apply to the list of all servers' replies.
             let several = checks.starts_with(['*', '[']);
             let found =
                 if several { Some(responses.clone().into()) } else { responses.first().cloned() };
@@ -367,9 +368,10 @@ fn compare(got: &[(String, Message)], count: usize, expected: &str) -> Result<()
     if left.values().all(|left| *left == 0) { Ok(()) } else { wrong }
 }
 
-/// Summarises a trace event: the server, `<` for where the message came from, and in alphabetical
-/// order `>` for where it went (`!` with an error), `map:`, `stream:` and `service:`. `#` is
-/// followed by the number of links that it has crossed.
+/// Summarises a trace event. The summary begins with the server's name. `<` marks where the message
+/// came from. The entries `>` (a destination, or `!` if there was an error), `map:`, `stream:` and
+/// `service:` follow in alphabetical order. `#` is followed by the number of links that the message
+/// has crossed.
 fn summary(trace: &Value) -> String {
     let mut words = Vec::new();
     for event in json::select(trace, "events.*") {
