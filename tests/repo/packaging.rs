@@ -78,8 +78,9 @@ fn packages_and_images_have_the_console() {
 #[test]
 fn the_systemd_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
-    // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
-    // it takes: two minutes unless configured.
+    // These lines provide readiness notification, the directories for streams, `log_file` and
+    // `pid_file`, and a stop in lame duck mode. The stop timeout must cover lame duck mode, which
+    // takes two minutes by default.
     for line in [
         "Type=notify",
         "StateDirectory=nats",
@@ -122,7 +123,7 @@ fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
     let readme = read("README.md") + &read("docs/install.md");
     let mut flags = 0;
     for line in readme.lines() {
-        // What follows the image's or the program's name are flags of the server.
+        // The words after the name of the image or program are the server's flags.
         let Some((_, arguments)) = line.rsplit_once("nats-server -") else { continue };
         let arguments = format!("-{}", arguments.split(['`', '#']).next().unwrap_or_default());
         for flag in arguments.split_whitespace().filter(|word| word.starts_with('-')) {

@@ -173,7 +173,7 @@ fn every_row_has_its_required_fields() {
 fn missing<'a>(named: impl Iterator<Item = (usize, &'a str)>) -> String {
     let mut files: HashMap<PathBuf, HashSet<String>> = HashMap::new();
     let mut missing = String::new();
-    // Several tests of ours may share the work of one of the Go server's.
+    // Several of our tests may together cover one test of the Go server.
     for (line, path) in
         named.flat_map(|(line, paths)| paths.split(' ').map(move |path| (line, path)))
     {

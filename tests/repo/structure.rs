@@ -37,8 +37,8 @@ fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
     found
 }
 
-/// The fields, those of them that are not private, and the inherent methods of the type `name` in
-/// one file.
+/// Counts the fields, the non-private fields and the inherent methods of the type `name` in one
+/// file.
 fn count(text: &str, name: &str) -> (usize, usize, usize) {
     let is_named = |rest: &str| identifier(rest) == name;
     let fields = members(text, |line| line.split("struct ").nth(1).is_some_and(is_named));

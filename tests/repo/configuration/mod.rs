@@ -117,7 +117,7 @@ fn every_key_takes_values_of_its_type_and_its_aliases_mean_the_same() {
     });
 }
 
-/// `--migrate` prints what the parser declares.
+/// `--migrate` prints the extensions that the parser declares.
 #[test]
 fn the_parser_declares_exactly_the_extensions_of_the_page() {
     check_rows(|row, samples| {
@@ -203,7 +203,7 @@ fn every_block_knows_exactly_the_keys_of_its_section() {
     assert!(differing.is_empty(), "{differing:#?}");
 }
 
-/// Finds a new block, which has no section yet.
+/// Detects a new configuration block that has no section on the page yet.
 #[test]
 fn every_word_that_the_parser_matches_is_on_the_page() {
     /// Other spellings of values, and the certificate stores of Windows.

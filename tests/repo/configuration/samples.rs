@@ -8,7 +8,7 @@ use support::realm::{Realm, Tenant};
 /// A section of the configuration reference.
 pub struct Block {
     pub heading: &'static str,
-    /// The file that reads it, from `src/base/config/options`.
+    /// The source file that parses the block, relative to `src/base/config/options`.
     pub source: &'static str,
     /// A valid configuration with this block; `@` marks where a key goes.
     pub template: &'static str,
@@ -139,7 +139,7 @@ const OWN_VALUES: [(&str, &str, &str); 52] = [
     ("", "default_permissions", "{ publish: s# }"),
 ];
 
-/// Two of everything that a template or value may name in angle brackets.
+/// Two sample values for each placeholder that a template or value may name in angle brackets.
 pub struct Samples {
     placeholders: Vec<(String, String)>,
     _files: Authority,
@@ -194,8 +194,8 @@ impl Samples {
         self.fill(find(&OWN_TEMPLATES, row).unwrap_or(row.block.template), entry)
     }
 
-    /// Values of the row's type. The first and the last differ, and the last of two numbers is the
-    /// higher.
+    /// Returns sample values of the row's type. The first and the last value differ; for numbers,
+    /// the last value is the higher.
     pub fn values(&self, row: &Row) -> Vec<String> {
         let values: &[&str] = match (find(&OWN_VALUES, row), row.kind.as_str()) {
             (_, "refused") => &[],
