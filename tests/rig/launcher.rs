@@ -105,8 +105,8 @@ impl ServerProcess {
         Ok(kib * 1024)
     }
 
-    /// Returns the most resident memory since the start, in bytes. Only Linux records that, so
-    /// other systems return the highest reading.
+    /// Returns the peak resident memory since the start, in bytes. Only Linux records the peak; on
+    /// other systems, the result is the highest reading so far.
     pub fn peak_resident_bytes(&self) -> io::Result<u64> {
         if !is_portable() {
             return self.status_bytes("VmHWM");
@@ -165,8 +165,9 @@ impl Drop for ServerProcess {
     }
 }
 
-/// An address that nobody listens on yet, and that no other socket gets while this process runs. A
-/// server can listen on it, because both set `SO_REUSEADDR`.
+/// Reserves an address that nobody listens on yet, and that no other socket gets while this process
+/// runs. A server can listen on the address, because both the reserving socket and the server set
+/// `SO_REUSEADDR`.
 ///
 /// Only Linux allows that. Other systems get an address that was free a moment ago.
 pub fn reserved_address() -> SocketAddr {
