@@ -140,8 +140,8 @@ fn logins_that_are_hashed_do_not_hold_up_other_connections() {
     let mut other = accepted(&server, r#""user":"b","pass":"b""#);
     let mut slow: Vec<Wire> =
         (0..4).map(|_| login(&server, r#""user":"slow","pass":"sesame""#)).collect();
-    // All of these are answered before the passwords can have been checked: the last slow login is
-    // still unanswered afterwards.
+    // All these requests are answered before the passwords can have been checked. As proof, the
+    // last slow login is still unanswered afterwards.
     for _ in 0..50 {
         other.expect_nothing();
     }

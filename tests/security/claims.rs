@@ -188,7 +188,8 @@ fn an_export_with_an_account_token_position_admits_only_the_named_account() {
 #[test]
 fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
     let realm = Realm::new();
-    // The old form, the new one, and one that changes the order: local and remote subjects.
+    // The cases are the old form of an import, the new form, and a form that changes the order.
+    // Each has its local and remote subjects.
     for (old, ask, requested, news, delivered) in [
         (true, "my.1.2.bar", "ask.1.in.2.bar", "prefix", "prefix.news.1.in.2.bar"),
         (false, "my.1.2.bar", "ask.1.in.2.bar", "got.*.*.>", "got.1.2.bar"),
@@ -491,7 +492,7 @@ fn an_account_can_query_system_services_only_about_itself() {
     };
     assert!(asks("own") && asks("$SYS.REQ.ACCOUNT.PING.CONNZ"));
     assert!(!asks("other") && !asks(&format!("any.{}", a.id())));
-    // It stays so when the claims change.
+    // The same services remain reachable after the claims change.
     a.claims.base.name = "changed".to_owned();
     admin.push(&realm, &a);
     assert!(asks("$SYS.REQ.SERVER.PING.CONNZ") && !asks("other"));

@@ -18,8 +18,8 @@ fn start(config: &str, leaf_login: &str) -> Server {
     ))
 }
 
-/// Logs in with the `credentials` and with each false claim that they leave room for. Checks the
-/// user in `/connz`, and in the `Nats-Request-Info` that the `service` receives.
+/// Logs in with `credentials`, combined with each false identity that the credentials leave room
+/// for. Checks the user in `/connz`, and in the `Nats-Request-Info` that `service` receives.
 fn check(
     server: &Server,
     open: fn(&Server) -> Wire,

@@ -525,7 +525,7 @@ fn sharing_config(kind: &str, accounts: &[Sharing<'_>]) -> String {
 
 #[test]
 fn cycles_are_refused_and_chains_are_not() {
-    // kind, accounts, cycle
+    // Each row has the kind of import, the accounts, and whether they form a cycle.
     let table: &[(&str, &[Sharing<'_>], bool)] = &[
         ("service", &[("A", &["x"], &[("B", "x", "")]), ("B", &["x"], &[("A", "x", "")])], true),
         ("service", &[("A", &["*"], &[("B", "x", "")]), ("B", &["x"], &[("A", "*", "")])], true),
@@ -607,8 +607,8 @@ fn cycles_are_refused_and_chains_are_not() {
     }
 }
 
-/// Accounts in layers: each imports the service `q` from both of the next layer. `name` makes the
-/// name of the first or second account of a layer.
+/// Builds accounts in layers. Each account imports the service `q` from both accounts of the next
+/// layer. `name` returns the name of the first or second account of a layer.
 fn layers(depth: usize, name: impl Fn(char, usize) -> String) -> String {
     let mut config = "debug: true\naccounts {\n".to_owned();
     for layer in 0..=depth {
@@ -776,7 +776,7 @@ fn an_account_may_import_its_own_service() {
     service.expect_nothing();
     client.send("SUB inbox 1\r\nPUB echo inbox 2\r\nhi\r\n");
     client.expect_nothing();
-    // Once from the client itself, and once through the import.
+    // The request arrives once directly from the client, and once through the import.
     let mut replies = [request(&mut service).0, request(&mut service).0];
     replies.sort();
     assert!(replies[0].starts_with("_R_.") && replies[1] == "inbox", "{replies:?}");

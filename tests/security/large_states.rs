@@ -69,7 +69,7 @@ fn a_large_header_is_converted_once_for_the_overlapping_filters_of_a_device() {
     );
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("a/b", 0), ("a/+", 0), ("+/b", 0)]);
-    // This waits until the SUBSCRIBE holds no live messages back any more.
+    // This call waits until the SUBSCRIBE no longer holds back live messages.
     device.unsubscribe(&["other"]);
 
     let mut publisher = server.client(r#""headers":true"#);

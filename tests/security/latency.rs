@@ -237,7 +237,7 @@ fn a_requestor_that_unsubscribes_from_the_reply_produces_a_result() {
     let mut services = Services::start("latency: results", "");
     let mut responder = services.responder();
     let ends: [(&str, &str); 4] = [
-        // Its subscription to the reply ends, in one of several ways.
+        // The requestor's subscription to the reply subject ends, in one of several ways.
         ("SUB r.1 7\r\n", "UNSUB 7\r\n"),
         ("SUB r.* 7\r\n", "UNSUB 7\r\n"),
         ("SUB r.1 7\r\nUNSUB 7 1\r\n", "PUB r.1 0\r\n\r\n"),

@@ -151,7 +151,8 @@ fn long_message_ids_are_recognized_without_being_kept() {
     assert_says(tenant.request("S", &id(7), ""), "duplicate");
 }
 
-/// The ids count as more than twice the storage limit. The engine's tests reach their own limit.
+/// The message ids count as more than twice the storage limit. The engine's tests cover the
+/// separate limit for ids.
 #[test]
 #[ignore = "long"]
 fn the_message_ids_of_an_account_may_exceed_its_storage_limit() {

@@ -431,7 +431,7 @@ fn imports_follow_the_claims_of_both_accounts() {
     let reply = line.split(' ').nth(3).expect("a reply").to_owned();
     service.send(format!("PUB {reply} 2\r\nok\r\n"));
     assert_eq!(importer.message().1, b"ok");
-    // The export goes, and comes back.
+    // Remove the export, and then restore it.
     let exports = std::mem::take(&mut a.claims.account.exports);
     let mut admin = realm.admin(&server);
     admin.push(&realm, &a);

@@ -489,7 +489,8 @@ fn a_replaced_key_cannot_answer_logins_in_progress() {
     assert_eq!(second.until_pong(), Vec::<String>::new());
 }
 
-/// So a replaced issuer in the configuration can never remain partly in effect.
+/// The reload is refused, so that an issuer that was replaced in the configuration can never remain
+/// partly in effect.
 #[test]
 fn a_reload_does_not_replace_the_service() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());

@@ -280,7 +280,7 @@ fn events_stream_a_subject_until_the_permission_is_revoked() {
 fn only_allowed_web_pages_and_users_get_in() {
     let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
     let server = Server::start(&config(&store, "a", &provider.block("rules: [{}]")));
-    // It is longer than a control line may be.
+    // The token is longer than the maximum control line.
     let token = provider.token(1, &json!({"padding": "x".repeat(6000)}));
     let (admin, page) = (basic("admin"), "Origin: https://app.example\r\n");
     for (status, target, fields) in [

@@ -24,7 +24,7 @@ fn key_set(number: u8) -> String {
 /// Serves discovery and one key. It does not answer while its state is locked.
 pub struct Provider {
     issuer: String,
-    /// The number of its key, and how often it was fetched.
+    /// The number of the provider's key, and how often the key was fetched.
     state: Arc<Mutex<(u8, usize)>>,
 }
 
@@ -208,7 +208,7 @@ fn a_connection_ends_with_its_token_and_follows_reloads() {
         provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
     };
     let server = Server::start(&rule("a"));
-    // A login that meets the end of the first fetch would cause a second one.
+    // A login that coincides with the end of the first fetch would cause a second fetch.
     server.wait_for_log("Fetched 1 OIDC keys");
     let mut lasting = accepted(&server, &provider.token(1, &json!({})));
     lasting.send("SUB a 1\r\n");

@@ -37,7 +37,7 @@ fn await_delay(server: &Server) {
 
 #[test]
 fn a_user_is_slowed_over_all_connections_and_loses_nothing() {
-    // Its PONGs wait behind its messages, which must not make it stale.
+    // The client's PONGs wait behind its messages. That delay must not make the connection stale.
     let pings = "ping_interval: \"200ms\"\nping_max: 2\n";
     let server =
         Server::start(&format!("{MONITOR}{pings}{}", users("", "rate_limit { msgs: 100 }")));
@@ -63,8 +63,8 @@ fn others_continue_while_one_user_is_throttled_and_a_reload_ends_the_wait() {
     let config = |ann| format!("{MONITOR}{}", users("rate_limit { bytes: 200KB }", ann));
     let server = Server::start(&config("rate_limit { bytes: 4 }"));
     let (mut reader, mut ann) = (subscriber(&server, "a"), user(&server, "ann"));
-    // Seven hours of this user's budget, in a message that is larger than a read and has unusual
-    // formatting.
+    // This message uses seven hours of the user's budget. It is larger than one read, and has
+    // unusual formatting.
     ann.send(format!("pub \t a  100000\r\n{}0000\r\n", "x".repeat(99_996)));
     ann.send(numbered("a", 1..3));
     await_delay(&server);

@@ -87,7 +87,7 @@ fn users_are_admitted_only_from_the_networks_and_at_the_times_in_their_tokens() 
         let user = a.user_with(|claims| claims.user.sources = Some(sources));
         assert_eq!(is_accepted(&user, &server), let_in, "{}", user.jwt);
     }
-    // In seconds from now.
+    // The times are in seconds from now.
     for (times, let_in) in [
         (&[(-1, HOUR)][..], true),
         (&[(HOUR, 2 * HOUR)], false),
@@ -149,7 +149,7 @@ fn an_answer_that_comes_after_the_threshold_of_the_service_is_lost() {
         exporter.sync();
         importer.sync() == ["MSG inbox 2 4", "yes!"]
     };
-    // A machine that is busy may be too slow once.
+    // Retry, because a busy machine may be too slow for a single attempt.
     wait_until("an answer in time", || has_reply(Duration::ZERO).then_some(()));
     assert!(!has_reply(2 * THRESHOLD));
 }

@@ -382,7 +382,8 @@ fn expired_claims_are_fetched_again_at_a_login() {
     a.claims.account.limits.connections = 10;
     let source = Source::start(&realm, &[&a]);
     let server = Server::start(&source.config(&realm));
-    // The first login fetches the claims. The server's start must not use up their time.
+    // The first login fetches the claims. The server's startup must not use up the time until the
+    // claims expire.
     a.claims.base.expires = now() + 4;
     source.set(&a.id(), &realm.token(&a));
     let wires = [(); 4].map(|()| a.user().accepted(&server));

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use support::Server;
 use support::realm::{Credentials, Realm, Tenant, now};
 
-/// Each token has all faults of this table from one row on, and is refused for the first of them.
+/// Each token has all the faults from one row of this table onwards, and is refused for the first
+/// of those faults.
 #[test]
 fn a_token_with_several_faults_is_refused_for_the_first() {
     let (realm, mut a, stranger) = (Realm::new(), Tenant::new("A"), KeyPair::new_account());
@@ -92,7 +93,7 @@ fn users_of_a_scoped_key_may_have_no_permissions_of_their_own() {
     server.wait_for_log("has JetStream denied on pub: [$JS.API.>] sub: []");
 }
 
-/// Otherwise the operator would not notice them until a user complains.
+/// Otherwise the operator would not notice the unusable claims until a user complains.
 #[test]
 fn unusable_preloaded_claims_are_logged_at_startup_and_on_reload() {
     let (realm, mut late, mut later) = (Realm::new(), Tenant::new("late"), Tenant::new("later"));

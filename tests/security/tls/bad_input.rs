@@ -30,7 +30,8 @@ fn wait_for_failures(server: &Server, count: usize) {
     });
 }
 
-/// Waits for lines of the log, which are written after the connection is closed; returns all.
+/// Waits until the log has `count` lines that `is_one` accepts, and returns the whole log. The
+/// server writes these lines after it has closed the connection.
 fn wait_for_lines(server: &Server, count: usize, is_one: impl Fn(&str) -> bool) -> Vec<String> {
     wait_until("lines in the log", || {
         let lines = server.log_lines();

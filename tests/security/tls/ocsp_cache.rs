@@ -81,7 +81,7 @@ fn the_cache_outlives_the_server_in_its_directory() {
         text.starts_with("{\n \"") && entry["resp"].as_str().unwrap().starts_with("/wYAAFMyc1R3Tw")
     );
     assert_eq!(std::fs::read_dir(&store).unwrap().count(), 1, "nothing but the file");
-    // Its responder is gone meanwhile.
+    // The certificate's responder is now unavailable.
     realm.responder.responses(Manner::Http(503));
     let server = Server::start(&realm.config("true", &cache));
     server.wait_for_log("Loading OCSP peer cache [");

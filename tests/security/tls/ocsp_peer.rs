@@ -131,7 +131,7 @@ fn without_a_usable_response_nobody_is_let_in() {
         server.wait_for_log(line);
     }
     realm.responder.responses(Manner::Proper);
-    // Too old, too early, and within the skew that clocks may have.
+    // The responses are too old, not yet valid, or within the allowed clock skew.
     for (this, next, admitted) in [
         (-7200, Some(-3600), false),
         (600, Some(3600), false),

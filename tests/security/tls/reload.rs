@@ -157,10 +157,12 @@ fn handshake_first_is_switched_by_reloads_and_shown() {
     assert_eq!(server.reload(&config("true")), Ok(()));
     let _begins = first().expect("the handshake comes first");
     assert!(shown());
-    // Then a client that waits for INFO is not served, even where TLS is optional.
+    // With `handshake_first: true`, a client that waits for INFO is not served, even where TLS is
+    // optional.
     assert_eq!(server.reload(&config("true, timeout: 0.2")), Ok(()));
     Wire::raw(server.address()).expect_close();
-    // With a delay both kinds are served, and where TLS is optional plain ones too.
+    // With a delay, the server accepts both clients that begin with the handshake and clients that
+    // wait for INFO. Where TLS is optional, it accepts plaintext clients too.
     assert_eq!(server.reload(&config("100ms")), Ok(()));
     let _waits_for_info = Secure::client(server.address(), &setup);
     assert!(!shown());
