@@ -44,8 +44,8 @@ pub fn is_fault(line: &str) -> bool {
         "maximum control line exceeded",
         "maximum payload exceeded",
     ];
-    // An alert or a handshake: only one side uses TLS. Whether it is read before the close is a
-    // race.
+    // The start of a TLS alert or handshake, which appears when only one side uses TLS. A race
+    // decides whether the record is read before the connection closes.
     const TLS_RECORDS: [&str; 2] = [r#"proto='"\x15\x03"#, r#"proto='"\x16\x03"#];
     let has_any = |texts: &[&str]| texts.iter().any(|text| line.contains(text));
     has_any(&CRASHES) || (has_any(&LINKS) && has_any(&PARSE_ERRORS) && !has_any(&TLS_RECORDS))
@@ -328,8 +328,9 @@ pub fn connect_line(members: &str) -> String {
     format!("CONNECT {{\"verbose\":false,\"pedantic\":false{comma}{members}}}\r\nPING\r\n")
 }
 
-/// Repeats a read that a signal interrupted. Linux does not restart one on a socket with a timeout
-/// (`signal(7)`), and the end of any other test's server can interrupt it with `SIGCHLD`.
+/// Repeats a read that a signal interrupted. Linux does not restart a read on a socket with a
+/// timeout (`signal(7)`), and the exit of any other test's server can interrupt the read with
+/// `SIGCHLD`.
 ///
 /// # Errors
 /// Any other error of `read`.
@@ -423,13 +424,13 @@ impl Wire {
         Wire::over(TcpStream::connect(address).expect("connects"))
     }
 
-    /// Over a connection that was made elsewhere; reads nothing.
+    /// Wraps a connection that was opened elsewhere, and reads nothing.
     pub fn over(stream: TcpStream) -> Wire {
         stream.set_nodelay(true).expect("nodelay");
         Wire::over_socket(stream)
     }
 
-    /// Over any stream socket, such as a Unix one; reads nothing.
+    /// Wraps any stream socket, such as a Unix socket, and reads nothing.
     pub fn over_socket(socket: impl Into<std::os::fd::OwnedFd>) -> Wire {
         let stream = TcpStream::from(socket.into());
         stream.set_read_timeout(Some(DEADLINE)).expect("timeout");
@@ -562,7 +563,7 @@ impl Wire {
         loop {
             let line = self.line();
             if line == "PONG" {
-                // The INFO that follows the first PONG is written with it.
+                // The server writes the INFO that follows the first PONG together with that PONG.
                 self.take_info();
                 return lines;
             }

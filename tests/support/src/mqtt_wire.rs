@@ -133,7 +133,7 @@ impl Message {
     }
 }
 
-/// What a device talks over.
+/// The transport of a device.
 pub trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
 
@@ -320,7 +320,7 @@ impl Device {
         packet(0x30 | flags, &body)
     }
 
-    /// Publishes, and waits until the server has answered all of it.
+    /// Publishes, and waits until the exchange of acknowledgements for that QoS is complete.
     pub fn publish(&mut self, topic: &str, qos: u8, retain: bool, payload: &str) {
         let id = u16::from_be_bytes(self.id());
         let flags = qos << 1 | u8::from(retain);

@@ -132,8 +132,8 @@ impl Realm {
         format!("{}resolver: MEMORY\n{}", self.head(), self.preload(&all))
     }
 
-    /// Serves the claims of the system account and these over HTTP. Returns the URL and the count
-    /// of requests.
+    /// Serves the claims of the system account and of `tenants` over HTTP. Returns the URL and a
+    /// counter of requests.
     pub fn serve_claims(&self, tenants: &[&Tenant]) -> (String, Arc<AtomicUsize>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}/", listener.local_addr().expect("an address"));

@@ -142,7 +142,8 @@ impl Client {
         self.write(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes());
     }
 
-    /// Ends the latest subscription once it has had that many messages; at once with 0.
+    /// Ends the latest subscription after it has received `messages` messages, or immediately if
+    /// `messages` is 0.
     pub fn unsubscribe_after(&mut self, messages: u64) {
         self.write(format!("UNSUB {} {messages}\r\n", self.subscriptions).as_bytes());
     }
@@ -290,7 +291,8 @@ impl Client {
         self.wait_for(&format!("STREAM.INFO.{stream}"), json!({ "state": { "messages": count } }))
     }
 
-    /// Stores the numbers from 1 to `count`, and waits only for the first and the last.
+    /// Stores the numbers from 1 to `count`, and waits only for the first and the last
+    /// acknowledgement.
     #[track_caller]
     pub fn fill_stream(&mut self, subject: &str, count: u64) {
         for n in 1..=count {

@@ -226,7 +226,8 @@ impl Cluster {
     fn cluster_block(&self, n: usize) -> String {
         let node = &self.nodes[n];
         let members = self.nodes.iter().enumerate().filter(|(_, to)| to.cluster == node.cluster);
-        // The number of routes, its own included, is the size that a new meta group expects.
+        // A new meta group expects as many members as the server has configured routes, including
+        // the route to itself.
         let routes = members.map(|(m, to)| {
             let proxy = self.proxies.get(&(n, m));
             format!("\"nats://{}\"", proxy.map_or(to.route_port.address, |proxy| proxy.address))

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 /// An ephemeral port that stays reserved while its server is down.
 ///
-/// The socket is bound and does not listen: the kernel gives the port to nobody else, a server that
-/// sets `SO_REUSEADDR` can listen on it, and connections are refused while none does.
+/// The socket is bound but does not listen. The kernel therefore assigns the port to no other
+/// socket, while a server that sets `SO_REUSEADDR` can still listen on the port. Connections are
+/// refused while no server listens.
 pub struct Port {
     _reservation: Socket,
     pub address: SocketAddr,
@@ -156,7 +157,8 @@ impl State {
 }
 
 impl Shared {
-    /// Waits until a piece of `len` bytes may pass, and returns how many of its bytes do.
+    /// Waits until a piece of `len` bytes may be forwarded, and returns how many of its bytes may
+    /// pass.
     fn admit(&self, direction: usize, len: usize) -> usize {
         let pause = self.state.lock().pause;
         std::thread::sleep(pause);

@@ -5,9 +5,9 @@
 //! key with compare-and-set. After a request without a reply a client connects to the next server.
 //!
 //! [`Workload::with_all_retentions`] adds an interest stream and a work queue. Their consumer
-//! `worker` takes messages as they come. Their consumer `late` takes those of the second producer
-//! only at the end, so that the streams hold unacknowledged messages between removed ones all the
-//! time.
+//! `worker` takes messages as they come. Their consumer `late` takes the second producer's messages
+//! only at the end, so that the streams always hold unacknowledged messages between removed
+//! messages.
 //!
 //! [`Workload::with_all_features`] adds the clients of [`features`], and compares all [`replicas`].
 
@@ -26,8 +26,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// The pause between two operations of a client, with one queue. It bounds the load, and the data
-/// to read back.
+/// The pause between two operations of a client when there is one queue. The pause bounds the load,
+/// and the amount of data to read back.
 const PACE: Duration = Duration::from_millis(20);
 const COUNTER: &str = "KV_COUNTER";
 const KEY: &str = "$KV.COUNTER.n";
@@ -445,8 +445,8 @@ pub fn payloads(client: &mut Client, stream: &str) -> BTreeMap<u64, String> {
         Some((sequence, payload(&found)?))
     };
     let mut all: BTreeMap<_, _> = (1..=last).filter_map(&mut get).collect();
-    // A Go follower that knows no leader answers for the info too, and can be behind. Only leaders
-    // return messages.
+    // A Go follower that knows no leader also answers info requests, and its state can be out of
+    // date. Only leaders return messages.
     all.extend((last + 1..).map_while(get));
     if all.keys().any(|sequence| *sequence > last) {
         eprintln!("the info of {stream} was behind: {}", info["cluster"]);

@@ -199,7 +199,7 @@ fn watch(client: &mut Client, shared: &Shared) -> Option<()> {
 
 /// Acknowledges the key `slow` only on redelivery, so that it always has held messages.
 fn ordered_worker() -> Step {
-    // For each key, the number after the last one whose acknowledgement was sent.
+    // For each key, the number that follows the last number for which an acknowledgement was sent.
     let mut next: BTreeMap<String, u64> = BTreeMap::new();
     Box::new(move |client, shared| {
         let message = client.try_fetch("KEYED", "worker").ok()?;
@@ -258,8 +258,8 @@ fn published_by(
     published
 }
 
-/// Waits until each copy has the last message of its producers. The check of the replicas reports
-/// a copy that does not get there.
+/// Waits until each mirror and source has the last message of its producers. If one does not catch
+/// up, the check of the replicas reports it.
 pub fn wait_for_copies(client: &mut Client, shared: &Shared) {
     let until = Instant::now() + TIMEOUT;
     let number = |text: String| text.split_once('-')?.1.parse::<u64>().ok();

@@ -63,7 +63,7 @@ fn read(cluster: &Cluster, stream: &str, server: usize) -> Messages {
     eventually(&format!("{stream} on server {server}"), || {
         cluster.make_leader(stream, server);
         let backup = back_up(&mut client, stream, false)?;
-        // Servers also balance their leaders.
+        // Servers also rebalance their leaders, so check that this server still leads.
         let info = client.try_api(&format!("STREAM.INFO.{stream}"), &Value::Null)?;
         let leads = cluster.number_of(&info["cluster"]["leader"]) == Some(server);
         if leads { Ok(backup.messages) } else { Err(info.to_string()) }
