@@ -7,10 +7,11 @@
 //! fault kind="kill" on="A" millis=2000
 //! ```
 //!
-//! The values are JSON. In a request, a subject in the place of `seq` stands for the latest sequence
-//! that the subject is known to have had. A value such as `"@last-1"` comes from the stream's current
-//! state: `@first`, `@middle` and `@last` are sequences, `@messages` and `@bytes` are totals, and
-//! `@time` is the timestamp of the middle message, whose neighbours are nanoseconds.
+//! The values are JSON. In a request, a subject in the place of `seq` stands for the latest
+//! sequence that the subject is known to have had. A value such as `"@last-1"` comes from the
+//! stream's current state: `@first`, `@middle` and `@last` are sequences, `@messages` and `@bytes`
+//! are totals, and `@time` is the timestamp of the middle message. An offset to `@time` is in
+//! nanoseconds.
 //!
 //! Every program ends with an implicit `check`. The model and the ledger are right for any sequence
 //! of generated steps, so the shrinker may remove any step or setting.
@@ -62,11 +63,11 @@ pub struct Setup {
     pub importers: Vec<usize>,
     /// Decides what the deployment leaves to chance, such as election timeouts and delays.
     pub seed: u64,
-    /// The shards of each server beyond the first.
+    /// The number of shards of each server, minus one.
     pub extra_shards: usize,
-    /// The longest delay of a message between servers, in milliseconds beyond the first.
+    /// The longest delay of a message between servers, in milliseconds on top of the basic 1 ms.
     pub extra_delay: u64,
-    /// The longest time of a disk job, in milliseconds beyond the usual 4.
+    /// The longest time of a disk job, in milliseconds on top of the usual 4 ms.
     pub extra_job_time: u64,
     /// A snapshot replaces a RAFT log after this many entries; 0 for the default.
     pub compact_after: u64,
@@ -76,7 +77,7 @@ pub struct Setup {
     pub sync_interval: bool,
     /// The stores are encrypted.
     pub encrypted: bool,
-    /// Every turn of a shard is over at once, as on an overloaded server.
+    /// Every turn of a shard ends immediately, as on an overloaded server.
     pub short_turns: bool,
     /// The caches of a server's stores may take only a few blocks.
     pub small_caches: bool,
@@ -223,7 +224,7 @@ pub(crate) struct Work {
     pub repeats_answers: bool,
     /// The size of a pull; 0 for 100.
     pub batch: u64,
-    /// The worker sends only so many pulls, as a script does; 0 for no limit.
+    /// The maximum number of pulls that the worker sends, as a script would; 0 for no limit.
     pub pulls: u64,
     /// The lifetime of a pull in milliseconds; 0 for 30 seconds.
     pub expires: u64,
@@ -306,7 +307,8 @@ pub enum Fault {
     FullDisk,
     /// Every access to the message files of a stream fails.
     ReadError,
-    /// The disk call that `choice` counts to fails once, whether the call reads, writes or syncs.
+    /// One disk call fails, whether it is a read, a write or a sync. `choice` is the number of that
+    /// call.
     FailedCall,
     /// The directory with the message files of a stream is missing, as on an unmounted volume.
     MissingDirectory,

@@ -67,7 +67,8 @@ fn remove_steps(program: &mut Program, accept: &mut impl FnMut(&mut Program, Pro
     }
 }
 
-/// The valid values that have one field or element less, or one amount halved.
+/// Returns the valid variants of `original` in which one field or element is removed, or one amount
+/// is halved.
 fn simpler<T: Serialize + DeserializeOwned>(original: &T) -> Vec<T> {
     let variants = simpler_json(&json!(original)).into_iter();
     variants.filter_map(|value| serde_json::from_value(value).ok()).collect()

@@ -18,9 +18,10 @@ pub enum Kind {
     ExpectationIgnored,
     /// A copy has the messages of an origin in another order than the origin.
     Reordered,
-    /// Healthy replicas of a stream hold different messages, or those of a consumer different states.
+    /// Healthy replicas of a stream hold different messages, or healthy replicas of a consumer have
+    /// different states.
     ReplicasDiffer,
-    /// A stream or consumer exists, or does not exist, or has settings, contrary to the replies.
+    /// The existence or the settings of a stream or consumer contradict the replies.
     WrongAsset,
     /// A reply is not the reply that the model has predicted, or does not come.
     WrongReply,

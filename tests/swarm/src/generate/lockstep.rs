@@ -1,5 +1,5 @@
-//! The phases of programs in lockstep. They are longer than racing phases, because the model's
-//! verdicts do not weaken with every step.
+//! The phases of programs in lockstep. They are longer than racing phases because the model's
+//! verdicts, unlike the ledger's, do not weaken with every step.
 
 use super::{Generator, Operation, Style};
 use crate::program::{FaultStep, Step};
@@ -47,7 +47,8 @@ impl Generator {
         }
     }
 
-    /// Adds a consumer to a stream in use, where the consumer's start matters.
+    /// Adds a consumer to a stream that is already in use, so that the consumer's start position
+    /// matters.
     fn add_reader(&mut self) {
         if self.consumers.len() < 4 {
             self.add_consumer();

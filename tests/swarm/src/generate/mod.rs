@@ -145,7 +145,7 @@ fn generate_in(seed: u64, style: Option<Style>) -> Program {
     Program { setup, steps: generator.steps }
 }
 
-/// The stream whose subjects most messages of a stream have.
+/// Returns the stream, `A` or `B`, to whose subjects most messages of `stream` were published.
 fn origin_of(stream: &str) -> &'static str {
     if stream == "B" { "B" } else { "A" }
 }
@@ -157,7 +157,7 @@ struct Generator {
     servers: usize,
     workload: Workload,
     style: Style,
-    /// The steps under way run in lockstep.
+    /// The steps that are being generated run in lockstep.
     takes_turns: bool,
     /// No fault may lose data, because lockstep would end there.
     spares_data: bool,
@@ -166,21 +166,23 @@ struct Generator {
     /// The enabled operations; some more than once.
     operations: Vec<Operation>,
     faults: Vec<Fault>,
-    /// The streams, with the configurations that they were created with, and their present replicas
-    /// and retention.
+    /// The streams, each with the configuration that it was created with. Only the replicas and the
+    /// retention are kept up to date.
     streams: BTreeMap<&'static str, Value>,
     consumers: Vec<String>,
     /// The subject that was published to last.
     last_subject: Option<String>,
-    /// The fields that select the subjects of each consumer that has filters and was not deleted.
+    /// The filter fields of each consumer that has filters and was not deleted.
     filters: BTreeMap<String, Map<String, Value>>,
     /// The `filter_subject` that a consumer was given last.
     last_filter: Option<String>,
-    /// The steps under way are part of another operation, and so contain no further operation.
+    /// The steps that are being generated are part of another operation, so they must not contain a
+    /// further operation.
     is_nested: bool,
     /// The first streams and consumers have been created.
     has_begun: bool,
-    /// This phase has deleted a stream. Further deletions would leave the ledger little to demand.
+    /// This phase has deleted a stream. After further deletions, the ledger could check very
+    /// little.
     has_replaced_stream: bool,
     /// The stream whose directory was copied last.
     copied_directory: Option<String>,
@@ -203,7 +205,8 @@ impl Generator {
         choices[self.below(choices.len() as u64) as usize].clone()
     }
 
-    /// A coin for a feature that a mixed workload has once in `rarity` times.
+    /// Decides at random whether to enable a feature. A mixed workload enables it with a
+    /// probability of 1 in `rarity`.
     fn chance(&mut self, feature: &str, rarity: u64) -> bool {
         if self.workload.favours(feature) {
             !self.one_in(4)
@@ -368,7 +371,7 @@ impl Generator {
         if self.has("polls", 8) {
             self.poll();
         }
-        // Otherwise the first operation meets streams that are empty or at rest.
+        // Otherwise the first operation would run on streams that are empty or idle.
         if self.has("history", 3) {
             self.fill();
         } else if self.one_in(2) {
@@ -409,7 +412,8 @@ impl Generator {
         for _ in 0..self.pick(self.workload.consumers) {
             self.add_consumer();
         }
-        // Only a check proves that a copy has its consumer on an interest stream.
+        // Only a check proves that a mirror or source has created its consumer on an interest
+        // stream.
         if ["M", "S"].iter().any(|it| self.streams.contains_key(it))
             && !self.takes_turns
             && !self.one_in(8)
@@ -433,11 +437,11 @@ impl Generator {
             config.insert("storage".into(), "memory".into());
         }
         if self.has("large messages", 4) && !self.one_in(4) {
-            // So small a limit means blocks of 32 kB, which large messages soon fill.
+            // Such a small limit gives blocks of 32 kB, which large messages soon fill.
             config.insert("max_bytes".into(), 120_000.into());
         }
         if !is_origin && self.style != Style::Racing {
-            // The model cannot tell when a full copy goes on.
+            // The model cannot predict when a full mirror or source resumes copying.
             config.retain(|field, _| !field.starts_with("discard") && field != "max_msg_size");
         } else if !is_origin && self.one_in(8) {
             config.extend(self.values(r#""discard": ["new"], "max_msgs": [10, 60]"#, name));
@@ -483,7 +487,7 @@ impl Generator {
         let any = self.pick(&Vec::from_iter(self.streams.keys().copied()));
         let mut name = self.or_its_mirror(any);
         if self.takes_turns {
-            // The model cannot tell when a copy finds its new origin.
+            // The model cannot predict when a mirror or source connects to its recreated origin.
             name = ["N", "S", "M"]
                 .into_iter()
                 .find(|it| self.streams.contains_key(it))
@@ -493,7 +497,8 @@ impl Generator {
         self.create_stream(name);
     }
 
-    /// Chooses the stream to replace. The ledger demands little of a mirror whose origin was replaced.
+    /// Chooses the stream to replace, and prefers the mirror of `name`. The ledger can check little
+    /// about a mirror whose origin was replaced.
     fn or_its_mirror(&mut self, name: &'static str) -> &'static str {
         let mirror = self.streams.iter().find(|(_, config)| config["mirror"]["name"] == name);
         mirror.map(|(mirror, _)| *mirror).filter(|_| !self.one_in(4)).unwrap_or(name)
@@ -662,7 +667,8 @@ impl Generator {
         }
         let any = self.any_stream();
         let stream = self.or_its_mirror(any).to_owned();
-        // A restore must accept every state that updates can reach, also one beyond a limit.
+        // A restore must accept every state that updates can produce, including a state that
+        // exceeds a limit.
         if self.one_in(4) {
             let limit = self.one_setting(vocabulary::LOW_LIMIT, &stream).into();
             self.update(&stream, limit);
@@ -771,7 +777,7 @@ impl Generator {
         self.filters.insert(name.to_owned(), filter)
     }
 
-    /// Deletes a consumer, most often the latest, and most often adds another.
+    /// Deletes a consumer, usually the latest one, and usually adds another consumer.
     fn replace_consumer(&mut self) {
         let any = self.any_consumer();
         let latest = self.consumers[self.consumers.len() - 1].clone();
@@ -930,7 +936,8 @@ impl Generator {
         let is_cancelled = publish.schedule > 0 && self.one_in(3);
         let has_short_life = publish.headers.get("Nats-TTL").is_some_and(|ttl| ttl == "1s");
         let is_due_soon = publish.schedule == 1_000 || has_short_life;
-        // An operation meets a series of timers, some of which are firing.
+        // Sometimes start a series of timers, so that an operation runs while some of them are
+        // firing.
         let meets_timers = is_due_soon && !is_cancelled && !self.is_nested && self.one_in(2);
         if meets_timers {
             (publish.count, publish.every, publish.atomic) = (20, 20, false);
@@ -1057,11 +1064,11 @@ impl Generator {
             return self.interrupt(fault);
         }
 
-        // Without any server, the next steps would do nothing.
+        // While all servers are down, the next steps would do nothing.
         let is_outage = stops && (self.servers == 1 || fault.on == "all");
         let end = fault.after + fault.millis;
 
-        // The fault interrupts an operation, or an operation meets the fault.
+        // Either the fault interrupts an operation, or an operation starts during the fault.
         if stops && !self.one_in(3) {
             self.operate();
         }
@@ -1082,7 +1089,7 @@ impl Generator {
             self.steps.push(Step::Wait { millis: end - 20 });
             self.nest(Generator::operate);
         }
-        // The next fault meets the recovery from this fault.
+        // The next fault occurs during the recovery from this fault.
         if stops && !self.is_nested && self.has("series of faults", 4) && self.one_in(2) {
             let millis = self.pick(&[20, 100, 300]) + if is_outage { 0 } else { end };
             self.steps.push(Step::Wait { millis });

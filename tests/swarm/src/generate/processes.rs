@@ -10,7 +10,8 @@ const TOPICS: [&str; 3] = ["t/a", "t/a", "t/b"];
 const FILTERS: [&str; 3] = ["t/a", "t/+", "t/#"];
 /// Only shared subscriptions match this topic, so the ledger can tell which group has got a message.
 const JOBS: &str = "jobs/a";
-/// A worker notices a lost pull after this many milliseconds. The usual 30 s would only add waiting.
+/// A worker notices a lost pull after this many milliseconds. The usual 30 s would only make the
+/// run longer.
 const PULL_EXPIRES: u64 = 3_000;
 
 /// The program of a seed for real processes.
@@ -29,7 +30,7 @@ pub fn generate_for_processes(seed: u64) -> Program {
             Step::Work(work) => work.expires = PULL_EXPIRES,
             _ => {}
         }
-        // A fault should find messages under way.
+        // A fault should occur while messages are in flight.
         let is_fault = matches!(step, Step::Fault(_));
         if !fleet.versions.is_empty() && (is_fault || generator.one_in(2)) {
             generator.use_device(&fleet);

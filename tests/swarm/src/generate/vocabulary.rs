@@ -7,7 +7,7 @@
 /// Features that exclude each other, or that are drawn for the same request.
 #[derive(Clone, Copy)]
 pub(super) struct Table {
-    /// A seed enables one in so many lines.
+    /// A seed enables each line with a probability of 1 in `rarity`.
     pub rarity: u64,
     pub lines: &'static str,
 }
@@ -172,14 +172,15 @@ pub(super) const BACKUP: Table = table(
 pub(super) const SEQUENCES: [&str; 7] =
     ["@first-1", "@first", "@first+1", "@middle", "@last-1", "@last", "@last+1"];
 
-/// Words of the settings that the model does not know. Programs in lockstep leave them out.
+/// Words that identify the settings that the model does not know. Programs in lockstep omit those
+/// settings.
 pub(super) const BEYOND_THE_MODEL: [&str; 4] =
     ["subject_delete_marker_ttl", "max_ack_pending_per_subject", "pinned_client", "[5SEC, 3600SEC"];
 
-/// Words of the settings with which a restart or a crash may lose data.
+/// Words that identify the settings with which a restart or a crash may lose data.
 pub(super) const VOLATILE: [&str; 3] = ["mem_storage", "sync_interval", "persist_mode"];
 
-/// Words of the settings that the Go server does not have.
+/// Words that identify the settings that the Go server does not have.
 pub(super) const EXTENSIONS: [&str; 1] = ["\"metadata\""];
 
 /// Calls that only read. `$` stands for a stream, and `%` for a consumer with its stream.

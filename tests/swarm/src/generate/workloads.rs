@@ -1,9 +1,10 @@
 //! The uses of JetStream on which a seed can concentrate.
 //!
 //! Some features matter only together: `max_deliver` needs a worker that fails, and a change of
-//! filter needs a consumer with pending messages. Independent coins would seldom enable all of them.
-//! A workload makes the features of one use likely, and all other features half as likely as usual.
-//! A workload has no order of steps, so a workload is not the scenario of a defect.
+//! filter needs a consumer with pending messages. Independent random choices would seldom enable
+//! all of them. A workload makes the features of one use case likely, and all other features half
+//! as likely as usual. A workload does not prescribe an order of steps, so it is not a scripted
+//! scenario for a particular defect.
 
 use super::{Generator as G, Operation};
 use crate::Fault;
@@ -18,7 +19,8 @@ pub(super) struct Workload {
     pub consumers: &'static [u64],
     /// A feature, or a line of the vocabulary, is likely if its text contains one of these words.
     pub likely: &'static [&'static str],
-    /// A seed enables a few of these operations. Without any, each operation has the same chance.
+    /// A seed enables a few of these operations. If the list is empty, all operations are equally
+    /// likely.
     pub operations: &'static [Operation],
     /// Most seeds with faults enable one of these.
     pub faults: &'static [Fault],
@@ -189,7 +191,7 @@ const READERS: Workload = Workload {
     ],
 };
 
-/// Streams and consumers in memory meet restarts.
+/// Streams and consumers in memory go through restarts.
 const CACHE: Workload = Workload {
     cluster_percent: 35,
     retentions: &["limits", "interest", "interest"],

@@ -8,13 +8,13 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Without a fault, no delivery is under way for this long.
+/// Without a fault, every delivery arrives within this time.
 const MAX_TRANSIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Consumer {
     pub configs: Configs<ConsumerRules>,
-    /// If the consumer exists now, the consumer has existed without a break since this time.
+    /// The time since which the consumer has existed continuously, if it still exists.
     pub exists_since: Option<Time>,
     /// The consumer was created after the last check.
     pub is_new: bool,
@@ -28,20 +28,20 @@ pub(super) struct Consumer {
     pub losers: BTreeSet<usize>,
     /// When a standalone server first stopped since the last check, if the consumer is in memory.
     pub ended_with_process: Option<Time>,
-    /// The requests that may have created or updated the consumer, in the whole run.
+    /// The number of requests in the whole run that may have created or updated the consumer.
     pub requests: usize,
     /// When the first of those requests was sent.
     pub first_request: Option<Time>,
     pub deliveries: BTreeMap<MessageId, Delivery>,
     /// The highest sequence that a worker has received.
     highest_delivered: u64,
-    /// The messages that the consumer owed when it delivered a later message.
+    /// The messages that the consumer had yet to deliver when it delivered a later message.
     pub passed: BTreeSet<MessageId>,
-    /// The count of every delivery, in the whole run.
+    /// The delivery count of each delivery in the whole run.
     pub counts: Vec<u64>,
     /// The lowest `max_deliver` that the consumer has ever had.
     pub lowest_max_deliver: Option<u64>,
-    /// The deliveries that a worker has terminated.
+    /// The number of deliveries that a worker has terminated.
     pub terminated: usize,
 }
 
@@ -195,7 +195,8 @@ impl Ledger {
         } else {
             subscribed.max(now.saturating_sub(MAX_TRANSIT))
         };
-        // A copy that has lost its end gets the messages again, and its consumers return to that end.
+        // A mirror or source that has lost its latest messages copies them again, and its consumers
+        // move back to its new last sequence.
         let sent = self.messages[id].sent;
         let is_refilled =
             stream != self.messages[id].stream() && self.stream(stream).is_doubted(sent);

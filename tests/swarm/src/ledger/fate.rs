@@ -23,18 +23,18 @@ const MAY_BE_FULL: &str = "the copy may be full";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     MustStay,
-    /// With the reason for the uncertainty.
+    /// The stream may or may not have the message. The text is the reason for the uncertainty.
     MayStay(&'static str),
-    /// With the reason.
+    /// The stream must not have the message. The text is the reason.
     MustGo(&'static str),
 }
 
-/// Whether a message was removed. Of two causes, the greater decides.
+/// Whether a message was removed. If there are two causes, the greater value applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Removed {
     No,
     Maybe,
-    /// With the reason.
+    /// The message was certainly removed. The text is the reason.
     Yes(&'static str),
 }
 
@@ -50,9 +50,9 @@ impl Removed {
 
 #[derive(Clone, Copy, Debug)]
 enum Arrival {
-    /// With the reason.
+    /// The message has certainly not arrived. The text is the reason.
     Never(&'static str),
-    /// With the reason for the uncertainty.
+    /// The message may have arrived. The text is the reason for the uncertainty.
     Maybe(&'static str),
     Certain(Stay),
 }
@@ -72,7 +72,8 @@ pub(super) struct Judge<'a> {
     now: Time,
     /// The sequence of each message that the surveyed streams hold.
     present: &'a BTreeMap<&'a str, BTreeMap<MessageId, u64>>,
-    /// What the limits of count and size do to each sequence of each stream.
+    /// For each sequence of each stream, whether the limits on count and size have removed the
+    /// message.
     evictions: BTreeMap<&'a str, BTreeMap<u64, Removed>>,
     /// A bound on the size of any message.
     largest_bytes: u64,
@@ -137,7 +138,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Fails with the reason if a consumer that exists need not deliver a message.
+    /// Returns `Ok` if the consumer, provided that it exists, must deliver the message. Otherwise
+    /// returns the reason why it need not.
     pub(super) fn owes(
         &self,
         name: &str,
@@ -157,8 +159,9 @@ impl<'a> Judge<'a> {
             && consumer.exists_since.is_some()
             && consumer.configs.always(|rules| rules.reads_backlog)
             && present.is_some();
-        // A restart can undo a purge whose sync has failed, after the consumer has moved on.
-        // A rollup is such a purge if the disk of the only replica fails to write the message.
+        // A restart can undo a purge whose sync has failed, after the consumer has already skipped
+        // the purged messages. The same applies to a rollup if the disk of the only replica fails
+        // to write the rollup's message.
         let has_failed_disk =
             stream.fewest_replicas() == 1 && stream.lifetime.events.contains("read error");
         let may_be_purged = stream.removals.iter().any(|removal| {
@@ -168,7 +171,8 @@ impl<'a> Judge<'a> {
                 && sequence.is_none_or(|sequence| removal.sequences.contains(&sequence))
                 && matches(&removal.filter, &message.subject)
         });
-        // The same holds for the limits of an update whose sync has failed.
+        // A restart can also undo the removals caused by the limits of an update whose sync has
+        // failed.
         let stay = Stay { sequence, since: message.sent, until: self.now };
         let may_be_evicted = has_failed_disk
             && !stream.configs.unconfirmed.is_empty()
@@ -204,7 +208,8 @@ impl<'a> Judge<'a> {
         self.refusing.contains(&name)
     }
 
-    /// Why a mirror or source need not be able to read an origin now.
+    /// Returns the reason, if there is one, why a mirror or source may be unable to read its origin
+    /// now.
     pub(super) fn obstacle(&self, copy: &str, origin: &str) -> Option<&'static str> {
         let (stream, source) = (&self.ledger.streams[copy], &self.ledger.streams[origin]);
         // A work queue gives a message to one consumer only.
@@ -228,7 +233,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The sequence and time that a mirror must give a message: those of the mirror's origin.
+    /// Returns the sequence and time that a mirror must give a message, which are the same as in
+    /// the mirror's origin.
     fn mirrored(&self, name: &str, id: MessageId) -> Option<Stay> {
         let stream = &self.ledger.streams[name];
         let origin = stream.lifetime.origins.first()?;
@@ -283,7 +289,8 @@ impl<'a> Judge<'a> {
                 let stay = self.mirrored(name, id).unwrap_or(unplaced);
                 match self.will_be_copied(name, id) {
                     Ok(()) => stay,
-                    // Whether or not the mirror has had the message, its own limits remove it.
+                    // Whether or not the mirror has stored the message, the mirror's own limits
+                    // would remove the message.
                     Err(_) if matches!(self.beyond_limits(name, id, stay), Removed::Yes(_)) => stay,
                     Err(reason) => return Arrival::Maybe(reason),
                 }
@@ -301,7 +308,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Whether a copy that has lost its end, or everything, gets a new message again from its origin.
+    /// Whether a mirror or source that has lost some or all of its latest messages copies this new
+    /// message from its origin again.
     fn copies_again(&self, name: &str, id: MessageId) -> bool {
         const LEAVE_HOLES: [&str; 2] = ["flipped bit", "missing file"];
         let has_limits = |stream: &Stream| {
@@ -321,7 +329,8 @@ impl<'a> Judge<'a> {
             && !LEAVE_HOLES.iter().any(|event| stream.lifetime.events.contains(event))
     }
 
-    /// Whether a copy has a later message of the same origin. A copy that is full skips nothing.
+    /// Whether a mirror or source has a later message from the same origin. A full mirror or source
+    /// does not skip messages.
     fn has_copied_beyond(&self, name: &str, id: MessageId) -> bool {
         let takes_any = |rules: &StreamRules| {
             rules.max_message_bytes == u64::MAX && !rules.discards_new_per_subject
@@ -332,8 +341,9 @@ impl<'a> Judge<'a> {
             && present.any(|other| self.ledger.precedes(id, *other))
     }
 
-    /// Whether a stream still has an earlier message with this property. Limits and purges remove the
-    /// oldest messages first, so whatever has spared that message has spared this message too.
+    /// Whether a stream still has an earlier message with this property. Limits and purges remove
+    /// the oldest messages first, so if they have not removed the earlier message, they have not
+    /// removed this message either.
     fn has_earlier(
         &self,
         name: &str,
@@ -376,7 +386,8 @@ impl<'a> Judge<'a> {
         stream.configs.ever(|rules| rules.limits.origins.iter().any(offers))
     }
 
-    /// Fails with the reason if a copy need not get a message that an origin offers.
+    /// Returns `Ok` if a mirror or source must copy a message of its origin. Otherwise returns the
+    /// reason why it need not.
     fn will_be_copied(&self, name: &str, id: MessageId) -> Result<(), &'static str> {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         let unsure = "the copy's origins are uncertain";
@@ -401,7 +412,8 @@ impl<'a> Judge<'a> {
         }
         let source = &self.ledger.streams[&origin.name];
         let is_offered = self.sequence_in(&origin.name, id).is_some();
-        // An older state may bring back a message that was removed before the copy came to it.
+        // Returning to an older state may bring back a message that was removed before the mirror
+        // or source reached it.
         let may_return =
             ["restore", "older directory"].iter().any(|it| source.lifetime.events.contains(it));
         if source.is_doubted(message.sent) && (!is_offered || may_return) {
@@ -431,22 +443,26 @@ impl<'a> Judge<'a> {
             return true;
         }
 
-        // After a change of retention, only an unreplicated stream in files remembers the copy.
+        // After a change of retention, only an unreplicated file stream remembers the consumer of
+        // the mirror or source.
         let has_files = source.configs.always(|it| it.replicas == 1 && !it.is_in_memory)
             && !source.lifetime.events.contains("full disk");
         let survives_change = !source.may_have_dropped_copies
             && (!self.ledger.is_disturbed || (has_files && !self.ledger.has_moved));
-        // An interest stream drops the messages from before the copy has its consumer there.
+        // An interest stream drops the messages that arrive before the mirror or source has created
+        // its consumer on that stream.
         self.ledger.streams[copy].linked_origins.contains(origin)
             && source.doubts.is_empty()
             && (source.configs.always(is_interest) || survives_change)
     }
 
-    /// Whether no copy needs a message of its origin any more, or will once it has caught up.
+    /// Whether every mirror and source of the stream has finished with a message, or will have
+    /// finished after catching up.
     fn is_released_by_copies(&self, name: &str, id: MessageId) -> bool {
         let lifetime = &self.ledger.streams[name].lifetime;
         lifetime.readers.iter().all(|copy| {
-            // A former incarnation or configuration may have left its consumer behind.
+            // An earlier stream of the same name, or an earlier configuration, may have left its
+            // consumer behind.
             let is_plain = !lifetime.has_changed_retention && !self.ledger.has_rewound(copy);
             is_plain
                 && (self.sequence_in(copy, id).is_some() || self.obstacle(copy, name).is_none())
@@ -574,7 +590,8 @@ impl<'a> Judge<'a> {
         let is_possible = is_past(message.sent, ttl)
             || stream.configs.ever(|it| is_past(message.sent, it.max_age));
 
-        // A time to live overrides `max_age`, and means nothing to a copy that does not allow it.
+        // A time to live overrides `max_age`. A mirror or source that does not allow message TTLs
+        // ignores it.
         let age = match self.survey.streams.get(name) {
             // Nothing expires in a sealed stream.
             _ if stream.configs.ever(|rules| rules.max_message_bytes == 0) => Duration::MAX,
@@ -625,8 +642,9 @@ impl<'a> Judge<'a> {
         Smallest::of(stream).are_exceeded(later.messages, later.of_subject(subject), later.bytes)
     }
 
-    /// Goes through a stream from its end. A limit may have removed a message if all later
-    /// sequences together exceed the limit, and must have if the later messages that are present do.
+    /// Determines which messages the limits have removed, by scanning a stream backwards from its
+    /// end. A message may have been removed if all later sequences together exceed a limit. It must
+    /// have been removed if the later messages that are still present exceed the limit.
     fn evictions_of(&self, name: &str, surveyed: &SurveyedStream) -> BTreeMap<u64, Removed> {
         let stream = &self.ledger.streams[name];
         let mut known = BTreeMap::new();
@@ -685,10 +703,11 @@ impl<'a> Judge<'a> {
         let readers: Vec<_> = consumers.filter(|(_, it)| it.may_take(&message.subject)).collect();
         let has_copies = !stream.lifetime.readers.is_empty();
         let may_have_finished = |consumer: &Consumer| {
-            // A reset to the ack floor passes the messages that have reached `max_deliver`.
+            // A reset to the ack floor skips the messages that have reached `max_deliver`.
             let may_skip = consumer.skipped_below > 1
                 || (consumer.was_reset && !consumer.configs.always(|rules| rules.is_reliable));
-            // With the ack policy `all`, only the acknowledgement of an earlier message is harmless.
+            // With the ack policy `all`, any acknowledgement covers this message, unless the
+            // acknowledged message is earlier.
             let may_be_covered = || {
                 let mut finished =
                     consumer.deliveries.iter().filter(|(_, it)| it.finished.is_some());
@@ -743,7 +762,8 @@ impl<'a> Judge<'a> {
             return Removed::by("it was acknowledged", is_possible, is_simple && is_taken);
         }
 
-        // A start removes nothing that a consumer in memory has needed. Another consumer may.
+        // At startup, the server removes no message that a consumer in memory still needed. Another
+        // consumer may cause the removal.
         let is_awaited = |consumer: &Consumer| {
             consumer.ended_with_process.is_some_and(|end| stay.until < end)
                 && consumer.configs.always(|rules| !rules.may_expire)
@@ -769,17 +789,19 @@ impl<'a> Judge<'a> {
                     && reader.1.configs.is_certain()
                     && reader.1.configs.confirmed.is_none())
         };
-        // A consumer cannot bring back a message that nobody wanted when the message came.
+        // A new consumer cannot bring back a message that no consumer wanted when the message
+        // arrived.
         let came_first = always(Retention::Interest)
             && !has_copies
             && !self.ledger.is_disturbed
             && readers.iter().all(|(_, it)| it.first_request.is_some_and(|at| stay.until < at));
         let is_interest_now =
             stream.configs.allows_only(|it| it.limits.retention == Retention::Interest);
-        // A stream does not know the filters of a consumer in memory that a restart has ended.
+        // After a restart has removed a consumer in memory, the stream does not know that
+        // consumer's filters.
         let may_be_awaited = (stream.consumers.values())
             .any(|consumer| consumer.ended_with_process.is_some_and(|end| stay.since <= end));
-        // A restored stream without consumers keeps its messages, also beyond a check.
+        // A restored stream without consumers keeps its messages, even after a check.
         let is_unwanted = (always(Retention::Interest)
             || (is_interest_now && !self.ledger.is_disturbed))
             && is_simple
@@ -814,8 +836,8 @@ fn is_older(consumer: &Consumer, message: &Published) -> bool {
     consumer.exists_since.is_some_and(|since| since <= message.sent)
 }
 
-/// Whether a message is within the filters and after the start of a consumer, whichever of its
-/// configurations was in force.
+/// Whether a message matches a consumer's filters and lies after its start position, under every
+/// configuration that the consumer may have had.
 fn selects(consumer: &Consumer, message: &Published, sequence: Option<u64>) -> bool {
     let sequence = sequence.unwrap_or(1);
     sequence >= consumer.skipped_below

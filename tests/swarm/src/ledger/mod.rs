@@ -4,7 +4,8 @@
 //! know where a replica is. For each message, the ledger only derives whether the message must
 //! stay, may stay or must go, and which consumers owe the message ([`fate`]). A request without a
 //! reply, or a fault that is documented to lose data, makes the affected messages uncertain. Later
-//! messages are certain again.
+//! messages are certain again. A *copy* is a mirror or a stream with sources, and a consumer *owes*
+//! a message if it must deliver that message.
 //!
 //! A check ([`verify`]) compares the servers with those verdicts. The state that a check has
 //! accepted then replaces the history. Only the doubts in [`Lifetime`] outlast a check.
@@ -35,7 +36,7 @@ use std::time::Duration;
 /// The position of a message in [`Ledger::messages`]. Each payload begins with this number.
 pub(crate) type MessageId = usize;
 
-/// The subject of a schedule's message ends with this token.
+/// The subject of a message that a schedule produces ends with this token.
 pub(crate) const FIRED: &str = ".fired";
 
 /// The end of an interval that lasts until the next check.
@@ -57,7 +58,8 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// What a fault takes from a server. Each loss includes the losses before it, except `Files`.
+/// The data that a server loses in a fault. Each variant except `Files` includes the variants
+/// before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss<'a> {
     Memory,
@@ -81,7 +83,7 @@ pub(crate) struct Published {
     pub batch: Range<MessageId>,
     /// The schedule that produces this message.
     pub schedule: Option<MessageId>,
-    /// The schedule whose subject this message has.
+    /// The schedule that this message cancels by using the schedule's subject.
     pub cancels: Option<MessageId>,
 }
 
@@ -161,11 +163,14 @@ struct Stream {
     /// A mirror or source has entries only for the messages from before the last check.
     entries: BTreeMap<MessageId, Entry>,
     removals: Vec<Removal>,
-    /// The stream may have lost what was sent up to these times: messages as well as removals.
+    /// The stream may have lost the messages and the removals that were sent up to any of these
+    /// times.
     doubts: Vec<Time>,
-    /// When a deletion was sent that was then confirmed, and that no restore has followed.
+    /// The time at which a confirmed deletion of the stream was sent, unless a restore has
+    /// followed.
     deleted: Option<Time>,
-    /// The messages that were sent and stored in this time are later than the restored backup.
+    /// The messages that were sent and stored within this interval are newer than the restored
+    /// backup.
     undone: Range<Time>,
     /// The servers that may have lost their replica since the last check.
     losers: BTreeSet<usize>,
@@ -174,22 +179,24 @@ struct Stream {
     consumers: BTreeMap<String, Consumer>,
     /// The origins that the stream was connected to at the last check.
     linked_origins: BTreeSet<String>,
-    /// The retention has changed while a copy may have been without its consumer here.
+    /// The retention changed at a time when a mirror or source may have had no consumer on this
+    /// stream.
     may_have_dropped_copies: bool,
     lifetime: Lifetime,
 }
 
-/// What a check does not erase. The facts also outlast a deletion of the stream.
+/// The facts about a stream that persist across checks, and across a deletion of the stream.
 #[derive(Default)]
 struct Lifetime {
     /// The stream may have used a sequence twice.
     has_rewound: bool,
-    /// When the stream last may have lost the consumers of its copies.
+    /// The latest time at which the stream may have lost the consumers of its mirrors and sources.
     replaced: Time,
     has_changed_retention: bool,
     has_been_in_memory: bool,
     has_been_full_mirror: bool,
-    /// When damaged files last may have lost the record of a removal on a majority of the replicas.
+    /// The latest time at which file corruption may have destroyed the record of a removal on a
+    /// majority of the replicas.
     damaged: Option<Time>,
     /// The configurations that the operator's copy of the directory may have.
     copied_configs: Vec<StreamRules>,
@@ -198,7 +205,8 @@ struct Lifetime {
     /// A server has lost power while the stream may have had only one replica.
     has_lost_power_alone: bool,
     shortest_duplicate_window: Option<Duration>,
-    /// The published messages that were neither stored, nor a duplicate, nor a lost compare-and-set.
+    /// The number of publishes that were not stored, excluding duplicates and failed
+    /// compare-and-set operations.
     failed_publishes: usize,
     /// The mirrors and sources that were configured to read the stream.
     readers: BTreeSet<String>,
@@ -243,7 +251,8 @@ fn is_majority_lost(losers: &BTreeSet<usize>, replicas: u64) -> bool {
 pub(crate) struct Exact {
     /// The model has followed the messages before this id.
     below: MessageId,
-    /// What each stream still held, and each consumer still owed, when lockstep ended.
+    /// The messages that each stream still held, and that each consumer still had to deliver, when
+    /// lockstep ended.
     open: BTreeSet<(String, MessageId)>,
     /// The messages that a request without a reply may have stored or removed.
     pub in_flight: BTreeSet<MessageId>,
@@ -279,7 +288,7 @@ pub(crate) struct Ledger {
     has_been_rough: bool,
     /// There was a fault, or a leader or worker has changed, at some time in the run.
     has_had_fault: bool,
-    /// When the calls to the API were refused, or had no reply.
+    /// The times of the API calls that were refused or had no reply.
     failed_calls: Vec<Time>,
 }
 
@@ -301,7 +310,8 @@ impl Ledger {
         self.exact = Exact { below: MessageId::MAX, ..Exact::default() };
     }
 
-    /// Records that the model has followed all messages so far, and has left these open.
+    /// Records that the model has followed all messages so far. `open` has the messages that
+    /// streams still hold, and that consumers still have to deliver.
     pub(crate) fn end_exact_verdicts(&mut self, open: BTreeSet<(String, MessageId)>) {
         self.exact.below = self.next_id();
         self.exact.open = open;
@@ -313,7 +323,8 @@ impl Ledger {
         self.streams.values().any(|it| !it.lifetime.origins.is_empty())
     }
 
-    /// Whether every copy has followed its origins through a single history, with one consumer each.
+    /// Whether no mirror, source or origin has ever reused a sequence or changed its retention.
+    /// Each mirror and source has then used a single consumer for each origin.
     pub(crate) fn has_plain_copies(&self) -> bool {
         self.streams.values().map(|it| &it.lifetime).all(|it| {
             (it.origins.is_empty() && it.readers.is_empty())
@@ -358,20 +369,21 @@ impl Ledger {
         streams.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether a copy that heard from its origin at this time still has its consumer there. A copy
-    /// notices only after some heartbeats that its origin was replaced.
+    /// Whether a mirror or source that last heard from its origin at `heard` still has its consumer
+    /// on that origin. It notices only after some heartbeats that its origin was replaced.
     pub(crate) fn is_same_origin(&self, origin: &str, heard: Time) -> bool {
         self.streams.get(origin).is_none_or(|it| it.lifetime.replaced <= heard)
     }
 
     /// Whether a stream has had exactly one replica since the last check.
     pub(crate) fn is_unreplicated(&self, stream: &str) -> bool {
-        // A stream that moves is replicated meanwhile.
+        // A stream has additional replicas while it moves.
         (self.is_standalone || !self.has_moved)
             && self.streams.get(stream).is_some_and(|it| it.configs.always(|it| it.replicas == 1))
     }
 
-    /// The destructive events of a stream and of its origins; of all streams for an empty name.
+    /// Returns the destructive events of a stream and of its origins. An empty name selects all
+    /// streams.
     pub(crate) fn history(&self, stream: &str) -> BTreeSet<&'static str> {
         let streams = match stream {
             "" => self.streams.values().collect(),
@@ -425,7 +437,8 @@ impl Ledger {
         self.allows_stale_reads = true;
     }
 
-    /// Whether one stream has given two messages sequences in this order.
+    /// Whether the same stream has stored both messages, and has given `earlier` the lower
+    /// sequence.
     fn precedes(&self, earlier: MessageId, later: MessageId) -> bool {
         let stream = &self.streams[self.messages[later].stream()];
         let sequence = |id| match stream.entries.get(&id) {
@@ -460,7 +473,7 @@ impl Ledger {
         self.is_disturbed
     }
 
-    /// Adds a fault that excuses no loss to the history of all streams.
+    /// Adds a fault to the history of all streams. The fault does not justify any loss of data.
     pub(crate) fn add_event(&mut self, event: &'static str) {
         self.streams.values_mut().for_each(|stream| _ = stream.lifetime.events.insert(event));
     }
@@ -520,7 +533,8 @@ impl Ledger {
 
         stream.configs.answer(outcome);
         stream.lifetime.replaced = now;
-        // Faults may have added doubts meanwhile, but only a request adds an open doubt.
+        // Faults may have added entries to `doubts` meanwhile, but only a request adds an entry
+        // that lasts until the next check.
         if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
             *doubt = settled;
         }
@@ -616,7 +630,8 @@ impl Ledger {
         self.losses += 1;
         let Stream { configs, lifetime, .. } = self.stream(name);
         lifetime.replaced = now;
-        // The operator may have a request under way, which must remain the latest.
+        // Insert at the front, because the operator may have a request in flight, which must remain
+        // the last entry.
         configs.seen.splice(..0, lifetime.copied_configs.clone());
         configs.unconfirmed.splice(..0, lifetime.copied_configs.iter().cloned().map(Some));
     }
@@ -675,7 +690,8 @@ impl Ledger {
                 stream.lifetime.events.insert(event);
                 if is_majority_lost(&stream.losers, replicas) {
                     self.losses += usize::from(exists);
-                    // The messages of a restore that has just ended count as a nanosecond younger.
+                    // Add a nanosecond, because the messages of a restore that has just ended count
+                    // as stored a nanosecond later.
                     stream.doubt(until + Duration::from_nanos(1), "loss");
                     stream.linked_origins.clear();
                     if loses_everything {
@@ -728,12 +744,13 @@ impl Ledger {
     /// Records that a message was refused, together with the rest of its batch.
     pub(crate) fn refused(&mut self, id: MessageId) -> Checked {
         let name = self.messages[id].stream().to_owned();
-        // A replica that has not heard of its stream's deletion may answer beside its successor.
+        // A replica that has not learnt of its stream's deletion may answer in addition to the new
+        // stream of the same name.
         if self.streams[&name].is_doubted(NEXT_CHECK) {
             return Ok(());
         }
-        // A leader that has not heard of its successor gets the message too, and checks the message
-        // against an old state. The client has taken the first reply.
+        // A former leader that has not learnt of the new leader also receives the message, and
+        // checks the message against an outdated state. The client has used the first reply.
         if self.acknowledged_in_fault.contains(&id) {
             return Ok(());
         }
@@ -752,8 +769,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Checks that a message that was called a duplicate may have an original. A client takes that
-    /// reply for a success.
+    /// Checks that a message that the server reported as a duplicate may really have an original. A
+    /// client treats that reply as a success.
     pub(crate) fn verify_duplicate(&self, id: MessageId) -> Checked {
         let id_header = |id: MessageId| self.messages[id].header("Nats-Msg-Id");
         let name = self.messages[id].stream();
@@ -844,15 +861,16 @@ impl Ledger {
     }
 }
 
-/// The id that a payload names. A schedule's message has the payload of the schedule, and the next id.
+/// Returns the id in a payload. A message that a schedule produces has the schedule's payload, but
+/// its id is one higher.
 pub(crate) fn id_of(subject: &str, payload: &[u8]) -> Option<MessageId> {
     let digits = payload.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let number: MessageId = String::from_utf8_lossy(&payload[..digits]).parse().ok()?;
     Some(number + usize::from(subject.ends_with(FIRED)))
 }
 
-/// Checks that a delivered message has its publisher's own headers, and no instruction to a stream
-/// that its publisher has not given.
+/// Checks that a delivered message still has the publisher's application headers, and has no header
+/// with an instruction to the stream that the publisher did not set.
 fn verify_header_block(stream: &str, published: &Published, found: &crate::Message) -> Checked {
     const INSTRUCTIONS: [&str; 3] = ["Nats-Batch-", "Nats-Expected-", "Nats-Msg-Id"];
     let subject = &published.subject;

@@ -1,5 +1,5 @@
-//! Which entries of the list of problems a program explains. `docs/runbook.md` says when a server
-//! lists each kind.
+//! Decides which entries in a server's list of problems are justified by the program.
+//! `docs/runbook.md` says when a server lists each kind.
 
 use super::fate::Judge;
 use super::{Ledger, MessageId, Survey};
@@ -7,15 +7,16 @@ use crate::{Problem, Time};
 use serde_json::Value;
 use std::time::Duration;
 
-/// No problem has fewer refusals or failed deliveries than this.
+/// A server reports a problem only after at least this many refusals or failed deliveries.
 const SEVERAL: usize = 3;
-/// Refusals are a problem for a minute, which begins with the server's next search for problems.
+/// A server lists refusals as a problem for one minute, starting at its next search for problems.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(180);
 
 impl Ledger {
     /// Records the reply to a call to the API, which is `null` if there was none.
     pub(crate) fn called(&mut self, response: &Value, now: Time) {
-        // Clients look for a stream or a message to learn whether it exists.
+        // A 404 is not a failure, because clients request a stream or a message to learn whether it
+        // exists.
         if response.is_null() || (response["error"].is_object() && response["error"]["code"] != 404)
         {
             self.failed_calls.push(now);
@@ -64,7 +65,7 @@ impl Ledger {
             }
             "stream_limit" => stream.configs.ever(|rules| rules.discards_new),
             "jobs_discarded" => lifetime.may_discard_jobs,
-            // A stream repeats the messages of its origins and schedules that it has refused.
+            // A stream retries the messages from its origins and schedules that it has refused.
             "publishes_refused" => {
                 let has_schedules = self.messages.iter().any(|it| it.is_schedule());
                 lifetime.failed_publishes >= SEVERAL
@@ -93,7 +94,8 @@ impl Ledger {
             "origin_unreachable" => {
                 lifetime.origins.iter().any(|origin| judge.obstacle(name, origin).is_some())
             }
-            // The consumer of a copy that refuses messages, or that was deleted, is not read.
+            // Nothing reads the consumer of a mirror or source that refuses messages or was
+            // deleted.
             "consumer_backlog" | "ack_pending_full" => !lifetime.readers.is_empty(),
             _ => false,
         }

@@ -65,7 +65,7 @@ pub(crate) struct StreamRules {
     /// A limit makes the stream refuse new messages instead of removing old messages.
     pub discards_new: bool,
     pub discards_new_per_subject: bool,
-    /// 0 for a sealed stream.
+    /// The maximum message size, which is 0 for a sealed stream.
     pub max_message_bytes: u64,
     pub allows_rollups: bool,
     /// A mirror that keeps all messages of its origin, and so may answer the origin's direct gets.
@@ -134,8 +134,8 @@ impl StreamRules {
         self.discards_new || self.max_message_bytes < u64::MAX
     }
 
-    /// The messages and the bytes beyond which the stream removes old messages. A stream with
-    /// `discard: new` keeps its messages, even above a lowered limit.
+    /// Returns the number of messages and of bytes above which the stream removes old messages. A
+    /// stream with `discard: new` keeps its messages, even above a lowered limit.
     pub(crate) fn removes_beyond(&self) -> (u64, u64) {
         if self.discards_new {
             (u64::MAX, u64::MAX)
@@ -161,7 +161,7 @@ pub(crate) struct ConsumerRules {
     pub is_reliable: bool,
     /// The first deliveries follow the order of the stream.
     pub keeps_order: bool,
-    /// 0 for the replicas of the stream.
+    /// The number of replicas; 0 means the same number as the stream.
     pub replicas: u64,
     pub is_in_memory: bool,
     /// The server deletes the consumer when the consumer is inactive.
@@ -178,7 +178,7 @@ impl ConsumerRules {
         let replicas = config["num_replicas"].as_u64().unwrap_or(0);
         let is_explicit = config["ack_policy"] == "explicit";
         let threshold = Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0));
-        // Only the start time that the vocabulary names lies before all messages.
+        // Of all start times, only the fixed time in the vocabulary is earlier than all messages.
         let starts_late =
             config["opt_start_time"].as_str().is_some_and(|it| !it.starts_with("2001"));
         ConsumerRules {
@@ -215,7 +215,7 @@ pub(super) struct Configs<T> {
     pub seen: Vec<T>,
     /// The configuration that was confirmed or observed last.
     pub confirmed: Option<T>,
-    /// What unanswered requests may turn the configuration into.
+    /// The configurations that unanswered requests may still put into effect.
     pub unconfirmed: Vec<Option<T>>,
     /// The asset may have disappeared without a request to delete the asset.
     pub may_vanish: bool,
@@ -264,7 +264,7 @@ impl<T: Clone> Configs<T> {
         self.unconfirmed.is_empty() && !self.may_vanish && !self.is_unknown
     }
 
-    /// Whether the replies leave room for a final configuration with this property.
+    /// Whether, given the replies so far, the final configuration could have this property.
     pub(super) fn allows(&self, has_property: impl Fn(Option<&T>) -> bool) -> bool {
         let mut possible = self.unconfirmed.iter().chain([&self.confirmed]);
         self.is_unknown

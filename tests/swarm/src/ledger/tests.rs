@@ -1,4 +1,5 @@
-//! The ledger must object to wrong servers. These tests show it histories without a server.
+//! Checks that the ledger rejects incorrect server behaviour. The tests give the ledger recorded
+//! histories, without running a server.
 
 use super::*;
 use crate::{Content, Message, Problem, StoredMessage};

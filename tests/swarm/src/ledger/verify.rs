@@ -43,8 +43,8 @@ impl SurveyedStream {
     }
 }
 
-/// The number of verdicts of each kind, by subject, verdict and reason. The share of uncertain
-/// verdicts shows how weak the oracle is.
+/// The number of verdicts, keyed by what was judged, the verdict and the reason. The share of
+/// uncertain verdicts shows how weak the oracle is.
 pub(crate) type Certainty = BTreeMap<[&'static str; 3], u64>;
 
 type Present<'a> = BTreeMap<&'a str, BTreeMap<MessageId, u64>>;
@@ -339,7 +339,8 @@ impl Ledger {
         let repeats = consumer.configs.always(|rules| rules.is_reliable);
         for (id, message) in self.messages.iter().enumerate() {
             let owed = judge.owes(name, consumer, id);
-            // A message that was removed after the consumer had passed it is owed only once.
+            // A message that was removed after the consumer had passed it must be delivered once,
+            // but need not be redelivered.
             let (is_owed, repeats) =
                 (owed.is_ok() || consumer.passed.contains(&id), repeats && owed.is_ok());
             let delivery = consumer.deliveries.get(&id);

@@ -1,4 +1,5 @@
-//! A consumer: where it starts, what it delivers next, and what answers and timeouts change.
+//! The model of a consumer: its start position, its next delivery, and the effects of
+//! acknowledgements and timeouts.
 
 use super::pattern::{anything, between, refusal, success};
 use super::stream::parse_time;
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A stored state has whole seconds, so a restart can delay a timeout by this much.
+/// The stored state has a precision of one second, so a restart can delay a timeout by this much.
 const STORED_PRECISION: Duration = Duration::from_secs(1);
 
 /// A delivery, with the numbers in its reply subject.
@@ -42,7 +43,7 @@ pub(crate) struct Consumer {
     pub(super) max_ack_pending: u64,
     slack: Duration,
 
-    /// No earlier message gets a first delivery.
+    /// The lowest sequence that can still be delivered for the first time.
     next: u64,
     /// The superseded values that `last_per_subject` leaves out.
     superseded: BTreeSet<u64>,
@@ -55,7 +56,8 @@ pub(crate) struct Consumer {
     /// When the latest pause ends.
     pause: Option<Window>,
 
-    /// An observed consumer has more exhausted messages than `exhausted` lists.
+    /// The consumer was built from an observed info, and has more exhausted messages than
+    /// `exhausted` lists.
     pub(super) has_unknown_exhausted: bool,
     has_changed_filter: bool,
     /// As on the Go server, the ack floor can stay behind once a pending message was given up or removed.
@@ -161,7 +163,8 @@ impl Consumer {
         (sequence >= self.next || is_open) && self.rules.matches(&body.subject)
     }
 
-    /// Whether the consumer has yet to pass messages that match its filters, without a delivery.
+    /// Whether the consumer will skip some messages that match its filters, without delivering
+    /// them.
     pub(super) fn will_skip(&self, stream: &Stream) -> bool {
         self.next > stream.last_sequence + 1 || self.superseded.range(self.next..).next().is_some()
     }
@@ -176,7 +179,8 @@ impl Consumer {
         self.pending.values().map(|it| it.timeout).chain(self.pause)
     }
 
-    /// The window of the next delivery, if a timer causes that delivery and nothing else.
+    /// Returns the time window of the next delivery, if a timer triggers that delivery and has no
+    /// other effect.
     pub(crate) fn next_wake_up(&self, stream: &Stream, now: Time) -> Option<Window> {
         if let Some(pause) = self.pause.filter(|it| now <= it.latest) {
             let has_message = self.pending.is_empty() && self.undelivered(stream).next().is_some();
@@ -208,8 +212,8 @@ impl Consumer {
         first.map(|(sequence, _)| **sequence).collect()
     }
 
-    /// Gives up the messages whose last delivery has timed out. A server does that only when it
-    /// looks for the next delivery.
+    /// Gives up on the messages whose last allowed delivery has timed out. A server does so only
+    /// when it looks for the next message to deliver.
     pub(super) fn give_up_spent(&mut self, now: Time) {
         if self.pause.is_none_or(|it| it.latest < now) {
             let max_deliver = self.rules.max_deliver;
@@ -320,7 +324,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Lets every pending message time out as early as `earliest`, or as late as `latest`.
+    /// Widens the timeout window of every pending message to include `earliest` and `latest`.
     fn blur_timeouts(&mut self, earliest: Time, latest: Time) {
         for pending in self.pending.values_mut() {
             pending.timeout.earliest = pending.timeout.earliest.min(earliest);

@@ -223,7 +223,8 @@ impl Model {
         Ok(())
     }
 
-    /// The next time in which messages expire or schedules fire, up to the first break.
+    /// Returns the next time window in which messages expire or schedules fire. Overlapping windows
+    /// are merged.
     pub(crate) fn next_timers(&self) -> Option<Window> {
         let mut timers = Vec::from_iter(self.streams.values().flat_map(Stream::timers));
         timers.sort_unstable();

@@ -15,7 +15,8 @@ use std::time::Duration;
 const TIMER_TICK: Duration = Duration::from_secs(1);
 
 pub(super) const SOURCE: &str = "Nats-Stream-Source";
-/// Stands for the hash of the origin's time of creation, which ends that header.
+/// A placeholder for the hash of the origin's creation time, which is the last part of the
+/// `Nats-Stream-Source` header.
 pub(super) const ANY_IDENTITY: &str = "identity";
 
 const WRONG_LAST_SEQUENCE: u64 = 10071;
@@ -77,7 +78,7 @@ pub(crate) struct Entry {
     pub fires: Option<Window>,
 }
 
-/// The latest message with some `Nats-Msg-Id`.
+/// The latest message with a given `Nats-Msg-Id`.
 #[derive(Clone, Copy)]
 struct Original {
     sequence: u64,
@@ -94,7 +95,7 @@ pub(crate) struct Stream {
     pub last_sequence: u64,
     pub consumers: BTreeMap<String, Consumer>,
     pub(super) slack: Duration,
-    /// No message has had to expire before this time, because of an update or an outage.
+    /// Because of an update or an outage, no message is required to have expired before this time.
     expires_from: Time,
 
     originals: BTreeMap<String, Original>,
@@ -105,7 +106,8 @@ pub(crate) struct Stream {
 
     /// The last sequence of each origin that this copy has passed.
     pub(super) positions: BTreeMap<String, u64>,
-    /// A mirror skips its origin's gaps at once, or only with the next message.
+    /// The sequence to which a mirror may have skipped. A mirror skips its origin's gaps either
+    /// immediately or with the next message.
     pub(super) may_skip_to: u64,
     /// The filter of each copy of this stream.
     pub readers: Vec<String>,
@@ -167,7 +169,7 @@ impl Stream {
         (self.rules.allows_rollups || self.allows_schedules()) && !self.has("sealed")
     }
 
-    /// Whether a message stays whatever consumers and copies do.
+    /// Whether the stream keeps a message regardless of what its consumers, mirrors and sources do.
     pub(crate) fn keeps_what_it_stores(&self) -> bool {
         self.rules.limits.retention == Retention::Limits
     }
@@ -338,7 +340,7 @@ impl Stream {
         Ok((hits_batch || !self.allows_rollups()).then(|| refusal(ROLLUP_FAILED)))
     }
 
-    /// The error that a message gets whatever the stream holds.
+    /// Returns the error that a message gets regardless of the stream's content.
     fn header_error(&self, body: &Body) -> Option<u64> {
         let is_other = |name| self.config["name"] != name;
         first_error([
@@ -562,7 +564,7 @@ impl Stream {
             return refusal(code);
         }
         if !self.messages.contains_key(&sequence) {
-            // A file store's code depends on whether a block still spans the sequence.
+            // A file store's error code depends on whether a block still spans the sequence.
             let in_files = one_of(&[refusal(10043), refusal(10057)]);
             return if self.rules.is_in_memory { refusal(10043) } else { in_files };
         }

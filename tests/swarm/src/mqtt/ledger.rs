@@ -8,13 +8,13 @@ use crate::Tally;
 use crate::violation::{Checked, require};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name that violations have in the place of a stream.
+/// The name that an MQTT violation reports instead of a stream name.
 const MQTT: &str = "MQTT";
 
 /// The position of an event among all events.
 type Moment = u64;
 
-/// The worst that may have happened to the servers while a message was under way.
+/// The most severe fault that may have affected the servers while a message was in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exposure {
     #[default]
@@ -39,7 +39,7 @@ struct Published {
     settled: Option<Moment>,
     was_repeated: bool,
     exposure: Exposure,
-    /// By device.
+    /// The receipts of each device.
     receipts: BTreeMap<String, Receipts>,
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct MqttLedger {
     is_alone: bool,
     latest: Moment,
     last_check: Moment,
-    /// Of the time since the last check.
+    /// The most severe exposure since the last check.
     exposure: Exposure,
     messages: Vec<Published>,
     subscriptions: Vec<Subscribed>,

@@ -25,7 +25,8 @@ pub(crate) enum MqttStep {
         version: u8,
         /// The Receive Maximum of MQTT 5; 0 for the default.
         window: u16,
-        /// Unless 0, the device loses its connection after this many packets, three times.
+        /// If not 0, the device drops its connection after this many packets, and does so three
+        /// times.
         drops_after: u64,
         /// A publish takes the lowest free packet id instead of the next id.
         reuses_ids: bool,

@@ -20,8 +20,8 @@ pub(super) const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
 /// How long healthy servers may need for anything after the last fault: a leader without a quorum
 /// steps down within 20 s, and an election takes up to 9 s.
 pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(30);
-/// How long a consumer may stand still. A worker replaces a lost pull after two heartbeats of 15 s,
-/// and a lost delivery then waits for `ack_wait`.
+/// How long a consumer may make no progress. A worker replaces a lost pull after two heartbeats of
+/// 15 s, and a lost delivery then waits for `ack_wait`.
 const DELIVERS_WITHIN: Duration = Duration::from_secs(40);
 /// How long a copy may take to resume, and a disk error may stay in the list of problems. The
 /// manual gives two minutes for both.
@@ -49,7 +49,7 @@ impl Runner<'_> {
             Duration::from_millis(200)
         })?;
 
-        // First, because a server that answers a call also reports its usage.
+        // Check the usage first, because a server that answers a call also reports its usage.
         self.eventually(Runner::verify_memory_usage)?;
         let (survey, certainty) = self.eventually(|runner| {
             let survey = runner.survey(false)?;
@@ -58,7 +58,8 @@ impl Runner<'_> {
         })?;
         self.count_verdicts(certainty, "messages");
 
-        // Streams that have never had a message behave differently, so a first check leaves them so.
+        // Streams that have never had a message behave differently, so a first check does not
+        // publish to them.
         let is_pristine = self.ledger.next_id() == 0 && !self.ledger.is_disturbed();
         for (name, stream) in survey.streams.iter().filter(|_| !is_pristine) {
             if elements(&stream.config["subjects"]).any(|subject| *subject == format!("{name}.>")) {
@@ -139,7 +140,8 @@ impl Runner<'_> {
             Kind::Lost | Kind::ReplicasDiffer | Kind::Changed | Kind::Duplicated => AGREES_WITHIN,
             Kind::NotHealed => HEALS_WITHIN,
             Kind::FalseProblem => RESUMES_WITHIN,
-            // What a copy has yet to get, its origin keeps and its consumers owe.
+            // Until a mirror or source has copied a message, the origin keeps the message, and the
+            // consumers of the mirror or source cannot deliver it.
             _ if self.ledger.has_copies() => RESUMES_WITHIN,
             Kind::Stalled | Kind::NotDelivered => DELIVERS_WITHIN,
             _ => HEALS_WITHIN,
@@ -161,7 +163,7 @@ impl Runner<'_> {
             };
             self.deployment.note(&format!("  not yet: {violation}"));
 
-            // A consumer whose numbers change does not stand still.
+            // A consumer whose counters change is not stalled.
             let is_same = |(other, _): &(Violation, Time)| {
                 other.kind == violation.kind
                     && (other.kind != Kind::Stalled || other.text == violation.text)
@@ -185,8 +187,9 @@ impl Runner<'_> {
         }
     }
 
-    /// Whether a copy that discards new messages still advances. As on the Go server, each refusal
-    /// costs 2 s, so a work queue with room for one job copies one job in that time.
+    /// Whether a mirror or source that discards new messages still makes progress. As on the Go
+    /// server, each refusal costs 2 s, so a work queue with room for one job copies one job every 2
+    /// s.
     fn has_trickling_copy(&mut self) -> Checked<bool> {
         for (name, config) in self.configs.clone() {
             let is_copy = config["mirror"].is_object() || config["sources"].is_array();

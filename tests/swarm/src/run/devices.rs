@@ -16,7 +16,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 const STEP_WAITS: Duration = Duration::from_secs(1);
 /// The default of most client libraries.
 const MAX_IN_FLIGHT: usize = 20;
-/// The connections that a device with `drops_after` loses.
+/// The number of connections that a device with `drops_after` loses.
 const DROPS: u64 = 3;
 /// The id of every SUBSCRIBE and UNSUBSCRIBE. No run has enough publishes to reach this id.
 const REQUEST_ID: u16 = u16::MAX;
@@ -57,9 +57,10 @@ struct Device {
     /// A connection that the server must end.
     abandoned: Option<Connection>,
     retry_at: Time,
-    /// Only the first request is under way.
+    /// The queued requests. Only the first request is in flight.
     requests: VecDeque<Request>,
-    /// Each message has the pause that follows the message. The ledger has yet to see the messages.
+    /// The messages to publish, each with the pause that follows it. They are not recorded in the
+    /// ledger yet.
     outbox: VecDeque<(Publication, Duration)>,
     next_publish: Time,
     last_id: u16,

@@ -23,7 +23,7 @@ pub(super) struct Faults {
     damaged: Option<usize>,
     /// The server that has a copy of each stream's directory.
     copies: BTreeMap<String, usize>,
-    /// Since lockstep has reset this flag, a server may have lost what the server had not stored.
+    /// Whether a server may have lost unstored data since lockstep last reset this flag.
     pub has_crashed: bool,
 }
 
@@ -34,7 +34,7 @@ impl Faults {
         starts.chain(self.active.values().map(|(_, end)| *end)).min()
     }
 
-    /// The copy of a directory belongs to a stream that was deleted.
+    /// Forgets the copy of a stream's directory, because the stream was deleted.
     pub(super) fn forget_directory(&mut self, stream: &str) {
         self.copies.remove(stream);
     }
@@ -135,7 +135,7 @@ impl Runner<'_> {
             Fault::ReadError | Fault::FailedCall => return self.ledger.add_event("read error"),
             Fault::MissingDirectory if is_damage => (Loss::Files(stream), "missing file", end),
             Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
-            // A follower takes the delayed heartbeats of its leader for current.
+            // A follower mistakes its leader's delayed heartbeats for current heartbeats.
             Fault::SlowLink => return self.ledger.allow_stale_reads(),
             Fault::Pause
             | Fault::Isolate

@@ -2,7 +2,7 @@
 //!
 //! A request is sent only when no timer can fall into the time that the request takes, so the model
 //! knows the order of all events. A step whose outcome the model cannot predict is skipped.
-//! [`turns`](super::turns) lets the workers take part, and [`outages`](super::outages) the faults.
+//! [`turns`](super::turns) handles the workers, and [`outages`](super::outages) handles the faults.
 //!
 //! The ledger records everything as usual. When lockstep ends, the ledger alone judges until the
 //! next check, from whose survey the model starts again.
@@ -55,7 +55,7 @@ pub(super) struct Lockstep {
     is_wanted: bool,
     pub is_active: bool,
     pub model: Model,
-    /// [`Model::next_timers`], which is too slow for every tick.
+    /// The cached result of [`Model::next_timers`], which is too slow to call on every tick.
     pub timers: Option<Window>,
     /// The longest time of a request, with the deliveries that the request causes.
     pub slack: Duration,
@@ -67,9 +67,9 @@ pub(super) struct Lockstep {
     pub busy_since: Option<Time>,
     /// The replies to the messages under way.
     pub acknowledgements: BTreeMap<MessageId, Reply>,
-    /// The answers of a worker that the consumer has yet to confirm.
+    /// The number of a worker's answers that the consumer has not confirmed yet.
     pub unconfirmed: usize,
-    /// The pattern that each consumer's info has last fitted.
+    /// The pattern that each consumer's info matched most recently.
     pub verified: BTreeMap<String, Value>,
     /// A busy machine has kept a worker from leaving in time.
     pub is_late: bool,
@@ -78,7 +78,8 @@ pub(super) struct Lockstep {
 
 impl Lockstep {
     pub(super) fn new(setup: &Setup, has_real_time: bool) -> Lockstep {
-        // A message takes at most 1 ms more than its extra delay, and a disk job 4 ms.
+        // A message takes at most 1 ms plus its extra delay, and a disk job at most 4 ms plus its
+        // extra time.
         let round = Duration::from_millis(if has_real_time {
             60
         } else {
@@ -143,7 +144,7 @@ impl Runner<'_> {
             return Ok(());
         }
         let mut outcome = self.settle();
-        // The numbers of a stream do not show which of two equal messages is gone.
+        // A stream's counters do not show which of two equal messages was removed.
         if matches!(step, Step::Purge { .. } | Step::UpdateStream { .. } | Step::Restore { .. }) {
             outcome = outcome.and_then(|()| self.await_contents());
         }
@@ -191,7 +192,7 @@ impl Runner<'_> {
                 id_of(&body.subject, &body.payload)
             };
             for (sequence, entry) in &stream.messages {
-                // The message of a schedule has the next id.
+                // The message that a schedule produces has the schedule's id plus one.
                 let fired = id_at(*sequence).filter(|_| entry.fires.is_some()).map(|id| id + 1);
                 self.ledger.exact.in_flight.extend(fired);
                 open.extend(id_at(*sequence).map(|id| (name.clone(), id)));
@@ -204,7 +205,8 @@ impl Runner<'_> {
         self.ledger.end_exact_verdicts(open);
     }
 
-    /// Starts the model again after a check, unless the servers have state that the survey hides.
+    /// Restarts the model after a check, unless the servers have state that the survey does not
+    /// show.
     pub(super) fn resume_lockstep(&mut self, survey: Survey) -> Checked {
         if !self.lockstep.is_wanted || self.lockstep.is_active {
             return Ok(());
@@ -247,7 +249,8 @@ impl Runner<'_> {
         outcome.map_err(|reason| self.skip(reason)).is_ok()
     }
 
-    /// Has `send` send a request and await the replies, unless lockstep skips the request.
+    /// Calls `send`, which sends a request and waits for the replies, unless lockstep skips the
+    /// request.
     pub(super) fn exchange(
         &mut self,
         request: &Request,
@@ -275,7 +278,8 @@ impl Runner<'_> {
         Ok(Some(replies))
     }
 
-    /// Waits until a request can meet no timer. Returns `false` if the request is unpredictable.
+    /// Waits until no timer can fire during a request. Returns `false` if the request is
+    /// unpredictable.
     fn prepare(&mut self, request: &Request) -> Stepped<bool> {
         // Some calls wait for an election, or for a copy's first messages.
         let is_slow = matches!(request, Request::Call(api, _) if !api.contains("GET"));
@@ -410,7 +414,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Compares the numbers of every replica with the model.
+    /// Compares the counters of every replica with the model.
     pub(super) fn compare_states(&mut self) -> Checked {
         for (name, stream) in &self.lockstep.model.streams {
             let expected = (stream.messages.len() as u64, stream.bytes());
@@ -490,7 +494,8 @@ impl Runner<'_> {
         self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))
     }
 
-    /// Fails unless a stream has a leader, does not move, and has heard from its origins since then.
+    /// Fails unless a stream has a leader, is not moving, and has heard from its origins after the
+    /// time `since`.
     pub(super) fn require_origins(&mut self, name: &str, since: Time) -> Checked {
         let asked = self.now();
         let info = self.info(name, "STREAM.INFO")?.unwrap_or_default();
@@ -520,7 +525,7 @@ pub(super) fn reply_of(message: &Message) -> Reply {
 }
 
 fn compare_content(name: &str, content: &Content, model: &mut Model) -> Checked {
-    // A stream gives messages of the same moment different timestamps.
+    // A stream gives different timestamps to messages that it stores at the same moment.
     const TOLERANCE: Duration = Duration::from_millis(2);
     let stream = model.streams.get_mut(name).expect("the caller has found the stream");
     for (sequence, entry) in &mut stream.messages {

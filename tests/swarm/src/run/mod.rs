@@ -33,7 +33,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use workers::Worker;
 
-/// The time between two turns of the clients while messages arrive, and at most while none do.
+/// The time between two turns of the clients while messages arrive. While no messages arrive, the
+/// time grows up to `IDLE_TICK`.
 const BUSY_TICK: Duration = Duration::from_millis(10);
 const IDLE_TICK: Duration = Duration::from_millis(320);
 /// The default of the client libraries.
@@ -136,7 +137,7 @@ enum Requester {
     },
     /// Another answer of a worker in lockstep, which needs to know when the answer has arrived.
     Answer,
-    /// A request that only a reply subject makes valid.
+    /// A request that needs a reply subject to be valid, but whose reply nobody reads.
     Unread,
     Nobody,
 }
@@ -151,7 +152,7 @@ struct Runner<'a> {
     ledger: Ledger,
     lockstep: Lockstep,
     tick: Duration,
-    /// Counts the choices of a server, so that clients use all servers in turn.
+    /// Counts how often a server was chosen, so that clients use all servers in turn.
     turn: usize,
     /// The subscriptions for replies, on each server.
     inboxes: BTreeMap<(usize, Account), Subscription>,
@@ -384,9 +385,9 @@ impl Runner<'_> {
 
 /// The outcome of a call or a publish, and the parsed reply.
 ///
-/// Only errors that a request gets before the request is carried out count as refusals. After a
-/// failure of the disk, whose description has a path, or the loss of a leader, the request may
-/// still take effect.
+/// An error counts as a refusal only if it occurs before the request is carried out. After a disk
+/// failure or the loss of a leader, the request may still take effect. The description of a disk
+/// failure contains a path.
 fn classify(reply: &Message) -> (Outcome, Value) {
     const REFUSALS: [&str; 5] =
         ["maximum ", "not permitted", "not found", "no message found", "can not"];

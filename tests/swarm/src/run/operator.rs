@@ -140,7 +140,8 @@ impl Runner<'_> {
         Ok(number.saturating_add_signed(offset).max(1).into())
     }
 
-    /// The timestamp of the first message from a sequence on, or else the present time.
+    /// Returns the timestamp of the first message at or after `sequence`, or the current time if
+    /// there is no such message.
     fn time_near(&mut self, stream: &str, sequence: u64, nanos: i64) -> Checked<Value> {
         if self.lockstep.is_calm() {
             let compared = self.await_contents();

@@ -15,7 +15,8 @@ use crate::violation::Checked;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A consumer has stored what was not confirmed after this time, although nothing promises that.
+/// After this time, a consumer has in practice stored its unconfirmed state, although that is not
+/// guaranteed.
 const REST: Duration = Duration::from_millis(300);
 /// No outage, with its recovery, lasts this long.
 const LONGEST: Duration = Duration::from_secs(200);
@@ -23,9 +24,9 @@ const LONGEST: Duration = Duration::from_secs(200);
 pub(super) struct Outage {
     /// [`Ledger::losses`](crate::ledger::Ledger::losses) at the start.
     losses: usize,
-    /// No request has been left in doubt, and no copy has anything to catch up with.
+    /// No request has an unknown outcome, and no mirror or source has messages left to copy.
     takes_requests: bool,
-    /// The model if the request in doubt has taken effect.
+    /// The state of the model if the request with the unknown outcome has taken effect.
     alternative: Option<Model>,
 }
 
@@ -186,7 +187,8 @@ impl Runner<'_> {
         self.excuse(found, false)
     }
 
-    /// Leaves a difference from the model to the ledger, if something in flight explains it.
+    /// If an operation in flight explains a difference from the model, lets the ledger judge that
+    /// difference instead.
     fn excuse(&mut self, outcome: Stepped, is_partial: bool) -> Stepped {
         let Err(Halt::Broken(violation)) = &outcome else { return outcome };
         let stream = self.lockstep.model.streams.get(&violation.stream);

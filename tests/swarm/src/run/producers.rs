@@ -13,10 +13,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The most messages of a step that lockstep sends one by one.
+/// The maximum number of a step's messages that lockstep sends one by one.
 const MAX_SINGLES: u64 = 4;
 
-/// A message with what the ledger must know about the message, and about its firing.
+/// A message to publish, with the ledger's records for the message and, if it is a schedule, for
+/// the message that it produces.
 struct Draft {
     message: Message,
     records: Vec<Published>,
@@ -223,7 +224,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Publishes a message, and waits for the reply. Returns whether the stream has decided.
+    /// Publishes a message, and waits for the reply. Returns whether the stream has either stored
+    /// or refused the message.
     pub(super) fn probe(&mut self, stream: &str) -> Checked<bool> {
         if self.lockstep.is_active {
             let subject = format!("{stream}.x");

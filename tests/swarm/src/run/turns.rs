@@ -2,8 +2,8 @@
 //! waits, or the deliver subject has a subscription.
 //!
 //! A present worker must get exactly the deliveries that the model names. The worker leaves before
-//! any timer could cause or prevent a delivery, and returns afterwards. Only to check the time of a
-//! redelivery does a worker stay, with a pull for a single message.
+//! any timer could cause or prevent a delivery, and returns afterwards. A worker stays only to
+//! check the time of a redelivery, and then pulls a single message.
 
 use super::lockstep::{OVERRUN, SHOWS_WITHIN, Stepped};
 use super::workers::Worker;
@@ -16,7 +16,8 @@ use std::time::Duration;
 
 /// The lifetime of a pull. The worker leaves before the pull expires.
 pub(super) const PULL_LASTS: Duration = Duration::from_secs(60);
-/// The turns of each worker after a step. The rest of a backlog waits for later steps.
+/// The number of turns that each worker gets after a step. The rest of a backlog waits for later
+/// steps.
 const TURNS: usize = 4;
 /// How long a consumer whose worker acknowledges everything may have nothing to deliver.
 const DRAINS_WITHIN: Duration = Duration::from_secs(30);
@@ -40,7 +41,7 @@ impl Runner<'_> {
         open.map(|it| it.earliest).min()
     }
 
-    /// When the consumer of a present worker must know that the worker has left.
+    /// Returns the time by which the consumer must know that its present worker has left.
     fn last_moment(&self, worker: &Worker) -> Option<Time> {
         let since = worker.present_since?;
         let timeout = self.next_timeout(&self.lockstep.model, &worker.behaviour.consumer, None);
@@ -57,7 +58,8 @@ impl Runner<'_> {
         moments.min().map(|time| time.saturating_sub(self.lockstep.notice))
     }
 
-    /// Collects a worker's deliveries. Between requests, none may come, and the worker leaves in time.
+    /// Collects a worker's deliveries, and makes the worker leave in time. No delivery may arrive
+    /// between requests.
     pub(super) fn watch(&mut self, worker: &mut Worker) -> Checked {
         let asset = worker.behaviour.consumer.clone();
         for message in self.receive_for(worker) {
@@ -99,8 +101,8 @@ impl Runner<'_> {
         self.sleep_until(self.lockstep.last_departure + self.lockstep.notice)
     }
 
-    /// Lets the workers leave whose deliveries could race with a request that leads to `trial`.
-    /// Returns whether a worker has left.
+    /// Makes each worker leave whose deliveries could race with a request. `trial` is the model
+    /// after that request. Returns whether any worker has left.
     pub(super) fn dismiss_endangered_workers(
         &mut self,
         request: &Request,
@@ -131,7 +133,8 @@ impl Runner<'_> {
         !endangered.is_empty()
     }
 
-    /// Lets the workers go on by themselves with what they have received.
+    /// Lets the workers continue outside lockstep, beginning with the deliveries that they have
+    /// already received.
     pub(super) fn release_workers(&mut self) -> Checked {
         for asset in self.worker_names(|_| true) {
             self.with_worker(&asset, |runner, worker| {
@@ -277,7 +280,8 @@ impl Runner<'_> {
         if self.lockstep.is_active { Ok(true) } else { Err(OVERRUN.into()) }
     }
 
-    /// Makes a worker present, unless a timer is near. Returns whether the worker has come.
+    /// Makes a worker present, unless a timer is about to fire. Returns whether the worker has
+    /// become present.
     fn enter(&mut self, asset: &str) -> Stepped<bool> {
         self.sleep_until(self.lockstep.last_departure + self.lockstep.notice)?;
         let end = self.now() + self.lockstep.slack + self.lockstep.notice;
@@ -318,7 +322,8 @@ impl Runner<'_> {
         let sent = self.now();
         self.lockstep.busy_since = Some(window.earliest.max(sent));
         self.with_worker(&asset, |runner, worker| runner.present(worker, Some(1)));
-        // Short ticks, so that an early delivery is seen before its time.
+        // Use short ticks, so that an early delivery is observed before the time at which it was
+        // due.
         while self.workers[&asset].arrived.is_empty() {
             let is_late = self.now() > deadline.max(sent + self.lockstep.slack);
             require!(

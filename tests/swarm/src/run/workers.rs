@@ -46,7 +46,8 @@ pub(super) struct Received {
     reply: String,
     /// `None` for a delete marker.
     pub id: Option<MessageId>,
-    /// The count, the sequence, the consumer sequence, the timestamp and the messages that are left.
+    /// The delivery count, the stream sequence, the consumer sequence, the timestamp, and the
+    /// number of remaining messages.
     pub numbers: [u64; 5],
 }
 
@@ -120,7 +121,8 @@ impl Runner<'_> {
         self.run_workers()
     }
 
-    /// Keeps the workers of a stream or consumer from answering to a successor of the same name.
+    /// Drops the late answers of a stream's or consumer's workers, so that the answers do not reach
+    /// a new stream or consumer of the same name.
     pub(super) fn drop_late_answers(&mut self, asset: &str) {
         let workers = self.workers.iter_mut().filter(|(name, _)| name.starts_with(asset));
         workers.for_each(|(_, worker)| worker.late_answers.clear());
@@ -205,8 +207,9 @@ impl Runner<'_> {
         if let Some(inbox) = worker.inbox.take() {
             self.deployment.unsubscribe(inbox.subscription);
             if was_pulling && self.deployment.is_go() {
-                // Only an info makes the Go server drop the pull. Otherwise that server would take
-                // a redelivery for the pull, and queue the redelivery again at the end.
+                // The Go server drops the pull only when it handles an info request. Otherwise it
+                // would assign a redelivery to the pull, and then put the redelivery at the end of
+                // the queue again.
                 let subject = format!("$JS.API.CONSUMER.INFO.{}", worker.behaviour.consumer);
                 self.send(
                     inbox.server,
@@ -275,7 +278,8 @@ impl Runner<'_> {
                 }
                 if status != 408 {
                     worker.next_pull = self.now() + RETRY_AFTER;
-                    // A 408 may follow, and end the next pull in the worker's eyes.
+                    // A 408 may follow, which the worker would mistake for the end of its next
+                    // pull.
                     worker.has_given_up = true;
                 }
             }

@@ -1,5 +1,5 @@
-//! Generated programs must notice servers that ignore a setting. The ledger alone passed with each
-//! of these defects. The simulator imitates them by changing the requests on their way.
+//! Checks that generated programs detect servers that ignore a setting. The ledger alone missed
+//! each of these defects. The simulator imitates the defects by modifying the requests in transit.
 
 use crate::simulator::Simulator;
 use swarm::{Kind, Message, Tally, generate};

@@ -18,8 +18,9 @@ const USUAL_SEEDS: Range<u64> = 22..44;
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
 
-/// The share of uncertain verdicts must be lower than this, on messages and on deliveries. Only
-/// the usual seeds are held to the limit: other ranges have more programs whose clients race.
+/// The percentage of uncertain verdicts, on messages and on deliveries, must be lower than this.
+/// The limit applies only to the default seeds, because other ranges have more programs whose
+/// clients race.
 const UNCERTAIN_PERCENT: u64 = 10;
 
 /// Returns the outcome of a program, and its log.
@@ -96,7 +97,7 @@ fn generated_programs_break_no_rule() {
             continue;
         };
 
-        // A single program fails also for a known defect, so that the defect can be studied.
+        // A single program fails even if its defect is known, so that the defect can be studied.
         if let Some(name) = defect_name(&violation).filter(|_| !is_single) {
             println!("seed {seed} has the known defect {name}: {violation}");
             tally.add(format!("runs: {name}"), 1);
@@ -154,7 +155,7 @@ fn the_programs_of_fixed_defects_pass() {
     }
 }
 
-/// The file of a fixed defect must go, because the file would hide a regression.
+/// The file of a fixed defect must be deleted, because the file would hide a regression.
 #[test]
 fn each_known_defect_still_occurs() {
     for defect in KnownDefect::all() {

@@ -21,7 +21,7 @@ use swarm::{
 };
 
 const ACCOUNT: &str = "A";
-/// Where a missing directory is kept meanwhile.
+/// Where a directory is kept while a fault makes it appear missing.
 const UNMOUNTED: &str = "/unmounted";
 const USUAL_JOB: Duration = Duration::from_millis(4);
 /// Two of the smallest blocks.
@@ -222,7 +222,8 @@ impl Simulator {
                 let length = disk.read(path).expect("the disk works").len();
                 let first = choice as usize / 8 % length.max(1);
                 // A record's checksum does not cover the lengths of its subject and header, which
-                // take 2 and 4 bytes. Of two bytes at this distance, a checksum covers at least one.
+                // take 2 and 4 bytes. If two bytes are this far apart, a checksum covers at least
+                // one of them.
                 for position in [first, first + 4].into_iter().filter(|it| *it < length) {
                     disk.flip_bit(path, position, choice as u8 % 8);
                 }
@@ -239,7 +240,7 @@ impl Simulator {
         }
     }
 
-    /// Returns a missing directory, unless its stream was deleted or has a new directory.
+    /// Puts a missing directory back, unless its stream was deleted or has a new directory.
     fn mount(&mut self, server: usize, stream: &str) {
         let (disk, dir) = (self.cluster.disk(server), stream_dir(stream).join("msgs"));
         let away = Path::new(UNMOUNTED);
