@@ -1,7 +1,7 @@
-//! A disk that takes no more, without privileges: a limit on the size of a running process's files.
+//! Simulates a full disk without privileges, by limiting the size of a running process's files.
 //!
-//! A write then fails with `EFBIG`, not `ENOSPC`. The server takes that for a failed disk, and asks
-//! for a restart.
+//! A write then fails with `EFBIG`, not `ENOSPC`. The server treats that error as a disk failure,
+//! and asks for a restart.
 #![expect(unsafe_code, reason = "nix has no prlimit, and no safe way to ignore a signal")]
 
 /// Lets the servers that start from now on survive the signal that comes with a refused write.
@@ -11,7 +11,7 @@ pub fn survive_limits() {
     assert_ne!(before, libc::SIG_ERR);
 }
 
-/// Makes every write of a process to a file fail, or ends that.
+/// Makes every write of a process to a file fail, or allows writes again.
 #[cfg(target_os = "linux")]
 pub fn forbid_writes(pid: u32, is_forbidden: bool) {
     use nix::sys::resource::{Resource, getrlimit};

@@ -127,7 +127,7 @@ fn the_model_predicts_the_go_server() {
 }
 
 fn run_all(programs: Vec<(String, Program)>, peer: Option<&Path>) {
-    // A single program fails also for a known defect, so that the defect can be studied.
+    // A single program fails even if its defect is known, so that the defect can be studied.
     let is_sweep = seeds::are_chosen() && programs.len() > 1;
     let waiting = Mutex::new(programs.into_iter());
     let next = || waiting.lock().next();

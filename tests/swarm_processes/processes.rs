@@ -103,8 +103,9 @@ impl Processes {
         (self.topology.client_address(server), user)
     }
 
-    /// Waits until a new subscription on a server has got a message from the client of every server.
-    /// Links keep the order, so no earlier request of those clients is under way to the server then.
+    /// Waits until a new subscription on a server has received a message from the client of every
+    /// server. Links preserve order, so after that no earlier request of those clients is still in
+    /// flight to the server.
     fn reach(&mut self, server: usize) -> Result<(), String> {
         let subject = format!("reach.{server}.{}", self.start.0.elapsed().as_nanos());
         let inbox = self.clients.subscribe((self.topology.client_address(server), "a"), &subject);

@@ -52,7 +52,7 @@ pub struct Topology {
     /// The servers with JetStream, and then the server behind the gateway.
     hub: Cluster,
     leaf: Cluster,
-    /// The leafnode port of each server with JetStream, and the way there.
+    /// The leafnode port of each server with JetStream, and the proxy in front of that port.
     leaf_links: Vec<(Port, Proxy)>,
     mqtt_ports: Vec<Port>,
     /// The fault of each server, and whether cut links fall silent instead of closing.
