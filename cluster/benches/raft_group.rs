@@ -34,9 +34,9 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const MEMBERS: usize = 3;
 const PROPOSAL: Bytes = Bytes::from_static(&[b'x'; 128]);
-/// Proposals of one append entry.
+/// The number of proposals in one append entry.
 const BATCH: usize = 512;
-/// Append entries that a loaded group has in flight.
+/// The number of append entries that a loaded group has in flight.
 const WINDOW: u64 = 128;
 /// The number of threads that wait for the disk, as in the server.
 const THREADS: usize = 7;
@@ -99,7 +99,7 @@ struct DiskThreads {
 }
 
 impl DiskThreads {
-    /// `journals`: where the journals are, if logs share their syncs.
+    /// `journals` is the directory of the journals, if logs share their syncs.
     fn start(journals: Option<&Path>) -> Outcome<DiskThreads> {
         let (alone, waiting) = channel::<(Address, LogJob)>();
         let (done, finished) = channel();
@@ -148,7 +148,7 @@ impl DiskThreads {
 }
 
 impl Groups {
-    /// `dir`: where the logs are, if there are any.
+    /// `dir` is the directory of the logs, if there are any.
     fn new(count: usize, dir: Option<&Path>, share_syncs: bool) -> Outcome<Groups> {
         let mut groups = Groups {
             members: Vec::with_capacity(count * MEMBERS),

@@ -77,7 +77,7 @@ fn now() -> Timestamp {
     Timestamp::from_seconds(1_800_000_000)
 }
 
-/// Runs what the log has been given.
+/// Runs the writes that are queued in the log.
 fn run(log: &mut GroupLog) -> Vec<LogEvent> {
     let mut job = log.begin(now()).expect("something to do");
     job.run();
