@@ -73,7 +73,7 @@ impl<const FULL: bool> BatchSink for Queue<FULL> {
 enum Steps {
     Here,
     Elsewhere,
-    /// Nowhere: they are kept.
+    /// The steps are not run; the handshakes are kept instead.
     Kept,
 }
 
@@ -312,7 +312,7 @@ fn secured(
     rustls::StreamOwned::new(ClientConnection::new(config, name).unwrap(), connect(address))
 }
 
-/// Frames of sizes around every boundary: small ones, the block's, and far beyond it.
+/// Frame sizes near every boundary: small sizes, the size of a block, and sizes far beyond a block.
 const SIZES: [usize; 9] = [1, 5, 4_096, 65_531, 65_532, 65_533, 100_001, 1 << 20, 5_000_000];
 
 #[test]
