@@ -88,7 +88,7 @@ enum Syncs {
 
 const GROUP: usize = 1_000;
 
-/// Starts a commit on the other thread, when the one before it is done.
+/// Starts a commit on the other thread after the previous commit has finished.
 fn spawn_commit(
     store: &mut FileStore,
     jobs: &SyncSender<Arc<DiskJob>>,

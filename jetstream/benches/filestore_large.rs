@@ -225,7 +225,7 @@ fn main() -> Outcome<()> {
     let total = setting("FILESTORE_LARGE_MESSAGES", total);
     let subjects = setting("FILESTORE_LARGE_SUBJECTS", subjects);
     let cache = usize::try_from(setting("FILESTORE_LARGE_CACHE", 8 << 30))?;
-    // A directory that is given is kept, and not written again.
+    // If a directory is given, it is kept after the run and is not filled again.
     let kept = std::env::var_os("FILESTORE_LARGE_DIR");
     let scratch = if kept.is_none() { Some(tempfile::tempdir()?) } else { None };
     let dir = match (&kept, &scratch) {

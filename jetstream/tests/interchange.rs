@@ -1,8 +1,8 @@
-//! Store directories written by the Go server open here with the same content, and the
-//! directories written here hold what `state.json` beside them says.
+//! Checks that store directories written by the Go server open with the same content, and that
+//! directories written by this server contain what the `state.json` beside them describes.
 //!
-//! The same for snapshots and backups. The directories under `tests/data` are described in the
-//! READMEs there.
+//! Snapshots and backups are checked in the same way. The directories under `tests/data` are
+//! described in the READMEs there.
 
 use std::fs;
 use std::io::Read;
