@@ -28,8 +28,7 @@ struct Run {
 /// An error, without the details that depend on where reads were split.
 #[derive(Debug, PartialEq, Eq)]
 struct Failure {
-    /// The line for the log, for an unexpected byte without the index and
-    /// snippet.
+    /// The log line. For an unexpected byte, the index and the snippet are omitted.
     log: String,
     wire: Option<&'static str>,
 }
@@ -272,7 +271,7 @@ fn pub_arguments_are_split_on_any_run_of_blanks() {
         let input = format!("PUB {arg}\r\n{payload}\r\n");
         let (run, _) = feed([input.as_bytes()], &LIMITS);
         assert_eq!(run.ops, [format!("PUB {subject}{reply} size={digits} [{payload}]")], "{arg:?}");
-        // The same with a header size before the total.
+        // Repeat the case as an HPUB, with a header size before the total size.
         let split = arg.rfind(digits).expect("ends with its size");
         let (head, tail) = arg.split_at(split);
         let input = format!("HPUB {head}1\t {tail}\r\n{payload}\r\n");
@@ -394,7 +393,7 @@ fn argument_errors_close_without_an_error_line() {
 
 #[test]
 fn the_first_byte_of_an_argument_belongs_to_it_even_if_it_is_a_line_end() {
-    // A LF there does not end the line, and a CR there is not dropped.
+    // As the first byte of an argument, an LF does not end the line, and a CR is not dropped.
     assert_eq!(error_log(b"PUB \n\n"), r#"processPub Parse Error: "\n""#);
     assert_eq!(ops(b"PUB \nfoo 1\r\nx\r\n"), ["PUB \\nfoo size=1 [x]"]);
     assert_eq!(ops(b"SUB \nfoo 1\r\n"), ["SUB foo sid=1"]);
@@ -424,7 +423,7 @@ fn control_line_limit_counts_the_argument_only() {
         ("-ERR ", "a text of this l"),
         ("HMSG ", "a text of this l"),
     ] {
-        // Padded to 17 bytes, one too many, whatever the line end.
+        // Pad to 17 bytes, which is one byte too many with either line ending.
         let long = format!("{rest:<17}");
         for end in ["\r\n", "\n", ""] {
             let input = format!("{verb}{long}{end}");
@@ -514,7 +513,7 @@ fn payload_limit_error_tells_where_the_headers_are() {
 
 #[test]
 fn line_errors_come_in_the_order_of_the_go_server() {
-    // The control line limit, then headers support, then the arguments, then
+    // The checks run in this order: the control line limit, support for headers, the arguments, and
     // the payload limit.
     let strict = Limits { max_control_line: 8, max_payload: 1, headers: false, ..LIMITS };
     let log = |input: &[u8]| error_with(input, &strict).0;
@@ -549,7 +548,7 @@ fn only_connect_is_accepted_while_authentication_is_pending() {
         assert_eq!(wire, Some("Authorization Violation"));
     }
     assert_eq!(run_with(b"connect {}\r\n", &limits).ops, ["CONNECT [{}]"]);
-    // Only the first byte is judged before the verb.
+    // Only the first byte is checked before the verb is parsed.
     assert_eq!(error_with(b"Cx", &limits).1, Some("Unknown Protocol Operation"));
 }
 
@@ -619,7 +618,7 @@ fn an_announced_publication_has_the_announced_flag_set() {
     let line = parser.next(b"PUB a 2\r\no", &mut pos, &limits);
     assert!(matches!(line, Ok(Some(Op::PubLine(line))) if line.subject == b"a" && line.repeated));
     assert_eq!(parser.next(b"PUB a 2\r\no", &mut pos, &limits), Ok(None));
-    // The verb was consumed, the argument is carried.
+    // The verb was consumed, and the argument is carried over to the next read.
     pos = 0;
     assert_eq!(parser.wanted(), b"a 2\r\nok\r".len());
     let input = b"a 2\r\nok\r\nPUB b 2\r\nok\r\n";
