@@ -1,8 +1,8 @@
 //! Benchmarks of matching, subscribing and unsubscribing.
 //!
-//! `hit` is a subject in the shared result cache, `miss` one that is not. `scattered` spreads
-//! subscriptions over subjects of five tokens with mostly unique ones; misses walk through
-//! them in an order no cache can foresee. `eight_words` is 8 + 8² + … + 8⁵ subjects over
+//! `hit` matches a subject that is in the shared result cache, and `miss` a subject that is not.
+//! `scattered` spreads subscriptions over subjects of five mostly unique tokens; misses visit those
+//! subjects in an order that no cache can predict. `eight_words` is 8 + 8² + … + 8⁵ subjects over
 //! eight words, and three wildcards.
 
 // The macro below makes a public function without documentation.
@@ -58,7 +58,7 @@ fn scattered(n: usize) -> String {
     format!("svc{}.r{}.tenant{}.dev{:x}.{n}", r % 20, (r >> 8) % 50, (r >> 16) % 5000, r >> 44)
 }
 
-/// The same with a wildcard: every subject of `scattered(n)` matches `wild(n)`.
+/// Like `scattered`, but with a wildcard: the subject `scattered(n)` matches `wild(n)`.
 fn wild(n: usize) -> String {
     let subject = scattered(n);
     let (head, last) = subject.rsplit_once('.').unwrap_or_default();
