@@ -28,8 +28,7 @@ struct Run {
 /// An error, without the details that depend on where reads were split.
 #[derive(Debug, PartialEq, Eq)]
 struct Failure {
-    /// The line for the log, for an unexpected byte without the index and
-    /// snippet.
+    /// The log line. For an unexpected byte, the index and the snippet are omitted.
     log: String,
     wire: Option<&'static str>,
 }
@@ -394,7 +393,7 @@ fn argument_errors_close_without_an_error_line() {
 
 #[test]
 fn the_first_byte_of_an_argument_belongs_to_it_even_if_it_is_a_line_end() {
-    // A LF there does not end the line, and a CR there is not dropped.
+    // As the first byte of an argument, an LF does not end the line, and a CR is not dropped.
     assert_eq!(error_log(b"PUB \n\n"), r#"processPub Parse Error: "\n""#);
     assert_eq!(ops(b"PUB \nfoo 1\r\nx\r\n"), ["PUB \\nfoo size=1 [x]"]);
     assert_eq!(ops(b"SUB \nfoo 1\r\n"), ["SUB foo sid=1"]);
@@ -514,7 +513,7 @@ fn payload_limit_error_tells_where_the_headers_are() {
 
 #[test]
 fn line_errors_come_in_the_order_of_the_go_server() {
-    // The control line limit, then headers support, then the arguments, then
+    // The checks run in this order: the control line limit, support for headers, the arguments, and
     // the payload limit.
     let strict = Limits { max_control_line: 8, max_payload: 1, headers: false, ..LIMITS };
     let log = |input: &[u8]| error_with(input, &strict).0;
@@ -549,7 +548,7 @@ fn only_connect_is_accepted_while_authentication_is_pending() {
         assert_eq!(wire, Some("Authorization Violation"));
     }
     assert_eq!(run_with(b"connect {}\r\n", &limits).ops, ["CONNECT [{}]"]);
-    // Only the first byte is judged before the verb.
+    // Only the first byte is checked before the verb is parsed.
     assert_eq!(error_with(b"Cx", &limits).1, Some("Unknown Protocol Operation"));
 }
 

@@ -58,7 +58,7 @@ fn scattered(n: usize) -> String {
     format!("svc{}.r{}.tenant{}.dev{:x}.{n}", r % 20, (r >> 8) % 50, (r >> 16) % 5000, r >> 44)
 }
 
-/// The same with a wildcard: every subject of `scattered(n)` matches `wild(n)`.
+/// Like `scattered`, but with a wildcard: the subject `scattered(n)` matches `wild(n)`.
 fn wild(n: usize) -> String {
     let subject = scattered(n);
     let (head, last) = subject.rsplit_once('.').unwrap_or_default();

@@ -18,8 +18,9 @@ const USUAL_SEEDS: Range<u64> = 22..44;
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
 
-/// The share of uncertain verdicts must be lower than this, on messages and on deliveries. Only
-/// the usual seeds are held to the limit: other ranges have more programs whose clients race.
+/// The percentage of uncertain verdicts, on messages and on deliveries, must be lower than this.
+/// The limit applies only to the default seeds, because other ranges have more programs whose
+/// clients race.
 const UNCERTAIN_PERCENT: u64 = 10;
 
 /// Returns the outcome of a program, and its log.
@@ -156,7 +157,7 @@ fn the_programs_of_fixed_defects_pass() {
     }
 }
 
-/// The file of a fixed defect must go, because the file would hide a regression.
+/// The file of a fixed defect must be deleted, because the file would hide a regression.
 #[test]
 fn each_known_defect_still_occurs() {
     for defect in KnownDefect::all() {
