@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
 use cluster_raft::types::{
-    Entry, EntryKind, Inbox, Index, LogEvent, PeerId, PeerState, Record, Recovered, Term, WriteId,
+    Entry, EntryKind, Inbox, Index, LogEvent, PeerId, PeerState, Record, RecoveredState, Term,
+    WriteId,
 };
 use cluster_raft::{Config, Effects, Event, Incoming, Input, Outgoing, Raft};
 use jetstream_api::config::StorageType;
@@ -189,7 +190,7 @@ impl Groups {
                 let (log, recovered) = GroupLog::open(options, self.timestamp())?;
                 (Log::Disk { log: Box::new(log), is_busy: false }, recovered)
             }
-            None => (Log::Nowhere(WriteId(0)), Recovered::nothing(peers(), false)),
+            None => (Log::Nowhere(WriteId(0)), RecoveredState::nothing(peers(), false)),
         };
         let mut config = Config::new(id(member), group as u64, (group * MEMBERS + member) as u64);
         config.initializing = true;

@@ -85,7 +85,7 @@ fn run(log: &mut GroupLog) -> Vec<LogEvent> {
 }
 
 /// Returns all entries after the snapshot.
-fn entries(log: &mut GroupLog, found: &Recovered) -> Vec<Arc<Record>> {
+fn entries(log: &mut GroupLog, found: &RecoveredState) -> Vec<Arc<Record>> {
     if found.log.last() == found.snapshot {
         return Vec::new();
     }
@@ -93,13 +93,15 @@ fn entries(log: &mut GroupLog, found: &Recovered) -> Vec<Arc<Record>> {
     let peer = PeerId(*b"yrzKKRBu");
     log.read(LogRead { peer, from, through, max_bytes: usize::MAX });
     match run(log).pop() {
-        Some(LogEvent::Read(LogReadOutcome { found: Found::Entries(records), .. })) => records,
+        Some(LogEvent::Read(LogReadOutcome { found: ReadContent::Entries(records), .. })) => {
+            records
+        }
         other => panic!("{other:?}"),
     }
 }
 
 /// The last snapshot of a recorded directory: the file ends with a checksum.
-fn last_snapshot(dir: &Path, found: &Recovered) -> Snapshot {
+fn last_snapshot(dir: &Path, found: &RecoveredState) -> Snapshot {
     let Position { term, index } = found.snapshot;
     let file = fs::read(dir.join(format!("snapshots/snap.{}.{}", term.0, index.0)));
     let bytes = Bytes::from(file.expect("recorded"));

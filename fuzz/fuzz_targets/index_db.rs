@@ -10,13 +10,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::types::StreamSequence;
 use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_store::file::index_db::IndexFile;
 use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{RandomSource, Store};
-use jetstream_api::types::StreamSequence;
 use jetstream_util::time::{DateTime, Timestamp};
 use libfuzzer_sys::fuzz_target;
 

@@ -4,16 +4,19 @@
 #![no_main]
 
 use bytes::Bytes;
-use jetstream_api::error::ErrorKind;
-use jetstream_api::responses::AccountLimits;
-use jetstream_api::consumer::subjects::AckFormat;
-use jetstream_disk::{SharedDisk, SimDisk};
 use jetstream::shard::accounts::usage;
-use jetstream::shard::{AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Settings, Shard, Target, Totals, Watcher};
+use jetstream::shard::{
+    AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Settings, Shard, Target, Totals,
+    Watcher,
+};
+use jetstream_api::consumer::subjects::AckFormat;
+use jetstream_api::error::ErrorKind;
 use jetstream_api::message::{Incoming, Outgoing};
-use jetstream_store::keys::Secrets;
+use jetstream_api::responses::AccountLimits;
 use jetstream_api::responses::Tiers;
+use jetstream_disk::{SharedDisk, SimDisk};
 use jetstream_store::RandomSource;
+use jetstream_store::keys::Secrets;
 use jetstream_stream::context::BatchLimits;
 use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;

@@ -9,7 +9,10 @@ use nats_connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, QueuedPu
 use nats_connections::mqtt::names::IdHash;
 use nats_connections::mqtt::pending_retained::Progress;
 use nats_connections::mqtt::record::{ConsumerSettings, StoredOptions};
-use nats_connections::mqtt::sessions::{Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe, Takeover, Work};
+use nats_connections::mqtt::sessions::{
+    Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings,
+    Subscribe, Takeover, Work,
+};
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{HashMap, VecDeque};
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use cluster_raft::storage::{GroupLog, LogOptions};
 use cluster_raft::types::*;
 use jetstream_api::config::StorageType;
-use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_api::metadata::Metadata;
+use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_store::RandomSource;
 use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
@@ -49,7 +49,7 @@ fn dir() -> PathBuf {
     PathBuf::from("/js/S-R3F-fuzzed")
 }
 
-fn open(disk: &SimDisk) -> (GroupLog, Recovered) {
+fn open(disk: &SimDisk) -> (GroupLog, RecoveredState) {
     let options = LogOptions {
         disk: Arc::new(disk.clone()),
         dir: dir(),

@@ -4,7 +4,10 @@
 #![no_main]
 
 use bytes::Bytes;
-use cluster_raft::types::{AppendEntry, AppendEntryResponse, Extension, HardState, PeerState, Record, Snapshot, VoteRequest, VoteResponse};
+use cluster_raft::types::{
+    AppendEntry, AppendEntryResponse, Extension, HardState, PeerState, Record, Snapshot,
+    VoteRequest, VoteResponse,
+};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {

@@ -26,7 +26,8 @@ fn check_get(get: &GetRequest) {
 
 fuzz_target!(|body: &[u8]| {
     let passes = |subject: &str| {
-        let message = PublishedMessage { subject: subject.as_bytes(), body, ..PublishedMessage::default() };
+        let message =
+            PublishedMessage { subject: subject.as_bytes(), body, ..PublishedMessage::default() };
         check(&PERMISSIONS, true, message).is_ok()
     };
     if passes("$JS.API.CONSUMER.CREATE.S")

@@ -4,7 +4,9 @@
 #![no_main]
 
 use arbitrary::Arbitrary;
-use jetstream_store::file::record::{EMPTY_RECORD_LEN, NamedHash, NewRecord, Record, RecordKind, find_next};
+use jetstream_store::file::record::{
+    EMPTY_RECORD_LEN, NamedHash, NewRecord, Record, RecordKind, find_next,
+};
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]

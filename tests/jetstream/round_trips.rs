@@ -6,10 +6,10 @@
 //! such tests beside their code.
 
 use bytes::Bytes;
-use cluster::entries::stream::{ClientRequest, Delete, Purge, StreamOp};
+use cluster::entries::stream::{ClientRequest, Deletion, Purge, StreamOp};
 use cluster::meta::Assignments;
 use cluster::meta::assignment::{Config, ConsumerAssignment, Requester, StreamAssignment};
-use cluster::meta::group::{Desired, Group, Origin, peer_of};
+use cluster::meta::group::{DesiredState, Group, Origin, peer_of};
 use cluster::meta::op::Op;
 use jetstream::backup::read_consumer_state;
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
@@ -140,7 +140,7 @@ fn requester() -> impl Strategy<Value = Requester> {
 fn group() -> impl Strategy<Value = Group> {
     let peers = vec((0..9).prop_map(|n| peer_of(&format!("peer000{n}")).expect("8 bytes")), 1..4);
     (text(), peers, unsigned(), any::<[bool; 4]>()).prop_map(|(name, peers, term, flags)| {
-        let (mut group, mut desired, mut origin) = <(Group, Desired, Origin)>::default();
+        let (mut group, mut desired, mut origin) = <(Group, DesiredState, Origin)>::default();
         (origin.peers, origin.cluster, origin.replicas) = (peers.clone(), name.clone(), 3);
         (desired.id, desired.term, desired.peers) = (name.clone(), term, peers.clone());
         (desired.is_move, desired.origin) = (flags[0], flags[1].then_some(origin));
@@ -190,7 +190,7 @@ fn stream_op() -> impl Strategy<Value = StreamOp> {
     let purge = (requested(), unsigned(), option::of(request(&shapes::STREAM_PURGE_REQUEST)))
         .prop_map(|(requested, last, request)| Purge { requested, last, request });
     let delete = (requested(), unsigned(), any::<bool>())
-        .prop_map(|(requested, sequence, no_erase)| Delete { requested, sequence, no_erase });
+        .prop_map(|(requested, sequence, no_erase)| Deletion { requested, sequence, no_erase });
     prop_oneof![
         message().prop_map(StreamOp::Message),
         (place, message()).prop_map(|(place, message)| StreamOp::Batched(place, message)),

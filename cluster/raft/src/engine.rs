@@ -22,7 +22,7 @@ use super::reads::Reads;
 use super::recovery::Recovery;
 use super::types::{
     Condition, Damage, Extension, ExtensionKind, HardState, Inbox, Index, LogEvent, LogWrite,
-    PeerId, PeerState, Position, Recovered, Snapshot, Term,
+    PeerId, PeerState, Position, RecoveredState, Snapshot, Term,
 };
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
@@ -150,7 +150,12 @@ pub enum State {
 impl Raft {
     /// Starts a member from its recovered log. If `recovered` has a snapshot, the layer above must
     /// restore it before the first step.
-    pub fn new(config: Config, recovered: &Recovered, now: Time, effects: &mut Effects) -> Raft {
+    pub fn new(
+        config: Config,
+        recovered: &RecoveredState,
+        now: Time,
+        effects: &mut Effects,
+    ) -> Raft {
         let mut random = Random::new(config.seed);
         let vote_inbox = inbox("$NRG.R.", &mut random);
         let append_inbox = inbox("$NRG.R.", &mut random);
@@ -452,7 +457,7 @@ impl Raft {
     /// After a failed log has been reopened, marks the log as damaged if it lacks a vote or entry
     /// that was durable before. Damage that this member already knows of is kept, because the
     /// failure may have prevented the damage from being recorded on disk.
-    pub fn record_losses(&self, recovered: &mut Recovered) {
+    pub fn record_losses(&self, recovered: &mut RecoveredState) {
         let (last, hard_state) = self.log.promised();
         let votes_lost = recovered.hard_state.is_older_than(hard_state);
         let lost = (votes_lost || recovered.log.last() < last)

@@ -31,7 +31,7 @@ pub(super) struct Follower {
     catch_up: Option<CatchUp>,
     /// Entries that arrived before their predecessors, by the index that they follow. Bounded by
     /// [`Parameters::ahead_bytes`]; the entries furthest ahead are dropped first.
-    ahead: BTreeMap<Index, Ahead>,
+    ahead: BTreeMap<Index, EarlyRecord>,
     ahead_bytes: usize,
     /// An entry that the leader has and this log lacks, and when to request it.
     gap: Option<(Index, Time)>,
@@ -51,7 +51,7 @@ struct KnownLeader {
     shard: Option<Liveness>,
 }
 
-struct Ahead {
+struct EarlyRecord {
     record: Arc<Record>,
     reply: Option<Inbox>,
     caught_up: bool,
@@ -127,7 +127,7 @@ impl Follower {
         }
     }
 
-    fn keep_ahead(&mut self, at: Index, entry: Ahead, bound: usize) {
+    fn keep_ahead(&mut self, at: Index, entry: EarlyRecord, bound: usize) {
         self.ahead_bytes += size(&entry.record.entry);
         if let Some(replaced) = self.ahead.insert(at, entry) {
             self.ahead_bytes -= size(&replaced.record.entry);
@@ -140,7 +140,7 @@ impl Follower {
     }
 
     /// Takes the next buffered entry that is no longer ahead of a log that ends at `last`.
-    fn next_ahead(&mut self, last: Index) -> Option<Ahead> {
+    fn next_ahead(&mut self, last: Index) -> Option<EarlyRecord> {
         let entry = self.ahead.first_entry().filter(|entry| *entry.key() <= last)?.remove();
         self.ahead_bytes -= size(&entry.record.entry);
         Some(entry)
@@ -499,7 +499,7 @@ impl Raft {
             }
         }
         if !heartbeat {
-            let entry = Ahead { record, reply, caught_up };
+            let entry = EarlyRecord { record, reply, caught_up };
             follower.keep_ahead(previous, entry, self.parameters.ahead_bytes);
         }
     }

@@ -17,8 +17,8 @@ use super::quiescence::{Liveness, Quiescence};
 use super::quorum::common_to;
 use super::recovery::AS_FOLLOWER;
 use super::types::{
-    AppendEntry, AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogRead,
-    LogReadOutcome, PeerId, PeerState, Position, Record, Snapshot, Term,
+    AppendEntry, AppendEntryResponse, Entry, EntryKind, Inbox, Index, LogRead, LogReadOutcome,
+    PeerId, PeerState, Position, ReadContent, Record, Snapshot, Term,
 };
 use jetstream_util::time::Time;
 
@@ -46,11 +46,11 @@ struct Progress {
     /// The last index that the member has reported, in any term.
     reached: Index,
     last_seen: Time,
-    sending: Option<Sending>,
+    sending: Option<CatchUpTransfer>,
 }
 
 /// A catch-up in progress for one follower.
-struct Sending {
+struct CatchUpTransfer {
     inbox: Inbox,
     next: Index,
 }
@@ -483,7 +483,7 @@ impl Raft {
         } else if let Some(inbox) = reply {
             progress.reached = position.index;
             let next = self.log.may_agree(position).index.next();
-            progress.sending = Some(Sending { inbox, next });
+            progress.sending = Some(CatchUpTransfer { inbox, next });
             self.read_for(peer, effects);
         }
 
@@ -597,15 +597,15 @@ impl Raft {
 
         let to = sending.inbox.clone();
         let records = match found {
-            Found::Entries(records) => {
+            ReadContent::Entries(records) => {
                 sending.next = Index(sending.next.0 + records.len() as u64);
                 records.iter().map(|record| self.as_old_entry(&record.entry)).collect()
             }
-            Found::Snapshot(snapshot) => {
+            ReadContent::Snapshot(snapshot) => {
                 sending.next = snapshot.last.index.next();
                 vec![self.as_entry(&snapshot)]
             }
-            Found::Nothing => {
+            ReadContent::Nothing => {
                 // This leader cannot read the entries that the follower needs. Another member may
                 // be able to.
                 let _refused = self.step_down(None, now, effects);

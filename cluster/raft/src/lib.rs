@@ -8,13 +8,13 @@
 //! campaigns, and leads only once its vote is durable:
 //!
 //! ```
-//! use cluster_raft::types::{LogEvent, PeerId, PeerState, Recovered, WriteId};
+//! use cluster_raft::types::{LogEvent, PeerId, PeerState, RecoveredState, WriteId};
 //! use cluster_raft::{Config, Effects, Input, Raft, State};
 //! use jetstream_util::time::Time;
 //!
 //! let id = PeerId(*b"server-1");
 //! let config = Config { initializing: true, ..Config::new(id, 1, 42) };
-//! let log = Recovered::nothing(PeerState::expecting(1, &[id]), false);
+//! let log = RecoveredState::nothing(PeerState::expecting(1, &[id]), false);
 //! let mut effects = Effects::default();
 //! let mut raft = Raft::new(config, &log, Time::ZERO, &mut effects);
 //!

@@ -23,7 +23,7 @@ pub(super) struct LogView {
     /// The last entry up to which everything is durable.
     durable_last: Position,
     durable_hard_state: HardState,
-    in_flight: VecDeque<(WriteId, InFlight)>,
+    in_flight: VecDeque<(WriteId, PendingWrite)>,
     last_write: WriteId,
     /// Whether the safeguard `TruncationVoidsSyncs` is disabled.
     keeps_truncated: bool,
@@ -31,7 +31,7 @@ pub(super) struct LogView {
 
 /// A write whose completion the engine waits for.
 #[derive(Debug)]
-enum InFlight {
+enum PendingWrite {
     HardState(HardState),
     Entry {
         position: Position,
@@ -149,7 +149,7 @@ impl LogView {
 
     pub(super) fn save(&mut self, hard_state: HardState, effects: &mut Effects) {
         let id = self.write(LogWrite::HardState(hard_state), effects);
-        self.in_flight.push_back((id, InFlight::HardState(hard_state)));
+        self.in_flight.push_back((id, PendingWrite::HardState(hard_state)));
     }
 
     /// Appends an entry at the end. `response` gets the confirmation when the entry is durable.
@@ -166,7 +166,7 @@ impl LogView {
         }
         self.last = position;
         let id = self.write(LogWrite::Append(record), effects);
-        self.in_flight.push_back((id, InFlight::Entry { position, response }));
+        self.in_flight.push_back((id, PendingWrite::Entry { position, response }));
     }
 
     /// Removes the entries after `end`. Syncs in flight no longer confirm the removed entries,
@@ -180,7 +180,7 @@ impl LogView {
         }
         if !self.keeps_truncated {
             self.in_flight.retain(
-                |(_, write)| !matches!(write, InFlight::Entry { position, .. } if position.index > end),
+                |(_, write)| !matches!(write, PendingWrite::Entry { position, .. } if position.index > end),
             );
         }
         self.write(LogWrite::Truncate(end), effects);
@@ -192,9 +192,9 @@ impl LogView {
         self.last = snapshot.last;
         self.terms.clear();
         self.durable_last = Position::START;
-        self.in_flight.retain(|(_, write)| matches!(write, InFlight::HardState(_)));
+        self.in_flight.retain(|(_, write)| matches!(write, PendingWrite::HardState(_)));
         let id = self.write(LogWrite::Install(snapshot), effects);
-        self.in_flight.push_back((id, InFlight::Snapshot(self.last)));
+        self.in_flight.push_back((id, PendingWrite::Snapshot(self.last)));
     }
 
     /// Compacts the entries that this member's own snapshot covers.
@@ -217,11 +217,11 @@ impl LogView {
         let mut synced = SyncResult::default();
         while self.in_flight.front().is_some_and(|(write, _)| *write <= id) {
             match self.in_flight.pop_front() {
-                Some((_, InFlight::HardState(hard_state))) => {
+                Some((_, PendingWrite::HardState(hard_state))) => {
                     self.durable_hard_state = hard_state;
                     synced.hard_state = true;
                 }
-                Some((_, InFlight::Entry { mut position, response })) => {
+                Some((_, PendingWrite::Entry { mut position, response })) => {
                     if self.keeps_truncated {
                         let Some(term) = self.term_at(position.index) else { continue };
                         position.term = term;
@@ -232,7 +232,7 @@ impl LogView {
                         synced.responses.push((response, self.durable_last()));
                     }
                 }
-                Some((_, InFlight::Snapshot(last))) => {
+                Some((_, PendingWrite::Snapshot(last))) => {
                     self.durable_last = last;
                     synced.entries = true;
                 }
@@ -245,7 +245,7 @@ impl LogView {
     /// Drops the pending confirmations, because the leader has changed.
     pub(super) fn forget_replies(&mut self) {
         for (_, write) in &mut self.in_flight {
-            if let InFlight::Entry { response, .. } = write {
+            if let PendingWrite::Entry { response, .. } = write {
                 *response = None;
             }
         }
@@ -263,7 +263,7 @@ impl LogView {
         assert!(self.in_flight.iter().is_sorted_by(|a, b| a.0 < b.0));
 
         for (_, write) in &self.in_flight {
-            if let InFlight::Entry { position, .. } | InFlight::Snapshot(position) = write {
+            if let PendingWrite::Entry { position, .. } | PendingWrite::Snapshot(position) = write {
                 let exists = position.index <= self.last.index;
                 assert!(exists || self.keeps_truncated, "a sync would confirm a truncated entry");
             }

@@ -302,12 +302,12 @@ pub struct LogReadOutcome {
     /// The request.
     pub read: LogRead,
     /// The result.
-    pub found: Found,
+    pub found: ReadContent,
 }
 
 /// What a [`LogRead`] has found.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum ReadContent {
     /// Entries from `from` on, without a gap; at least one.
     Entries(Vec<Arc<Record>>),
     /// The log begins after `from`, so this snapshot must be sent first.
@@ -318,9 +318,9 @@ pub enum Found {
 }
 
 /// The state that the log found when it was opened. The engine starts from this state, or from
-/// [`Recovered::nothing`].
+/// [`RecoveredState::nothing`].
 #[derive(Clone, Debug, Default)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// Term and vote. The term is never below that of the last entry.
     pub hard_state: HardState,
     /// `peers.idx`, or the snapshot's members if there is a snapshot.
@@ -464,14 +464,14 @@ impl Record {
     }
 }
 
-impl Recovered {
+impl RecoveredState {
     /// Returns the state of an empty directory. `was_member` means that the group has run with this
     /// member before, so the member's files are lost. Pass `false` for a group that is being
     /// created, and `true` if this cannot be known, as for `_meta_`.
-    pub fn nothing(peers: PeerState, was_member: bool) -> Recovered {
+    pub fn nothing(peers: PeerState, was_member: bool) -> RecoveredState {
         let lost = Damage { mark: Position::START, votes_lost: true };
         let condition = if was_member { Condition::Damaged(lost) } else { Condition::Sound };
-        Recovered { peers, condition, ..Recovered::default() }
+        RecoveredState { peers, condition, ..RecoveredState::default() }
     }
 }
 

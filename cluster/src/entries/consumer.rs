@@ -8,7 +8,7 @@
 //! that ends a pull request, with a reply subject that contains spaces and therefore matches no
 //! real request.
 
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use bytes::{Buf, BufMut, Bytes};
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_consumer::ConsumerOp;
@@ -39,8 +39,8 @@ const PINNED: &[u8] = b" pin ";
 ///
 /// # Errors
 /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
-pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
-    let bad = || Malformed("jetstream cluster bad replicated consumer entry".to_owned());
+pub fn decode(entry: &Bytes) -> Result<ConsumerOp, DecodeError> {
+    let bad = || DecodeError("jetstream cluster bad replicated consumer entry".to_owned());
     let (&operation, mut body) = entry.split_first().ok_or_else(bad)?;
     let mut rest = body;
     let mut number = || take_uvarint(&mut rest).ok_or_else(bad);
@@ -83,7 +83,7 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
                 ConsumerOp::PullRemoved(entry.slice_ref(body))
             }
         }
-        code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
+        code => return Err(DecodeError(format!("unknown consumer entry op type: {code}"))),
     })
 }
 

@@ -10,7 +10,7 @@
 //! is the message's sequence. The part in brackets is our extension, and a flag announces it; the
 //! Go server reads nothing after the flags. A long message is compressed as an S2 block.
 
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use bytes::{Buf, BufMut, Bytes};
 use jetstream_store::limits::Limits;
 use jetstream_stream::{ReplicatedMessage, StoreRules, Verdict};
@@ -39,7 +39,7 @@ const ALLOWS_ROLLUP: u64 = 1 << 13;
 ///
 /// # Errors
 /// A part of the message is too long for its length field.
-pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let ReplicatedMessage {
         after,
         timestamp,
@@ -51,7 +51,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
         verdict,
         rules,
     } = message;
-    let long = || Malformed("a part of the message is too long".to_owned());
+    let long = || DecodeError("a part of the message is too long".to_owned());
     let size = subject.len() + reply.len() + header.len() + payload.len();
     let start = out.len();
 
@@ -106,8 +106,8 @@ fn is_compressible(payload: &[u8]) -> bool {
 ///
 /// # Errors
 /// The message is truncated or cannot be decompressed.
-pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Malformed> {
-    let bad = || Malformed("jetstream cluster bad replicated stream msg".to_owned());
+pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, DecodeError> {
+    let bad = || DecodeError("jetstream cluster bad replicated stream msg".to_owned());
     if operation == MESSAGE_COMPRESSED {
         let (length, _) = minlz::decode_len(&body).map_err(|_| bad())?;
         if length > MAX_UNPACKED {

@@ -1,7 +1,7 @@
 //! The operations of a stream's log.
 
 use super::message::{self, MESSAGE, MESSAGE_COMPRESSED};
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
@@ -34,7 +34,7 @@ pub enum StreamOp {
     /// Messages are removed at a client's request.
     Purge(Purge),
     /// One message is removed.
-    Delete(Delete),
+    Delete(Deletion),
     /// An operation that the Go server does not have.
     Marker(Marker),
     /// Committed entries before this entry may have been lost on all replicas.
@@ -154,7 +154,7 @@ pub struct PurgeRequest {
 
 /// See [`StreamOp::Delete`].
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Delete {
+pub struct Deletion {
     /// The request to answer.
     pub requested: ClientRequest,
     /// The message.
@@ -184,7 +184,7 @@ fn is_zero(n: &u64) -> bool {
 }
 
 impl ClientRequest {
-    fn take(fields: &mut Fields<'_>) -> Result<ClientRequest, Malformed> {
+    fn take(fields: &mut Fields<'_>) -> Result<ClientRequest, DecodeError> {
         let client = fields.raw("client").map(Requester::decode).transpose()?;
         Ok(ClientRequest {
             client: client.unwrap_or_default(),
@@ -242,7 +242,7 @@ pub(crate) fn unpacked_len(entry: &Bytes) -> Option<usize> {
 ///
 /// # Errors
 /// A part of a message is too long for its length field.
-pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, Malformed> {
+pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, DecodeError> {
     let mut buffer = Vec::new();
     let mut ends = Vec::with_capacity(ops.size_hint().0);
     for op in ops {
@@ -259,7 +259,7 @@ impl StreamOp {
         match change {
             Change::Message(message) => StreamOp::Message(message),
             Change::Batched(batch_position, message) => StreamOp::Batched(batch_position, message),
-            Change::Removal(sequence) => StreamOp::Delete(Delete {
+            Change::Removal(sequence) => StreamOp::Delete(Deletion {
                 requested: requested(),
                 sequence: sequence.get(),
                 no_erase: true,
@@ -281,15 +281,15 @@ impl StreamOp {
     /// # Errors
     /// The entry is corrupt or from a later version. The caller must not apply the entries after
     /// it.
-    pub fn decode(entry: &Bytes) -> Result<StreamOp, Malformed> {
+    pub fn decode(entry: &Bytes) -> Result<StreamOp, DecodeError> {
         let Some(operation) = entry.first().copied() else {
-            return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
+            return Err(DecodeError("jetstream cluster bad replicated entry".to_owned()));
         };
         let body = entry.slice(1..);
         Ok(match operation {
             MESSAGE | MESSAGE_COMPRESSED => StreamOp::Message(message::decode(operation, body)?),
             BATCHED | BATCH_COMMIT => {
-                let bad = || Malformed("jetstream cluster bad replicated batch msg".to_owned());
+                let bad = || DecodeError("jetstream cluster bad replicated batch msg".to_owned());
                 let (batch_position, inner, rest) =
                     take_batch_position(operation, body).ok_or_else(bad)?;
                 StreamOp::Batched(batch_position, message::decode(inner, rest)?)
@@ -306,7 +306,7 @@ impl StreamOp {
                 let mut fields = Fields::of(&body)?;
                 match fields.take("marker")? {
                     Some(Marker::Limits { limits, .. }) if !limits.is_valid() => {
-                        return Err(Malformed("stream limits are out of range".to_owned()));
+                        return Err(DecodeError("stream limits are out of range".to_owned()));
                     }
                     Some(marker) => return Ok(StreamOp::Marker(marker)),
                     None if fields.take::<bool>("loss_notice")? => return Ok(StreamOp::LossNotice),
@@ -322,7 +322,7 @@ impl StreamOp {
                     let until = Timestamp::from_nanos(until);
                     return Ok(StreamOp::Expiry(ExpiredRange::by_ttl(last, until)));
                 }
-                StreamOp::Delete(Delete {
+                StreamOp::Delete(Deletion {
                     requested: ClientRequest::take(&mut fields)?,
                     sequence: fields.take("seq")?,
                     no_erase: fields.take("no_erase")?,
@@ -330,10 +330,10 @@ impl StreamOp {
             }
             DELETE_RANGE => {
                 let range: Range = serde_json::from_slice(&body)
-                    .map_err(|error| Malformed(format!("delete range: {error}")))?;
+                    .map_err(|error| DecodeError(format!("delete range: {error}")))?;
                 StreamOp::Gap { first: range.first, count: range.count }
             }
-            code => return Err(Malformed(format!("unknown stream entry op type: {code}"))),
+            code => return Err(DecodeError(format!("unknown stream entry op type: {code}"))),
         })
     }
 
@@ -341,17 +341,17 @@ impl StreamOp {
     ///
     /// # Errors
     /// A part of a message is too long for its length field.
-    pub fn encode(&self) -> Result<Bytes, Malformed> {
+    pub fn encode(&self) -> Result<Bytes, DecodeError> {
         let mut out = Vec::new();
         self.encode_into(&mut out)?;
         Ok(out.into())
     }
 
-    fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         let (operation, json) = match self {
             StreamOp::Message(committed) => return message::encode(committed, out),
             StreamOp::Batched(BatchPosition { id, sequence, commits }, committed) => {
-                let long = |_| Malformed("the id of the batch is too long".to_owned());
+                let long = |_| DecodeError("the id of the batch is too long".to_owned());
                 out.push(if *commits { BATCH_COMMIT } else { BATCHED });
                 out.put_u16_le(u16::try_from(id.len()).map_err(long)?);
                 out.extend_from_slice(id);
@@ -363,7 +363,7 @@ impl StreamOp {
                 object.field("last_seq", last);
                 (PURGE, requested.finish(&mut object).unless_default("request", request).end())
             }
-            StreamOp::Delete(Delete { requested, sequence, no_erase }) => {
+            StreamOp::Delete(Deletion { requested, sequence, no_erase }) => {
                 let mut object = requested.begin();
                 object.field("seq", sequence).unless_default("no_erase", no_erase);
                 (DELETE, requested.finish(&mut object).end())

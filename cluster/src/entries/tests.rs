@@ -1,5 +1,5 @@
 use super::consumer;
-use super::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
+use super::stream::{ClientRequest, Deletion, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream_consumer::ConsumerOp;
 use jetstream_store::age::ExpiredRange;
@@ -54,7 +54,7 @@ fn stream_operations_round_trip() {
         StreamOp::Message(message(vec![b'x'; 100_000])),
         StreamOp::Purge(Purge { requested: requested.clone(), last: 9, request: Some(request) }),
         StreamOp::Purge(Purge { requested: requested.clone(), last: 9, request: None }),
-        StreamOp::Delete(Delete { requested, sequence: 4, no_erase: true }),
+        StreamOp::Delete(Deletion { requested, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
         StreamOp::LossNotice,
         StreamOp::Epochs(serde_json::from_str(r#"{"own":"a:1,b:4"}"#).expect("a record")),

@@ -7,7 +7,7 @@ use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
 use cluster_raft::types::EntryKind;
 use jetstream::backup::ConsumerBackup;
-use jetstream::shard::{StreamFiles, Unusable};
+use jetstream::shard::{DirectoryError, StreamFiles};
 use jetstream_api::config::ConsumerMeta;
 use jetstream_consumer::ConsumerOp;
 use jetstream_consumer::store::state::ConsumerState;
@@ -55,7 +55,7 @@ impl ConsumerSources<'_> {
 
     fn stored_meta(&self, findings: &mut Findings) -> Option<ConsumerMeta> {
         let meta = match self.files.consumer_meta(self.name) {
-            Err(Unusable::Incomplete(why)) => {
+            Err(DirectoryError::Incomplete(why)) => {
                 findings
                     .note(&self.label, format!("its creation or deletion was cut short: {why}"));
                 return None;

@@ -17,7 +17,7 @@ const MAX_ATTEMPTS: usize = 16;
 
 /// What a replay has found.
 #[derive(Default)]
-pub(super) struct Replayed {
+pub(super) struct ReplayOutcome {
     /// The ranges of sequences that neither the store nor the log has.
     pub missing: Vec<(u64, u64)>,
     /// The first and the last sequence that the log has a message for.
@@ -35,7 +35,7 @@ pub(super) struct Replay<'a> {
     stream: &'a mut Stream,
     /// The store's last sequence before the replay. Only committed messages are ever stored.
     stored: StreamSequence,
-    found: Replayed,
+    found: ReplayOutcome,
     now: Timestamp,
 }
 
@@ -46,12 +46,12 @@ impl Replay<'_> {
         stream: &mut Stream,
         mut log: LogReader,
         now: Timestamp,
-    ) -> Result<Replayed, Failure> {
+    ) -> Result<ReplayOutcome, Failure> {
         stream.replicate(QueueLimits::default(), now);
         // No peer will send lost messages, so readers must not wait for them.
         stream.store().with(|store| store.set_replicated(false));
         let stored = stream.last_sequence();
-        let mut replay = Replay { stream, stored, found: Replayed::default(), now };
+        let mut replay = Replay { stream, stored, found: ReplayOutcome::default(), now };
 
         if let Some(snapshot) = log.snapshot()? {
             replay.follow(&snapshot.data)?;

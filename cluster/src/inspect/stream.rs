@@ -3,11 +3,11 @@
 use super::consumers::ConsumerSources;
 use super::findings::runs;
 use super::layout::bytes_below;
-use super::replay::{Replay, Replayed};
+use super::replay::{Replay, ReplayOutcome};
 use super::{Failure, Findings, Inspector, META_LOG, Severity, StreamPlace, report_block};
 use crate::meta::assignments;
 use jetstream::backup::ConsumerBackup;
-use jetstream::shard::{StreamFiles, Unusable};
+use jetstream::shard::{DirectoryError, StreamFiles};
 use jetstream_api::config::{RetentionPolicy, StorageType, StreamConfig, StreamMeta};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
@@ -269,8 +269,8 @@ impl<'a> InspectedStream<'a> {
         Ok(())
     }
 
-    fn report(&mut self, replayed: Replayed, findings: &mut Findings) {
-        let Replayed { missing, logged, committed, uncommitted_removals } = replayed;
+    fn report(&mut self, replayed: ReplayOutcome, findings: &mut Findings) {
+        let ReplayOutcome { missing, logged, committed, uncommitted_removals } = replayed;
         self.logged = logged;
         if !missing.is_empty() {
             let text = "this replica has lost messages, or had not caught up with them";
@@ -317,7 +317,7 @@ fn stored_meta(
     files: &StreamFiles,
     assigned: Option<&assignments::Stream>,
     findings: &mut Findings,
-) -> Result<Option<StreamMeta>, Unusable> {
+) -> Result<Option<StreamMeta>, DirectoryError> {
     let assigned = assigned.map(|it| &it.assignment);
     let has_log = assigned.is_some_and(|it| inspector.has_log(&it.group.name));
     match files.meta() {
@@ -327,10 +327,10 @@ fn stored_meta(
             }
             return Ok(Some(meta));
         }
-        Err(error @ Unusable::Unreadable(_)) => return Err(error),
+        Err(error @ DirectoryError::Unreadable(_)) => return Err(error),
         // A replica writes its configuration with its first sync.
-        Err(Unusable::Incomplete(_)) if has_log => {}
-        Err(Unusable::Incomplete(_)) if files.holds_no_data() => return Ok(None),
+        Err(DirectoryError::Incomplete(_)) if has_log => {}
+        Err(DirectoryError::Incomplete(_)) if files.holds_no_data() => return Ok(None),
         Err(error) if assigned.is_some() => findings.damage(place, error),
         Err(error) => findings.damage(place, format!("it gets a default configuration: {error}")),
     }

@@ -1,8 +1,8 @@
 //! Assignments: the streams and consumers that exist, their configurations, and their servers.
 
-use super::Malformed;
+use super::DecodeError;
 use super::group::Group;
-use super::json::{Fields, Object, Unknown, json_of};
+use super::json::{Fields, Object, UnknownFields, json_of};
 use jetstream::backup::read_consumer_state;
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_api::decode::{Object as Shape, decode};
@@ -26,7 +26,7 @@ pub struct Requester {
     pub cluster: String,
     /// The other clusters, the nearest to that server first.
     pub alternates: Vec<String>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
 impl Requester {
@@ -34,7 +34,7 @@ impl Requester {
     ///
     /// # Errors
     /// The value is not a JSON object, or a field has the wrong type.
-    pub fn decode(json: &[u8]) -> Result<Requester, Malformed> {
+    pub fn decode(json: &[u8]) -> Result<Requester, DecodeError> {
         let mut fields = Fields::of(json)?;
         // Drop credentials, so that they are not replicated.
         for secret in ["jwt", "issuer_key"] {
@@ -91,7 +91,7 @@ pub(super) enum Detail {
 
 /// A configuration, as it was proposed and as this server understands it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Proposed<T> {
+pub struct ProposedConfig<T> {
     /// The configuration, as far as this server understands it.
     pub config: T,
     /// The JSON as proposed, kept so that fields of newer servers survive.
@@ -134,20 +134,20 @@ impl Config for ConsumerConfig {
     }
 }
 
-impl<T: Config> Proposed<T> {
+impl<T: Config> ProposedConfig<T> {
     /// A configuration that this server proposes.
-    pub fn new(config: T) -> Proposed<T> {
-        Proposed { json: json_of(&config).into(), config, unsupported: None }
+    pub fn new(config: T) -> ProposedConfig<T> {
+        ProposedConfig { json: json_of(&config).into(), config, unsupported: None }
     }
 
     /// Decodes a configuration. This never fails, so an unreadable configuration takes only its own
     /// asset offline and does not stop the meta group.
-    pub(super) fn decode(json: &[u8]) -> Proposed<T> {
+    pub(super) fn decode(json: &[u8]) -> ProposedConfig<T> {
         // A Go leader that cannot encode a configuration proposes the assignment without it.
         if json == NULL {
             let unsupported =
                 Some("unsupported - config error: the configuration is missing".into());
-            return Proposed { config: T::default(), json: json.into(), unsupported };
+            return ProposedConfig { config: T::default(), json: json.into(), unsupported };
         }
 
         let (mut config, unknown) = match decode::<T>(json, T::SHAPE, true) {
@@ -169,7 +169,7 @@ impl<T: Config> Proposed<T> {
                 format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
             })
         });
-        Proposed { config, json: json.into(), unsupported: unsupported.map(Into::into) }
+        ProposedConfig { config, json: json.into(), unsupported: unsupported.map(Into::into) }
     }
 
     /// Returns the configuration without its invalid fields. The name is kept, so that the asset
@@ -201,7 +201,7 @@ pub struct StreamAssignment {
     /// The creation time.
     pub created: DateTime,
     /// The stream's configuration.
-    pub stream: Proposed<StreamConfig>,
+    pub stream: ProposedConfig<StreamConfig>,
     /// The stream's RAFT group and peers.
     pub group: Group,
     /// The subject on which replicas send catch-up requests to the leader.
@@ -212,7 +212,7 @@ pub struct StreamAssignment {
     pub reply: String,
     /// The state with which the stream is restored, as recorded in the archive.
     pub restore_state: Option<Arc<[u8]>>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
 /// A consumer's configuration and the servers assigned to it.
@@ -227,7 +227,7 @@ pub struct ConsumerAssignment {
     /// The name of the consumer's stream.
     pub stream: String,
     /// The consumer's configuration.
-    pub consumer: Proposed<ConsumerConfig>,
+    pub consumer: ProposedConfig<ConsumerConfig>,
     /// The consumer's RAFT group and peers.
     pub group: Group,
     /// The subject of the request.
@@ -236,15 +236,15 @@ pub struct ConsumerAssignment {
     pub reply: String,
     /// The JSON of the consumer's initial state; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
-fn requester(fields: &mut Fields<'_>) -> Result<Requester, Malformed> {
+fn requester(fields: &mut Fields<'_>) -> Result<Requester, DecodeError> {
     fields.raw("client").map_or_else(|| Ok(Requester::default()), Requester::decode)
 }
 
-fn part<'a>(fields: &mut Fields<'a>, name: &str) -> Result<&'a [u8], Malformed> {
-    fields.raw(name).ok_or_else(|| Malformed(format!("{name} is missing")))
+fn part<'a>(fields: &mut Fields<'a>, name: &str) -> Result<&'a [u8], DecodeError> {
+    fields.raw(name).ok_or_else(|| DecodeError(format!("{name} is missing")))
 }
 
 impl StreamAssignment {
@@ -259,13 +259,13 @@ impl StreamAssignment {
         StreamAssignment {
             client,
             created,
-            stream: Proposed::new(config),
+            stream: ProposedConfig::new(config),
             group,
             sync,
             subject: String::new(),
             reply: String::new(),
             restore_state: None,
-            unknown: Unknown::default(),
+            unknown: UnknownFields::default(),
         }
     }
 
@@ -304,15 +304,15 @@ impl StreamAssignment {
     ///
     /// # Errors
     /// The JSON is malformed. A configuration from a newer server is not an error.
-    pub fn decode(json: &[u8]) -> Result<StreamAssignment, Malformed> {
+    pub fn decode(json: &[u8]) -> Result<StreamAssignment, DecodeError> {
         StreamAssignment::of(Fields::of(json)?)
     }
 
-    pub(super) fn of(mut fields: Fields<'_>) -> Result<StreamAssignment, Malformed> {
+    pub(super) fn of(mut fields: Fields<'_>) -> Result<StreamAssignment, DecodeError> {
         Ok(StreamAssignment {
             client: requester(&mut fields)?,
             created: fields.time("created")?,
-            stream: Proposed::decode(fields.raw("stream").unwrap_or(NULL)),
+            stream: ProposedConfig::decode(fields.raw("stream").unwrap_or(NULL)),
             group: Group::decode(part(&mut fields, "group")?)?,
             sync: fields.take("sync")?,
             subject: fields.take("subject")?,
@@ -360,12 +360,12 @@ impl ConsumerAssignment {
             created,
             name: name.to_owned(),
             stream: stream.to_owned(),
-            consumer: Proposed::new(config),
+            consumer: ProposedConfig::new(config),
             group,
             subject: String::new(),
             reply: String::new(),
             state: None,
-            unknown: Unknown::default(),
+            unknown: UnknownFields::default(),
         }
     }
 
@@ -378,14 +378,14 @@ impl ConsumerAssignment {
     ///
     /// # Errors
     /// See [`StreamAssignment::decode`].
-    pub fn decode(json: &[u8]) -> Result<ConsumerAssignment, Malformed> {
+    pub fn decode(json: &[u8]) -> Result<ConsumerAssignment, DecodeError> {
         let mut fields = Fields::of(json)?;
         Ok(ConsumerAssignment {
             client: requester(&mut fields)?,
             created: fields.time("created")?,
             name: fields.take("name")?,
             stream: fields.take("stream")?,
-            consumer: Proposed::decode(fields.raw("consumer").unwrap_or(NULL)),
+            consumer: ProposedConfig::decode(fields.raw("consumer").unwrap_or(NULL)),
             group: Group::decode(part(&mut fields, "group")?)?,
             subject: fields.take("subject")?,
             reply: fields.take("reply")?,
@@ -423,9 +423,10 @@ impl ConsumerAssignment {
     ///
     /// # Errors
     /// The state is malformed.
-    pub fn initial_state(&self) -> Result<Option<ConsumerState>, Malformed> {
+    pub fn initial_state(&self) -> Result<Option<ConsumerState>, DecodeError> {
         let Some(json) = &self.state else { return Ok(None) };
-        let mut state = read_consumer_state(json).map_err(|error| Malformed(error.to_string()))?;
+        let mut state =
+            read_consumer_state(json).map_err(|error| DecodeError(error.to_string()))?;
         // Version 2.14 leaves out the pending messages, which would never be delivered again.
         // However, replicas must start with the same state as their Go peers.
         let lacks_pending = state.pending.is_empty()

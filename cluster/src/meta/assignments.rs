@@ -6,7 +6,7 @@
 //!
 //! [`recovered`]: Assignments::recovered
 
-use super::Malformed;
+use super::DecodeError;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
 use super::convergence::Asset;
 use super::op::Op;
@@ -325,7 +325,7 @@ impl Assignments {
     ///
     /// # Errors
     /// The snapshot cannot be decoded. The assignments are then unchanged.
-    pub fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, Malformed> {
+    pub fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, DecodeError> {
         let mut wanted = BTreeMap::new();
         for (stream, consumers) in snapshot::decode(snapshot)? {
             let key = (stream.account().to_owned(), stream.name().to_owned());

@@ -6,7 +6,7 @@
 //! plan has been carried out.
 
 use super::assignments::{Assignments, Stream};
-use super::placement::{Choice, Wanted};
+use super::placement::{Choice, Requirements};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::StorageType;
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ pub(crate) fn replace(
     let headroom = (u64::try_from(capacity).ok()? / HEADROOM_PARTS).max(1);
 
     let kept: Vec<PeerId> = peers.iter().copied().filter(|peer| *peer != from).collect();
-    let wanted = Wanted {
+    let wanted = Requirements {
         replicas: peers.len(),
         clusters: std::slice::from_ref(&choice.nodes.get(from)?.cluster),
         storage: config.storage,
@@ -117,7 +117,7 @@ pub(crate) fn plan<'a>(
 /// Where the replicas are after the moves planned so far.
 struct Layout<'a> {
     servers: BTreeMap<PeerId, Server>,
-    movable: Vec<Movable<'a>>,
+    movable: Vec<MovableStream<'a>>,
     /// The number of entries of `movable` that the search has skipped, for each source and
     /// destination.
     passed: BTreeMap<(PeerId, PeerId), usize>,
@@ -131,7 +131,7 @@ struct Server {
     incoming: Demand,
 }
 
-struct Movable<'a> {
+struct MovableStream<'a> {
     stream: &'a Stream,
     peers: Vec<PeerId>,
     bytes: u64,
@@ -161,7 +161,7 @@ impl<'a> Layout<'a> {
                 && is_whole
                 && stream.offline_reason().is_none()
             {
-                movable.push(Movable { stream, peers, bytes });
+                movable.push(MovableStream { stream, peers, bytes });
             }
         }
 
@@ -188,7 +188,7 @@ impl<'a> Layout<'a> {
         let incoming = self.servers.get(&to)?.incoming;
         let passed = self.passed.entry((from, to)).or_default();
         loop {
-            let Movable { stream, peers, bytes } = self.movable.get_mut(*passed)?;
+            let MovableStream { stream, peers, bytes } = self.movable.get_mut(*passed)?;
             *passed += 1;
             if !peers.contains(&from) {
                 continue;
@@ -210,7 +210,7 @@ impl<'a> Layout<'a> {
 mod tests {
     use super::*;
     use crate::meta::assignment::{Requester, StreamAssignment};
-    use crate::meta::group::{Desired, Group};
+    use crate::meta::group::{DesiredState, Group};
     use crate::meta::nodes::{Capacity, Node, Nodes, Usage, peer_id};
     use crate::meta::op::Op;
     use crate::meta::placement::{Rules, shuffle};
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn moves_in_progress_are_counted_and_streams_of_unknown_size_are_not_moved() {
         let mut world = World::of(&["C"; 2]);
-        let desired = Desired { peers: vec![world.members[1]], ..Desired::default() };
+        let desired = DesiredState { peers: vec![world.members[1]], ..DesiredState::default() };
         world.add(4, &[0], |_, group| group.desired = Some(Box::new(desired.clone())));
         world.add(6, &[0], |_, _| {});
 

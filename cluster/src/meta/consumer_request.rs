@@ -3,11 +3,11 @@
 //! `…DELETE` for an inactive consumer. Earlier versions, and this server, forward proposals
 //! instead.
 
-use super::Malformed;
-use super::assignment::{ConsumerAssignment, Proposed, Requester};
+use super::DecodeError;
+use super::assignment::{ConsumerAssignment, ProposedConfig, Requester};
 use super::convergence::Asset;
 use super::group::Group;
-use super::json::{Fields, Unknown};
+use super::json::{Fields, UnknownFields};
 use super::op::decompress;
 use jetstream_api::config::ConsumerConfig;
 use jetstream_util::time::DateTime;
@@ -33,7 +33,7 @@ impl ConsumerRequest {
     ///
     /// # Errors
     /// The payload is not a JSON object, a field has the wrong type, or it names no consumer.
-    pub(crate) fn decode(payload: &[u8]) -> Result<ConsumerRequest, Malformed> {
+    pub(crate) fn decode(payload: &[u8]) -> Result<ConsumerRequest, DecodeError> {
         let json = match payload.split_first() {
             Some((&COMPRESSED, rest)) => decompress(rest)?,
             Some((&PLAIN, rest)) => rest.to_vec(),
@@ -42,7 +42,7 @@ impl ConsumerRequest {
         let mut fields = Fields::of(&json)?;
         let name: String = fields.take("consumer")?;
         if name.is_empty() {
-            return Err(Malformed("consumer is missing".to_owned()));
+            return Err(DecodeError("consumer is missing".to_owned()));
         }
         let account = fields.take("account")?;
         let stream = fields.take("stream")?;
@@ -63,7 +63,7 @@ impl ConsumerRequest {
         self,
         place: impl FnOnce(&ConsumerConfig) -> Result<Group, String>,
     ) -> Result<ConsumerAssignment, String> {
-        let consumer = Proposed::decode(&self.config.ok_or("config is missing")?);
+        let consumer = ProposedConfig::decode(&self.config.ok_or("config is missing")?);
         Ok(ConsumerAssignment {
             client: Requester { account: self.asset.account, ..Requester::default() },
             created: self.created,
@@ -74,7 +74,7 @@ impl ConsumerRequest {
             subject: String::new(),
             reply: String::new(),
             state: self.state.map(Into::into),
-            unknown: Unknown::default(),
+            unknown: UnknownFields::default(),
         })
     }
 }

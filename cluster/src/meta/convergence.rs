@@ -1,11 +1,11 @@
 //! Moves a group from its current peers to the desired ones, one step at a time.
 //!
-//! The group's leader computes the [`next`] step: a RAFT membership change, or a [`Reconcile`]
+//! The group's leader computes the [`next`] step: a RAFT membership change, or a [`ReconcileRequest`]
 //! request to the meta leader, which answers with a new assignment ([`reconcile`]). Every request
 //! carries the id of the current desired state and the leader's term, so a stale leader is refused.
 
-use super::Malformed;
-use super::group::{Desired, Group, Origin, peer_of, peer_text};
+use super::DecodeError;
+use super::group::{DesiredState, Group, Origin, peer_of, peer_text};
 use super::json::{Fields, Object};
 use cluster_raft::types::PeerId;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const HEARD: Duration = Duration::from_secs(3);
 
 /// A request from a group's leader to the meta leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reconcile {
+pub struct ReconcileRequest {
     /// The desired state that the leader has seen; empty if there was none.
     pub id: String,
     /// The term of the group's leader.
@@ -51,26 +51,26 @@ impl std::fmt::Display for Asset {
     }
 }
 
-fn peers_of(fields: &mut Fields<'_>, name: &str) -> Result<Option<Vec<PeerId>>, Malformed> {
+fn peers_of(fields: &mut Fields<'_>, name: &str) -> Result<Option<Vec<PeerId>>, DecodeError> {
     let texts: Option<Vec<String>> = fields.take(name)?;
     let Some(texts) = texts else { return Ok(None) };
     let peers: Option<Vec<PeerId>> = texts.iter().map(|text| peer_of(text)).collect();
-    peers.map(Some).ok_or_else(|| Malformed(format!("{name}: no peer id")))
+    peers.map(Some).ok_or_else(|| DecodeError(format!("{name}: no peer id")))
 }
 
-impl Reconcile {
+impl ReconcileRequest {
     /// From the payload on `$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE` or `…CONSUMER…`.
     ///
     /// # Errors
     /// The JSON is malformed. Unknown fields are ignored.
-    pub fn decode(json: &[u8]) -> Result<(Asset, Reconcile), Malformed> {
+    pub fn decode(json: &[u8]) -> Result<(Asset, ReconcileRequest), DecodeError> {
         let mut fields = Fields::of(json)?;
         let asset = Asset {
             account: fields.take("account")?,
             stream: fields.take("stream")?,
             consumer: fields.take("consumer")?,
         };
-        let request = Reconcile {
+        let request = ReconcileRequest {
             id: fields.take("id")?,
             term: fields.take("term")?,
             scale_down_peers: peers_of(&mut fields, "scale_down_peers")?,
@@ -118,7 +118,7 @@ fn is_same_set(a: &[PeerId], b: &[PeerId]) -> bool {
 pub fn reconcile(
     group: &Group,
     replicas: usize,
-    request: &Reconcile,
+    request: &ReconcileRequest,
     settled: bool,
     new_id: &mut dyn FnMut() -> String,
 ) -> Option<Group> {
@@ -194,14 +194,14 @@ fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
         replicas: i64::try_from(replicas).unwrap_or(i64::MAX),
         ..Origin::default()
     });
-    next.desired = Some(Box::new(Desired {
+    next.desired = Some(Box::new(DesiredState {
         id,
         term,
         peers: target.unwrap_or_default().to_vec(),
         cluster: group.cluster.clone(),
         is_move,
         origin,
-        ..Desired::default()
+        ..DesiredState::default()
     }));
     next
 }
@@ -279,7 +279,7 @@ pub enum MigrationAction {
     /// Transfer leadership, to this member if given.
     StepDown(Option<PeerId>),
     /// Ask the meta leader.
-    Ask(Reconcile),
+    Ask(ReconcileRequest),
     /// Propose these peers as the final assignment, which is how version 2.14 ends a move.
     Finish(Vec<PeerId>),
 }
@@ -338,14 +338,14 @@ impl View<'_> {
         self.successors.iter().copied().find(suits)
     }
 
-    fn ask(&self, desired: &Desired) -> Reconcile {
-        Reconcile { id: desired.id.clone(), term: self.term, ..Reconcile::default() }
+    fn ask(&self, desired: &DesiredState) -> ReconcileRequest {
+        ReconcileRequest { id: desired.id.clone(), term: self.term, ..ReconcileRequest::default() }
     }
 
     /// Asks that the asset be assigned to `peers`.
-    fn ask_for(&self, peers: Vec<PeerId>, desired: &Desired) -> Reconcile {
+    fn ask_for(&self, peers: Vec<PeerId>, desired: &DesiredState) -> ReconcileRequest {
         let members = self.members.iter().filter(|it| it.online).map(|it| it.peer).collect();
-        Reconcile { meta_peers: Some(peers), members: Some(members), ..self.ask(desired) }
+        ReconcileRequest { meta_peers: Some(peers), members: Some(members), ..self.ask(desired) }
     }
 }
 
@@ -357,7 +357,10 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     }
     let Some(desired) = view.group.desired.as_deref().filter(|desired| !desired.id.is_empty())
     else {
-        return MigrationAction::Ask(Reconcile { term: view.term, ..Reconcile::default() });
+        return MigrationAction::Ask(ReconcileRequest {
+            term: view.term,
+            ..ReconcileRequest::default()
+        });
     };
     if desired.term != view.term {
         return MigrationAction::Ask(view.ask(desired));
@@ -399,7 +402,7 @@ pub fn next(view: &View<'_>) -> MigrationAction {
             None => (true, true, true, u64::MAX),
         });
         stays.truncate(view.replicas);
-        return MigrationAction::Ask(Reconcile {
+        return MigrationAction::Ask(ReconcileRequest {
             scale_down_peers: Some(stays),
             ..view.ask(desired)
         });
@@ -431,7 +434,7 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     if view.group.peers.iter().any(|peer| !members.contains(peer) && view.has_consumer_on(*peer)) {
         return MigrationAction::Ask(view.ask_for(view.group.peers.clone(), desired));
     }
-    MigrationAction::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
+    MigrationAction::Ask(ReconcileRequest { matches, ..view.ask_for(members, desired) })
 }
 
 /// Returns the next step for a group that involves a server of version 2.14, which does not support
@@ -455,7 +458,7 @@ pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
 
     let target = view.group.target(view.replicas);
     let gone: Vec<PeerId> = members.iter().copied().filter(|peer| !peers.contains(peer)).collect();
-    let wanted = Desired { peers: target.to_vec(), ..Desired::default() };
+    let wanted = DesiredState { peers: target.to_vec(), ..DesiredState::default() };
     if let Some(step) = drop_one(view, &gone, target).or_else(|| add_one(view, &wanted)) {
         return step;
     }
@@ -489,7 +492,7 @@ pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
 /// its quorum only by removing it. The leader must remove this member before stepping down for lack
 /// of a quorum, because no leader could be elected afterwards. A peer that is still wanted stays
 /// assigned, and [`add_one`] adds it when it responds again.
-fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
+fn blocking_newcomer(view: &View<'_>, desired: &DesiredState) -> Option<PeerId> {
     let newcomer = view.members.last()?.peer;
     let heard = view.members.iter().filter(|member| view.is_heard(member.peer)).count();
     if view.is_heard(newcomer) || 2 * heard != view.members.len() {
@@ -518,7 +521,7 @@ fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<Migra
 }
 
 /// Adds one of the servers that are both assigned and desired, but are not members yet.
-fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
+fn add_one(view: &View<'_>, desired: &DesiredState) -> Option<MigrationAction> {
     let missing = view.group.peers.iter().copied();
     let missing =
         missing.filter(|peer| desired.peers.contains(peer) && view.member(*peer).is_none());
@@ -537,7 +540,7 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
 }
 
 /// Removes an unwanted member once the remaining members no longer need it.
-fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> MigrationAction {
+fn leave_behind(view: &View<'_>, desired: &DesiredState, unwanted: &[PeerId]) -> MigrationAction {
     if matches!(view.kind, Kind::Stream(_)) {
         if unwanted.iter().any(|peer| view.has_consumer_on(*peer)) {
             // The request prompts the meta leader to move those consumers. A Go server moves
@@ -599,7 +602,7 @@ mod tests {
     const C: PeerId = PeerId(*b"cccccccc");
     const D: PeerId = PeerId(*b"dddddddd");
 
-    fn group(peers: &[PeerId], desired: Option<Desired>) -> Group {
+    fn group(peers: &[PeerId], desired: Option<DesiredState>) -> Group {
         Group {
             name: "S-R3F-x".to_owned(),
             peers: peers.to_vec(),
@@ -609,9 +612,9 @@ mod tests {
         }
     }
 
-    fn desired(peers: &[PeerId], scale_down: bool) -> Desired {
+    fn desired(peers: &[PeerId], scale_down: bool) -> DesiredState {
         let (id, cluster) = ("i1".to_owned(), "C".to_owned());
-        Desired { id, cluster, peers: peers.to_vec(), scale_down, ..Desired::default() }
+        DesiredState { id, cluster, peers: peers.to_vec(), scale_down, ..DesiredState::default() }
     }
 
     #[test]
@@ -620,12 +623,12 @@ mod tests {
             "desired":{"id":"i1","term":1,"peers":["bbbbbbbb"],"members":["aaaaaaaa"],"x":1}}"#;
         let begun = Group::decode(json).expect("a group");
         let report = |group: &Group, id: &str| {
-            let request = Reconcile {
+            let request = ReconcileRequest {
                 id: id.to_owned(),
                 term: 1,
                 meta_peers: Some(vec![A, B]),
                 members: Some(vec![A, B]),
-                ..Reconcile::default()
+                ..ReconcileRequest::default()
             };
             reconcile(group, 1, &request, true, &mut || "i2".to_owned())
         };
@@ -677,7 +680,8 @@ mod tests {
                     term += 1;
                 }
                 MigrationAction::Ask(request) => {
-                    let (_, again) = Reconcile::decode(&request.encode(&Asset::default())).unwrap();
+                    let (_, again) =
+                        ReconcileRequest::decode(&request.encode(&Asset::default())).unwrap();
                     assert_eq!(again, request);
                     // Go 2.15.3 does not accept peers without the list of members.
                     assert_eq!(request.members.is_some(), request.meta_peers.is_some());
@@ -712,7 +716,7 @@ mod tests {
 
     #[test]
     fn a_stream_moves_and_its_leader_goes_last() {
-        let start = group(&[A], Some(Desired { is_move: true, ..desired(&[D], false) }));
+        let start = group(&[A], Some(DesiredState { is_move: true, ..desired(&[D], false) }));
         let (end, members, own) = converge(start, 1, &[A]);
         assert_eq!((&*end.peers, &*members, own), (&[D][..], &[D][..], D));
     }
@@ -725,11 +729,16 @@ mod tests {
 
     #[test]
     fn requests_of_old_leaders_and_about_old_states_change_nothing() {
-        let start = group(&[A], Some(Desired { term: 5, ..desired(&[A, B], false) }));
+        let start = group(&[A], Some(DesiredState { term: 5, ..desired(&[A, B], false) }));
         let mut new_id = || "new".to_owned();
         let mut ask = |id: &str, term, peers: &[PeerId]| {
             let meta_peers = Some(peers.to_vec());
-            let request = Reconcile { id: id.to_owned(), term, meta_peers, ..Reconcile::default() };
+            let request = ReconcileRequest {
+                id: id.to_owned(),
+                term,
+                meta_peers,
+                ..ReconcileRequest::default()
+            };
             reconcile(&start, 2, &request, true, &mut new_id)
         };
         assert_eq!(ask("i1", 4, &[A, B]), None);
@@ -742,7 +751,7 @@ mod tests {
 
     #[test]
     fn no_member_is_removed_before_the_others_have_caught_up() {
-        let assigned = group(&[A, B], Some(Desired { term: 1, ..desired(&[B], false) }));
+        let assigned = group(&[A, B], Some(DesiredState { term: 1, ..desired(&[B], false) }));
         let mut members =
             [A, B].map(|peer| Member { peer, online: true, lag: 0, has_messages: peer == A });
         let step = |members: &[Member]| {
@@ -771,7 +780,8 @@ mod tests {
     #[test]
     fn a_paced_move_waits_for_the_copy_but_not_for_a_pause_of_the_publishers() {
         let paced = PacedMove { from: A, to: Some(D), is_evacuation: false, bytes: 0, total: 1 };
-        let desired = Desired { term: 1, paced_move: Some(paced), ..desired(&[B, C, D], false) };
+        let desired =
+            DesiredState { term: 1, paced_move: Some(paced), ..desired(&[B, C, D], false) };
         let assigned = group(&[A, B, C, D], Some(desired));
         let current = |peer| Member { peer, online: true, lag: 0, has_messages: true };
         let step = |has_messages, lag| {
@@ -801,10 +811,10 @@ mod tests {
     /// The step of the leader `A`, which has not verified its copy, among current members.
     fn unverified_step(
         replicas: usize,
-        desired: Desired,
+        desired: DesiredState,
         unreadable: &[PeerId],
     ) -> MigrationAction {
-        let assigned = group(&[A, B, C], Some(Desired { term: 1, ..desired }));
+        let assigned = group(&[A, B, C], Some(DesiredState { term: 1, ..desired }));
         let members =
             [A, B, C].map(|peer| Member { peer, online: true, lag: 0, has_messages: true });
         next(&View {
@@ -850,7 +860,7 @@ mod tests {
         let member =
             |peer: &PeerId| Member { peer: *peer, online: *peer == A, lag: 0, has_messages: true };
         let members: Vec<Member> = members.iter().map(member).collect();
-        let assigned = group(&[A, B], Some(Desired { term: 1, ..desired(target, false) }));
+        let assigned = group(&[A, B], Some(DesiredState { term: 1, ..desired(target, false) }));
         let consumers = [("c", consumer)];
         next(&View {
             own: A,
@@ -899,8 +909,10 @@ mod tests {
 
     #[test]
     fn a_reconcile_request_may_have_unknown_fields_but_no_field_of_the_wrong_type() {
-        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1}"#).is_ok());
-        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1,"x":1}"#).is_ok());
-        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":"1"}"#).is_err());
+        assert!(ReconcileRequest::decode(br#"{"account":"A","stream":"S","term":1}"#).is_ok());
+        assert!(
+            ReconcileRequest::decode(br#"{"account":"A","stream":"S","term":1,"x":1}"#).is_ok()
+        );
+        assert!(ReconcileRequest::decode(br#"{"account":"A","stream":"S","term":"1"}"#).is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! The servers that hold an asset now, and the servers that will hold it after a change.
 
-use super::Malformed;
-use super::json::{Fields, Object, Unknown, array};
+use super::DecodeError;
+use super::json::{Fields, Object, UnknownFields, array};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::{Placement, RetentionPolicy, StorageType};
 use jetstream_util::time::DateTime;
@@ -25,11 +25,11 @@ pub struct Group {
     /// Servers that must not be chosen again while the group has too few peers.
     pub excluded: Vec<PeerId>,
     /// The target of a change in progress, if any.
-    pub desired: Option<Box<Desired>>,
+    pub desired: Option<Box<DesiredState>>,
     /// Our extension: the moves of a stream that have not started yet, in the order in which they
     /// will run.
     pub queued_moves: Vec<PacedMove>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
 /// The move of one replica in a balancing or an evacuation. A server takes part in one such move at
@@ -51,7 +51,7 @@ pub struct PacedMove {
 
 /// The desired state of a group.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Desired {
+pub struct DesiredState {
     /// Regenerated at every step, to detect stale requests.
     pub id: String,
     /// The term of the group leader that drives the change; 0 until a leader has reported its term.
@@ -75,7 +75,7 @@ pub struct Desired {
     pub created: Option<DateTime>,
     /// Our extension: the queued move that this change carries out.
     pub paced_move: Option<PacedMove>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
 /// The state to which an asset reverts when its change is cancelled.
@@ -91,7 +91,7 @@ pub struct Origin {
     pub placement: Option<Placement>,
     /// `retention` of its configuration, if that changes too.
     pub retention: Option<RetentionPolicy>,
-    pub(crate) unknown: Unknown,
+    pub(crate) unknown: UnknownFields,
 }
 
 /// Returns a peer id in its JSON form.
@@ -104,20 +104,20 @@ pub fn peer_of(text: &str) -> Option<PeerId> {
     text.as_bytes().try_into().ok().map(PeerId)
 }
 
-fn peers_of(fields: &mut Fields<'_>, name: &str) -> Result<Vec<PeerId>, Malformed> {
+fn peers_of(fields: &mut Fields<'_>, name: &str) -> Result<Vec<PeerId>, DecodeError> {
     let texts: Vec<String> = fields.take(name)?;
     let peers = texts.iter().map(|text| {
-        peer_of(text).ok_or_else(|| Malformed(format!("{name}: {text:?} is no peer id")))
+        peer_of(text).ok_or_else(|| DecodeError(format!("{name}: {text:?} is no peer id")))
     });
     peers.collect()
 }
 
-fn optional_peer(fields: &mut Fields<'_>, name: &str) -> Result<Option<PeerId>, Malformed> {
+fn optional_peer(fields: &mut Fields<'_>, name: &str) -> Result<Option<PeerId>, DecodeError> {
     let text: String = fields.take(name)?;
     if text.is_empty() {
         return Ok(None);
     }
-    let peer = peer_of(&text).ok_or_else(|| Malformed(format!("{name}: {text:?} is no peer id")));
+    let peer = peer_of(&text).ok_or_else(|| DecodeError(format!("{name}: {text:?} is no peer id")));
     peer.map(Some)
 }
 
@@ -130,7 +130,7 @@ fn text_or_empty(peer: Option<PeerId>) -> String {
 }
 
 impl Group {
-    pub(super) fn decode(json: &[u8]) -> Result<Group, Malformed> {
+    pub(super) fn decode(json: &[u8]) -> Result<Group, DecodeError> {
         let mut fields = Fields::of(json)?;
         Ok(Group {
             name: fields.take("name")?,
@@ -140,7 +140,7 @@ impl Group {
             preferred: optional_peer(&mut fields, "preferred")?,
             scale_up: fields.take("scale_up")?,
             excluded: peers_of(&mut fields, "excluded")?,
-            desired: fields.raw("desired").map(Desired::decode).transpose()?.map(Box::new),
+            desired: fields.raw("desired").map(DesiredState::decode).transpose()?.map(Box::new),
             queued_moves: PacedMove::decode_all(&fields.take::<Vec<Value>>("queued_moves")?)?,
             unknown: fields.rest(),
         })
@@ -232,10 +232,10 @@ impl Group {
     }
 }
 
-impl Desired {
-    fn decode(json: &[u8]) -> Result<Desired, Malformed> {
+impl DesiredState {
+    fn decode(json: &[u8]) -> Result<DesiredState, DecodeError> {
         let mut fields = Fields::of(json)?;
-        Ok(Desired {
+        Ok(DesiredState {
             id: fields.take("id")?,
             term: fields.take("term")?,
             peers: peers_of(&mut fields, "peers")?,
@@ -273,11 +273,11 @@ impl Desired {
 }
 
 impl PacedMove {
-    fn decode(json: &[u8]) -> Result<PacedMove, Malformed> {
+    fn decode(json: &[u8]) -> Result<PacedMove, DecodeError> {
         let mut fields = Fields::of(json)?;
         let from = optional_peer(&mut fields, "from")?;
         Ok(PacedMove {
-            from: from.ok_or_else(|| Malformed("a move names no server to leave".to_owned()))?,
+            from: from.ok_or_else(|| DecodeError("a move names no server to leave".to_owned()))?,
             to: optional_peer(&mut fields, "to")?,
             is_evacuation: fields.take("evacuation")?,
             bytes: fields.take("bytes")?,
@@ -285,7 +285,7 @@ impl PacedMove {
         })
     }
 
-    fn decode_all(moves: &[Value]) -> Result<Vec<PacedMove>, Malformed> {
+    fn decode_all(moves: &[Value]) -> Result<Vec<PacedMove>, DecodeError> {
         moves.iter().map(|json| PacedMove::decode(json.to_string().as_bytes())).collect()
     }
 
@@ -301,7 +301,7 @@ impl PacedMove {
 }
 
 impl Origin {
-    fn decode(json: &[u8]) -> Result<Origin, Malformed> {
+    fn decode(json: &[u8]) -> Result<Origin, DecodeError> {
         let mut fields = Fields::of(json)?;
         Ok(Origin {
             peers: peers_of(&mut fields, "peers")?,

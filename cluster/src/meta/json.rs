@@ -1,6 +1,6 @@
 //! JSON objects written by other servers. Unknown fields are preserved.
 
-use super::Malformed;
+use super::DecodeError;
 use jetstream_api::gojson;
 use jetstream_util::time::DateTime;
 use parser::compat::json_read::{Reader, check_next};
@@ -12,9 +12,9 @@ pub(crate) struct Fields<'a>(Vec<(String, &'a [u8])>);
 
 /// Fields that this version does not know, with their raw JSON values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unknown(Vec<(String, Box<[u8]>)>);
+pub(crate) struct UnknownFields(Vec<(String, Box<[u8]>)>);
 
-impl Unknown {
+impl UnknownFields {
     /// Removes a field. Returns whether the field was present.
     pub(crate) fn remove(&mut self, name: &str) -> bool {
         let before = self.0.len();
@@ -24,14 +24,14 @@ impl Unknown {
 }
 
 impl<'a> Fields<'a> {
-    pub(crate) fn of(json: &'a [u8]) -> Result<Fields<'a>, Malformed> {
-        let end = check_next(json, 0).map_err(|error| Malformed(error.to_string()))?;
+    pub(crate) fn of(json: &'a [u8]) -> Result<Fields<'a>, DecodeError> {
+        let end = check_next(json, 0).map_err(|error| DecodeError(error.to_string()))?;
         if !json.get(end..).unwrap_or_default().trim_ascii().is_empty() {
-            return Err(Malformed("more than one value".to_owned()));
+            return Err(DecodeError("more than one value".to_owned()));
         }
         let mut reader = Reader::new(json, 0);
         if reader.peek_type() != "object" {
-            return Err(Malformed("no object".to_owned()));
+            return Err(DecodeError("no object".to_owned()));
         }
         let mut fields = Vec::new();
         reader.members(&mut |reader, name| fields.push((name.to_owned(), reader.raw())));
@@ -56,13 +56,13 @@ impl<'a> Fields<'a> {
     pub(crate) fn take<T: DeserializeOwned + Default>(
         &mut self,
         name: &str,
-    ) -> Result<T, Malformed> {
+    ) -> Result<T, DecodeError> {
         let Some(value) = self.raw(name) else { return Ok(T::default()) };
-        serde_json::from_slice(value).map_err(|error| Malformed(format!("{name}: {error}")))
+        serde_json::from_slice(value).map_err(|error| DecodeError(format!("{name}: {error}")))
     }
 
     /// Returns the value of a time field, or the zero time if the field is missing.
-    pub(crate) fn time(&mut self, name: &str) -> Result<DateTime, Malformed> {
+    pub(crate) fn time(&mut self, name: &str) -> Result<DateTime, DecodeError> {
         Ok(self.take::<Option<DateTime>>(name)?.unwrap_or(DateTime::ZERO))
     }
 
@@ -72,8 +72,8 @@ impl<'a> Fields<'a> {
     }
 
     /// All fields that were not taken.
-    pub(crate) fn rest(self) -> Unknown {
-        Unknown(self.0.into_iter().map(|(name, value)| (name, value.into())).collect())
+    pub(crate) fn rest(self) -> UnknownFields {
+        UnknownFields(self.0.into_iter().map(|(name, value)| (name, value.into())).collect())
     }
 }
 
@@ -111,7 +111,7 @@ impl Object {
     }
 
     /// Adds the preserved unknown fields.
-    pub(crate) fn rest(&mut self, unknown: &Unknown) -> &mut Object {
+    pub(crate) fn rest(&mut self, unknown: &UnknownFields) -> &mut Object {
         for (name, value) in &unknown.0 {
             self.raw(name, value);
         }

@@ -31,4 +31,4 @@ pub(crate) const NAME: &str = "_meta_";
 /// Data from another server cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Malformed(pub String);
+pub struct DecodeError(pub String);

@@ -5,7 +5,7 @@
 //! entry is replaced as a whole, so information about a Go server is never applied to one of our
 //! servers that replaces it.
 
-use super::Malformed;
+use super::DecodeError;
 use super::group::Group;
 use super::status::{self, Status};
 use cluster_raft::types::PeerId;
@@ -155,9 +155,9 @@ impl Node {
     ///
     /// # Errors
     /// The JSON is malformed.
-    pub fn from_statsz(statistics: &[u8], now: Time) -> Result<Node, Malformed> {
+    pub fn from_statsz(statistics: &[u8], now: Time) -> Result<Node, DecodeError> {
         let Heartbeat { server, statsz } =
-            serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
+            serde_json::from_slice(statistics).map_err(|error| DecodeError(error.to_string()))?;
         let running = statsz.jetstream.unwrap_or_default();
         let protocol = statsz.peer_protocol.or(statsz.raft_extensions.then_some(0));
         Ok(Node {
@@ -564,9 +564,9 @@ impl Nodes {
     ///
     /// # Errors
     /// The JSON is malformed.
-    pub fn on_shutdown_event(&mut self, event: &[u8], now: Time) -> Result<(), Malformed> {
+    pub fn on_shutdown_event(&mut self, event: &[u8], now: Time) -> Result<(), DecodeError> {
         let server: Server =
-            serde_json::from_slice(event).map_err(|error| Malformed(error.to_string()))?;
+            serde_json::from_slice(event).map_err(|error| DecodeError(error.to_string()))?;
         if self.get(peer_id(&server.name)).is_some_and(|node| node.server_id == server.id) {
             self.gone(&server.name, now);
         }

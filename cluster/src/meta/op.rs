@@ -1,6 +1,6 @@
 //! The operations of the meta group's log.
 
-use super::Malformed;
+use super::DecodeError;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
 use jetstream_store::file::compression::StreamDecoder;
 use jetstream_util::time::DateTime;
@@ -31,20 +31,20 @@ const ASSIGN_CONSUMER_COMPRESSED: u8 = 9;
 const UPDATE_STREAM: u8 = 11;
 
 /// The content of an S2 stream, which may have up to [`MAX_UNPACKED`] bytes.
-pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, Malformed> {
+pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, DecodeError> {
     // The reader of `minlz` is not used, because it recurses for each chunk that it skips.
     let mut decoder = StreamDecoder::default();
     decoder.feed(stream);
 
     let mut content = Vec::new();
-    while let Some(chunk) = decoder.next_chunk().map_err(|error| Malformed(error.to_string()))? {
+    while let Some(chunk) = decoder.next_chunk().map_err(|error| DecodeError(error.to_string()))? {
         if content.len() + chunk.len() > MAX_UNPACKED {
-            return Err(Malformed("compressed assignment is too large".to_owned()));
+            return Err(DecodeError("compressed assignment is too large".to_owned()));
         }
         content.extend_from_slice(&chunk);
     }
     if !decoder.is_at_boundary() {
-        return Err(Malformed("compressed assignment is cut off".to_owned()));
+        return Err(DecodeError("compressed assignment is cut off".to_owned()));
     }
     Ok(content)
 }
@@ -67,9 +67,9 @@ impl Op {
     /// # Errors
     /// The entry is corrupt or from a later version. The caller must not apply the entries after
     /// it.
-    pub fn decode(entry: &[u8]) -> Result<Op, Malformed> {
+    pub fn decode(entry: &[u8]) -> Result<Op, DecodeError> {
         let Some((code, body)) = entry.split_first() else {
-            return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
+            return Err(DecodeError("jetstream cluster bad replicated entry".to_owned()));
         };
         Ok(match *code {
             ASSIGN_STREAM => Op::AssignStream(StreamAssignment::decode(body)?),
@@ -80,7 +80,7 @@ impl Op {
             ASSIGN_CONSUMER_COMPRESSED => {
                 Op::AssignConsumer(ConsumerAssignment::decode(&decompress(body)?)?)
             }
-            code => return Err(Malformed(format!("unknown meta entry op type: {code}"))),
+            code => return Err(DecodeError(format!("unknown meta entry op type: {code}"))),
         })
     }
 
@@ -88,10 +88,10 @@ impl Op {
     ///
     /// # Errors
     /// The entry could not be decoded again, or would take its asset offline.
-    pub fn encode_checked(&self) -> Result<Vec<u8>, Malformed> {
+    pub fn encode_checked(&self) -> Result<Vec<u8>, DecodeError> {
         let entry = self.encode();
         match (self.unsupported(), Op::decode(&entry)?.unsupported()) {
-            (None, Some(reason)) => Err(Malformed(reason.to_owned())),
+            (None, Some(reason)) => Err(DecodeError(reason.to_owned())),
             _ => Ok(entry),
         }
     }

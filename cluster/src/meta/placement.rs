@@ -12,7 +12,7 @@ const EXCLUDED: &str = "!jetstream";
 
 /// The requirements that a stream has for its servers.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted<'a> {
+pub struct Requirements<'a> {
     /// The number of servers to choose.
     pub replicas: usize,
     /// The acceptable clusters, in order of preference. All peers are chosen from the same one.
@@ -166,7 +166,7 @@ impl Choice<'_> {
     /// rejected.
     pub fn place(
         &self,
-        wanted: &Wanted<'_>,
+        wanted: &Requirements<'_>,
         random: &mut Random,
     ) -> Result<ChosenPeers, PlacementError> {
         let mut reasons = PlacementError::default();
@@ -182,7 +182,7 @@ impl Choice<'_> {
     fn within(
         &self,
         cluster: &str,
-        wanted: &Wanted<'_>,
+        wanted: &Requirements<'_>,
         random: &mut Random,
         reasons: &mut PlacementError,
     ) -> Option<Vec<PeerId>> {
@@ -236,7 +236,7 @@ impl Choice<'_> {
     }
 
     /// Whether a server is online and may join the present peers of a stream.
-    pub(super) fn accepts(&self, peer: PeerId, wanted: &Wanted<'_>) -> bool {
+    pub(super) fn accepts(&self, peer: PeerId, wanted: &Requirements<'_>) -> bool {
         let Some(node) = self.nodes.get(peer).filter(|node| node.online) else { return false };
         let reasons = &mut PlacementError::default();
         let is_near = self.members.contains(&peer) && wanted.clusters.contains(&node.cluster);
@@ -269,7 +269,7 @@ impl Choice<'_> {
 
     /// The prefix of tags that the stream's peers must not share. Returns `None` if the stream's
     /// placement explicitly requires a tag with that prefix.
-    fn unique_prefix(&self, wanted: &Wanted<'_>) -> Option<&str> {
+    fn unique_prefix(&self, wanted: &Requirements<'_>) -> Option<&str> {
         let prefix = self.rules.unique_tag.as_str();
         let requested = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
         (!prefix.is_empty() && !requested).then_some(prefix)
@@ -280,7 +280,7 @@ impl Choice<'_> {
     fn keep_unique(
         &self,
         found: &mut Vec<(PeerId, &Node)>,
-        wanted: &Wanted<'_>,
+        wanted: &Requirements<'_>,
         reasons: &mut PlacementError,
     ) {
         let Some(prefix) = self.unique_prefix(wanted) else { return };
@@ -296,7 +296,7 @@ impl Choice<'_> {
     fn fits(
         &self,
         (peer, node): (PeerId, &Node),
-        wanted: &Wanted<'_>,
+        wanted: &Requirements<'_>,
         reasons: &mut PlacementError,
     ) -> bool {
         if node.room.is_none() {
@@ -392,7 +392,7 @@ mod tests {
             Servers { nodes, members, loads, rules, random: Random::new(1) }
         }
 
-        fn place(&mut self, wanted: &Wanted<'_>) -> Result<Vec<String>, String> {
+        fn place(&mut self, wanted: &Requirements<'_>) -> Result<Vec<String>, String> {
             let Servers { nodes, members, loads, rules, random } = self;
             let choice = Choice { members, nodes, loads, rules };
             let place = choice.place(wanted, random).map_err(|error| error.to_string())?;
@@ -403,9 +403,9 @@ mod tests {
         }
     }
 
-    fn three(replicas: usize) -> Wanted<'static> {
+    fn three(replicas: usize) -> Requirements<'static> {
         let clusters: &'static [String] = Box::leak(Box::new(["C".to_owned()]));
-        Wanted { replicas, clusters, ..Wanted::default() }
+        Requirements { replicas, clusters, ..Requirements::default() }
     }
 
     #[test]
@@ -436,12 +436,12 @@ mod tests {
             Node { room: None, ..node("d", "C", &[], 0) },
         ]);
         let tags = ["SSD".to_owned()];
-        let wanted = Wanted { max_bytes: 1, tags: &tags, ..three(1) };
+        let wanted = Requirements { max_bytes: 1, tags: &tags, ..three(1) };
         let reasons = "no suitable peers for placement, peer offline, exclude tag set, \
                        insufficient storage, tags not matched ['SSD']";
         assert_eq!(servers.place(&wanted), Err(reasons.to_owned()));
         let tags = ["!ssd".to_owned()];
-        let wanted = Wanted { max_bytes: 1, tags: &tags, ..three(1) };
+        let wanted = Requirements { max_bytes: 1, tags: &tags, ..three(1) };
         assert_eq!(servers.place(&wanted), Ok(vec!["c".to_owned()]));
     }
 
@@ -451,7 +451,7 @@ mod tests {
         let mut servers = Servers::new(zones.map(|(name, zone)| node(name, "C", &[zone], 0)));
         servers.rules.unique_tag = "rack:".to_owned();
         let present = [peer_id("a")];
-        let found = servers.place(&Wanted { present: &present, ..three(3) });
+        let found = servers.place(&Requirements { present: &present, ..three(3) });
         assert_eq!(found, Ok(vec!["a".into(), "c".into(), "d".into()]));
         let error = "no suitable peers for placement, server tag not unique".to_owned();
         assert_eq!(servers.place(&three(4)), Err(error));

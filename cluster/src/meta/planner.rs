@@ -4,11 +4,11 @@
 //! Peers are never changed in a single step. The planner records the target as the group's *desired
 //! state*, and [`convergence`](super::convergence) reaches it step by step.
 
-use super::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use super::assignment::{ConsumerAssignment, ProposedConfig, StreamAssignment};
 use super::assignments::Stream;
-use super::group::{Desired, Group, Origin};
+use super::group::{DesiredState, Group, Origin};
 use super::op::Op;
-use super::placement::{Choice, ChosenPeers, PlacementError, Wanted, shuffle};
+use super::placement::{Choice, ChosenPeers, PlacementError, Requirements, shuffle};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -148,7 +148,7 @@ impl Planner<'_> {
         clusters: &[String],
         (present, ignored): (&[PeerId], &[PeerId]),
     ) -> Result<ChosenPeers, PlacementError> {
-        let wanted = Wanted {
+        let wanted = Requirements {
             replicas,
             clusters,
             storage: config.storage,
@@ -398,7 +398,7 @@ impl Planner<'_> {
             desired.is_move = old.is_moving();
             desired.origin = Some(origin);
         }
-        Some(StreamAssignment { stream: Proposed::new(config), group, ..old.clone() })
+        Some(StreamAssignment { stream: ProposedConfig::new(config), group, ..old.clone() })
     }
 
     /// Returns the stream's group without the peers in `leaving`. As many missing replicas as
@@ -549,7 +549,7 @@ impl Planner<'_> {
         let replicas = i64::try_from(wanted).unwrap_or(i64::MAX);
         if config.num_replicas != 0 && config.num_replicas != replicas {
             config.num_replicas = replicas;
-            next.consumer = Proposed::new(config);
+            next.consumer = ProposedConfig::new(config);
         }
         Some(Op::AssignConsumer(next))
     }
@@ -603,7 +603,7 @@ impl Planner<'_> {
     /// stay.
     pub(crate) fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
-        let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;
+        let DesiredState { mut peers, cluster, preferred, scale_down, .. } = *desired;
         if scale_down {
             peers = self.online_first(&peers);
             let nodes = self.choice.nodes;

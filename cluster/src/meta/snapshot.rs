@@ -1,6 +1,6 @@
 //! The snapshot of the meta group, which contains all assignments.
 
-use super::Malformed;
+use super::DecodeError;
 use super::assignment::{ConsumerAssignment, Detail, StreamAssignment};
 use super::json::{Fields, array};
 use jetstream_util::s2;
@@ -12,7 +12,7 @@ const MAX_UNPACKED: u64 = 4 << 30;
 const MAX_RATIO: u64 = 64 << 10;
 
 /// A stream with its consumers.
-pub(super) type Assigned = (StreamAssignment, Vec<ConsumerAssignment>);
+pub(super) type AssignedStream = (StreamAssignment, Vec<ConsumerAssignment>);
 
 pub(super) fn encode<'a>(
     streams: impl Iterator<Item = (&'a StreamAssignment, Vec<&'a ConsumerAssignment>)>,
@@ -29,12 +29,12 @@ pub(super) fn encode<'a>(
     if json == b"[]" { Vec::new() } else { s2::encode_block(&json) }
 }
 
-pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {
+pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<AssignedStream>, DecodeError> {
     if snapshot.is_empty() {
         return Ok(Vec::new());
     }
 
-    let corrupt = |error: &dyn std::fmt::Display| Malformed(format!("meta snapshot: {error}"));
+    let corrupt = |error: &dyn std::fmt::Display| DecodeError(format!("meta snapshot: {error}"));
     let (length, _) = minlz::decode_len(snapshot).map_err(|error| corrupt(&error))?;
     let (length, given) = (length as u64, snapshot.len() as u64);
     if length > MAX_UNPACKED.min(given.saturating_mul(MAX_RATIO)) {
@@ -58,13 +58,13 @@ pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {
     Ok(streams)
 }
 
-fn stream(json: &[u8]) -> Result<Assigned, Malformed> {
+fn stream(json: &[u8]) -> Result<AssignedStream, DecodeError> {
     let mut fields = Fields::of(json)?;
     let mut consumers = Vec::new();
     if let Some(array) = fields.raw("Consumers") {
         let mut reader = Reader::new(array, 0);
         if reader.peek_type() != "array" {
-            return Err(Malformed("Consumers: no array".to_owned()));
+            return Err(DecodeError("Consumers: no array".to_owned()));
         }
         reader.elements(&mut |reader| consumers.push(reader.raw()));
     }
@@ -76,6 +76,6 @@ fn stream(json: &[u8]) -> Result<Assigned, Malformed> {
         }
         Ok(consumer)
     });
-    let consumers = consumers.collect::<Result<_, Malformed>>()?;
+    let consumers = consumers.collect::<Result<_, DecodeError>>()?;
     Ok((stream, consumers))
 }

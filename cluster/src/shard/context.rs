@@ -5,7 +5,7 @@
 //! function can change.
 
 use super::assets::changes::{ChangeQueue, Origin};
-use super::exchange::{Shards, Shared};
+use super::exchange::{Shards, SharedState};
 use super::groups::Groups;
 use super::meta::start_time::StartTime;
 use super::meta_state::Meta;
@@ -16,7 +16,7 @@ use crate::meta::nodes::{Nodes, peer_id};
 use crate::meta::op::Op;
 use crate::meta::placement::{Choice, Loads};
 use crate::meta::planner::Planner;
-use crate::meta::{self, Assignments, Malformed};
+use crate::meta::{self, Assignments, DecodeError};
 use bytes::Bytes;
 use cluster_raft::types::{Index, PeerId};
 use cluster_raft::{Effects, Raft};
@@ -57,7 +57,7 @@ impl Services {
     pub(crate) fn new(
         settings: Settings,
         shard: ShardId,
-        shared: Arc<Shared>,
+        shared: Arc<SharedState>,
         seed: u64,
         now: Timestamp,
     ) -> Services {
@@ -228,7 +228,7 @@ impl ClusterContext<'_> {
 
     /// Logs and rejects operations that passed validation but that servers would be unable to
     /// apply.
-    fn refuse_proposal(&mut self, ops: &[Op], error: &Malformed) {
+    fn refuse_proposal(&mut self, ops: &[Op], error: &DecodeError) {
         self.out.log(
             Level::Error,
             &format!("JetStream cluster refused an invalid assignment: {error}"),
@@ -345,7 +345,7 @@ impl ClusterContext<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::meta::assignment::Proposed;
+    use crate::meta::assignment::ProposedConfig;
     use crate::meta::op::Op;
     use crate::shard::tests::test_cluster::TestCluster;
     use jetstream_api::level::REQUIRED_LEVEL;
@@ -357,7 +357,7 @@ mod tests {
         let mut stream = servers.assignment("S");
         let mut config = stream.stream.config;
         config.metadata.insert(REQUIRED_LEVEL, "99");
-        stream.stream = Proposed::new(config);
+        stream.stream = ProposedConfig::new(config);
         let leader = servers.meta_leader().expect("a leader");
         servers.inside(leader, "", |_, cx| cx.propose(Op::UpdateStream(stream)));
         servers.seconds(1);

@@ -12,9 +12,9 @@ use super::monitor::usage;
 use super::replica::stream_drains;
 use super::requests::{interest_barrier, passed_requests};
 use super::{ClusterContext, ClusterState};
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use crate::meta::consumer_request::ConsumerRequest;
-use crate::meta::convergence::{Asset, Reconcile};
+use crate::meta::convergence::{Asset, ReconcileRequest};
 use jetstream_api::message::Incoming;
 use jetstream_util::time::Time;
 
@@ -123,7 +123,7 @@ impl ClusterState {
         subject: &str,
         payload: &[u8],
         cx: &mut ClusterContext<'_>,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), DecodeError> {
         match subject.rsplit_once('.').unwrap_or_default() {
             (_, "RESULT") => {
                 if let Ok(report) = serde_json::from_slice::<Report>(payload) {
@@ -131,7 +131,7 @@ impl ClusterState {
                 }
             }
             (_, "RECONCILE") => {
-                let (asset, request) = Reconcile::decode(payload)?;
+                let (asset, request) = ReconcileRequest::decode(payload)?;
                 self.reconciler.reconcile(&asset, &request, cx);
             }
             _ if subject == watchers::SUBJECT => watchers::reassign(payload, cx)?,
@@ -142,7 +142,7 @@ impl ClusterState {
             ("$SYS.JSC.CONSUMER.ASSIGNMENT", "DELETE") => {
                 consumer::remove_inactive_consumer(&ConsumerRequest::decode(payload)?, cx);
             }
-            _ => return Err(Malformed("unknown subject".to_owned())),
+            _ => return Err(DecodeError("unknown subject".to_owned())),
         }
         Ok(())
     }

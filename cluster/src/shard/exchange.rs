@@ -49,7 +49,7 @@ type Action = dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send;
 
 /// The state that all shards of a clustered server share. The path of an ordinary message does not
 /// touch this state.
-pub struct Shared {
+pub struct SharedState {
     /// The number of RAFT groups of streams and consumers.
     pub(super) groups: Total,
     /// The number of catch-ups that this server serves.
@@ -66,7 +66,7 @@ pub struct Shared {
     pub(super) free_disk_bytes: AtomicU64,
     pub(super) write_budget: Arc<WriteBudget>,
     pub(super) windows: Arc<SharedWindows>,
-    pub(super) forwarded: Forwarded,
+    pub(super) forwarded: ForwardedBytes,
     /// By shard and peer: how many more groups this server leads than the peer does, counting only
     /// groups of which both are members.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
@@ -77,7 +77,7 @@ pub(crate) struct Total(Box<[AtomicUsize]>);
 
 /// The size in bytes of the waiting forwarded requests, by receiving shard and account.
 #[derive(Default)]
-pub(crate) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
+pub(crate) struct ForwardedBytes(Mutex<BTreeMap<(usize, String), usize>>);
 
 /// The state of the meta group that stream shards need to know.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -96,7 +96,7 @@ pub(crate) struct MetaView {
 /// A shard's link to the other shards.
 pub(crate) struct Shards {
     shard: ShardId,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// Commands that the driver has not taken yet, with the numbers of the receiving shards.
     outbox: Vec<(usize, ShardCommand)>,
     /// The prefix of the subjects on which shards receive forwarded requests. The shard's number
@@ -110,11 +110,11 @@ pub(crate) struct Shards {
     disabled: Option<String>,
 }
 
-impl Shared {
+impl SharedState {
     /// Creates the shared state for a server with the given number of shards.
-    pub fn new(shards: usize) -> Arc<Shared> {
+    pub fn new(shards: usize) -> Arc<SharedState> {
         let total = || Total((0..shards).map(|_| AtomicUsize::new(0)).collect());
-        Arc::new(Shared {
+        Arc::new(SharedState {
             groups: total(),
             catch_ups: total(),
             refills: total(),
@@ -124,7 +124,7 @@ impl Shared {
             free_disk_bytes: AtomicU64::new(u64::MAX),
             write_budget: Arc::default(),
             windows: Arc::default(),
-            forwarded: Forwarded::default(),
+            forwarded: ForwardedBytes::default(),
             surplus_leaders: Mutex::default(),
         })
     }
@@ -149,7 +149,7 @@ impl Total {
     }
 }
 
-impl Forwarded {
+impl ForwardedBytes {
     /// Counts a request, unless its account is at the limit. Returns whether the request was
     /// counted.
     fn add(&self, shard: usize, request: &Request<'_>) -> bool {
@@ -178,7 +178,7 @@ fn size(message: &Incoming) -> usize {
 }
 
 impl Shards {
-    pub(crate) fn new(shard: ShardId, shared: Arc<Shared>, settings: &Settings) -> Shards {
+    pub(crate) fn new(shard: ShardId, shared: Arc<SharedState>, settings: &Settings) -> Shards {
         Shards {
             shard,
             disabled: None,
@@ -218,7 +218,7 @@ impl Shards {
         self.shard.stream_shards().for_each(|shard| self.command(shard, command.clone()));
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<SharedState> {
         &self.shared
     }
 

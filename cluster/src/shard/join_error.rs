@@ -1,6 +1,6 @@
 //! The reasons why a server refuses to join its cluster at startup.
 
-use jetstream::shard::Unusable;
+use jetstream::shard::DirectoryError;
 use std::io;
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub enum JoinError {
     /// A file or directory that shows the owner of the store directory cannot be read.
     #[error("cannot check that the store directory belongs to this server: {0}")]
-    UnreadableStore(#[source] Unusable),
+    UnreadableStore(#[source] DirectoryError),
     /// The store directory was used under another server name.
     #[error(
         "the store directory belongs to the server {old:?}, not to {new:?}: {loss}. Correct \

@@ -11,7 +11,7 @@ use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
 use crate::meta::op::Op;
 use crate::meta::planner::consumer_replicas;
-use crate::meta::{Assignments, Change, Malformed};
+use crate::meta::{Assignments, Change, DecodeError};
 use crate::shard::assets::changes::Origin;
 use crate::shard::groups::Groups;
 use cluster_raft::types::{Index, PeerId, Position, Term};
@@ -278,7 +278,7 @@ impl Meta {
     }
 
     /// Replaces the assignments with the assignments in a snapshot. Returns the resulting changes.
-    pub(super) fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, Malformed> {
+    pub(super) fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, DecodeError> {
         self.assignments.restore(snapshot)
     }
 

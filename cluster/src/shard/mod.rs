@@ -61,12 +61,12 @@ use cluster_raft::Notice;
 use cluster_raft::types::Record;
 use context::{ClusterContext, Services};
 use control::Timers;
-pub use exchange::{ShardCommand, Shared};
+pub use exchange::{ShardCommand, SharedState};
 use groups::job::Kind;
 pub use groups::job::Work;
 use groups::{GroupEvent, Groups};
 use jetstream::shard::{
-    ClientId, Closing, GroupId, Host, Requester, Shard, ShardEvent, Target, Trace,
+    ClientId, ClosingAssets, GroupId, Host, Requester, Shard, ShardEvent, Target, Trace,
 };
 use jetstream_api::message::Incoming;
 use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
@@ -184,7 +184,7 @@ impl ServerShard {
     pub fn join_cluster(
         &mut self,
         settings: Settings,
-        shared: Arc<Shared>,
+        shared: Arc<SharedState>,
         seed: u64,
         now: Timestamp,
         out: &mut dyn Host,
@@ -215,11 +215,11 @@ impl ServerShard {
         name: &str,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<Closing> {
+    ) -> Option<ClosingAssets> {
         if let Some((cluster, mut cx)) = self.split(now, out)
             && cluster.assets.leave_account_groups(name, &mut cx)
         {
-            return Some(Closing::default());
+            return Some(ClosingAssets::default());
         }
         let closing = self.engine.remove_account_step(name, now, out);
         if closing.is_none() {

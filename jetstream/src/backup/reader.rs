@@ -40,7 +40,7 @@ pub enum BackupItem {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Expected {
+enum ExpectedPart {
     Magic,
     State,
     Consumers(u64),
@@ -121,7 +121,7 @@ pub(crate) struct EntryReader {
     /// The decompressed input that has not been consumed yet.
     input: BytesMut,
     max_message_bytes: u64,
-    expected: Expected,
+    expected: ExpectedPart,
     /// The sequence that the next message must be above.
     after: u64,
     /// The entry whose content is still to come.
@@ -137,7 +137,7 @@ impl EntryReader {
         EntryReader {
             input: BytesMut::new(),
             max_message_bytes,
-            expected: Expected::Magic,
+            expected: ExpectedPart::Magic,
             after: 0,
             entry: None,
             is_saving: false,
@@ -163,7 +163,7 @@ impl EntryReader {
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        self.expected == Expected::Nothing
+        self.expected == ExpectedPart::Nothing
     }
 
     /// Returns the memory that the unfinished entry will use once it has arrived completely.
@@ -176,7 +176,7 @@ impl EntryReader {
 
     /// Returns the next item, if it has arrived completely.
     pub(crate) fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
-        if self.expected == Expected::Magic {
+        if self.expected == ExpectedPart::Magic {
             if self.input.len() < MAGIC.len() {
                 return Ok(None);
             }
@@ -185,7 +185,7 @@ impl EntryReader {
                 return Err(BackupError::invalid());
             }
             self.input.advance(MAGIC.len());
-            self.expected = Expected::State;
+            self.expected = ExpectedPart::State;
         }
         if self.is_complete() {
             return Ok(None);
@@ -215,15 +215,15 @@ impl EntryReader {
     /// Validates an entry's header before waiting for its content.
     fn check(&self, entry: &EntryHeader) -> Result<(), BackupError> {
         let is_form = match self.expected {
-            Expected::State if entry.name != b"state.json" => {
+            ExpectedPart::State if entry.name != b"state.json" => {
                 return Err(BackupError::new("expected state.json first"));
             }
-            Expected::State => true,
-            Expected::Consumers(_) if !entry.name.starts_with(b"consumers/") => {
+            ExpectedPart::State => true,
+            ExpectedPart::Consumers(_) if !entry.name.starts_with(b"consumers/") => {
                 let found = parser::compat::quote::quote(&String::from_utf8_lossy(&entry.name));
                 return Err(BackupError(format!("expected consumer, found {found}")));
             }
-            Expected::Consumers(_) => true,
+            ExpectedPart::Consumers(_) => true,
             _ => false,
         };
         if is_form {
@@ -252,11 +252,11 @@ impl EntryReader {
     }
 
     fn item(&mut self, entry: EntryHeader, content: Bytes) -> Result<BackupItem, BackupError> {
-        if self.is_saving && self.expected != Expected::Messages {
+        if self.is_saving && self.expected != ExpectedPart::Messages {
             self.json = content.clone();
         }
         match self.expected {
-            Expected::State => {
+            ExpectedPart::State => {
                 let state = BackupState::read(&content)?;
                 if state.omitted.is_some() != self.is_partial {
                     return Err(BackupError::invalid());
@@ -266,7 +266,7 @@ impl EntryReader {
                 self.expect_messages_after(state.consumer_count);
                 Ok(BackupItem::State(state))
             }
-            Expected::Consumers(left) => {
+            ExpectedPart::Consumers(left) => {
                 let name = String::from_utf8_lossy(&entry.name);
                 let name = name.strip_prefix("consumers/").unwrap_or_default();
                 let consumer = ConsumerBackup::read(name, &content)?;
@@ -274,7 +274,7 @@ impl EntryReader {
                 Ok(BackupItem::Consumer(Box::new(consumer)))
             }
             _ if entry.is_end() => {
-                self.expected = Expected::Nothing;
+                self.expected = ExpectedPart::Nothing;
                 Ok(BackupItem::End)
             }
             _ => {
@@ -295,8 +295,8 @@ impl EntryReader {
 
     fn expect_messages_after(&mut self, consumers: u64) {
         self.expected = match consumers {
-            0 => Expected::Messages,
-            left => Expected::Consumers(left),
+            0 => ExpectedPart::Messages,
+            left => ExpectedPart::Consumers(left),
         };
     }
 }

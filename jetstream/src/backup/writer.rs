@@ -12,7 +12,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 /// What is still to be written.
-enum Next {
+enum NextPart {
     State(Box<StreamState>),
     Consumer,
     Message,
@@ -21,7 +21,7 @@ enum Next {
 
 /// The bytes of a backup, made as they are read.
 pub struct BackupWriter {
-    next: Next,
+    next: NextPart,
     consumers: std::vec::IntoIter<ConsumerBackup>,
     messages: Box<dyn FrozenMessages>,
     sources: ExportedPositions,
@@ -52,7 +52,7 @@ impl BackupWriter {
         BackupWriter {
             last: state.last_seq,
             written: state.first_seq.get().saturating_sub(1),
-            next: Next::State(Box::new(state)),
+            next: NextPart::State(Box::new(state)),
             consumers: consumers.into_iter(),
             messages,
             sources,
@@ -75,8 +75,8 @@ impl BackupWriter {
 
     /// Writes the next entry.
     fn step(&mut self) -> io::Result<()> {
-        match std::mem::replace(&mut self.next, Next::Nothing) {
-            Next::State(state) => {
+        match std::mem::replace(&mut self.next, NextPart::Nothing) {
+            NextPart::State(state) => {
                 let omitted = self.after.map(|through| {
                     let mut live = SequenceRanges::default();
                     self.messages.list_omitted(&mut |range| live.push(range));
@@ -93,21 +93,21 @@ impl BackupWriter {
                     omitted,
                 );
                 self.entries.begin_with(magic, &json, self.now);
-                self.next = Next::Consumer;
+                self.next = NextPart::Consumer;
             }
-            Next::Consumer => match self.consumers.next() {
+            NextPart::Consumer => match self.consumers.next() {
                 Some(consumer) => {
                     self.entries.consumer(&consumer.name, &consumer.write(self.last), self.now);
-                    self.next = Next::Consumer;
+                    self.next = NextPart::Consumer;
                 }
-                None => self.next = Next::Message,
+                None => self.next = NextPart::Message,
             },
-            Next::Message => match self.messages.next_message() {
+            NextPart::Message => match self.messages.next_message() {
                 Ok(Some(message)) => {
                     self.written = message.sequence().get();
                     let parts = [message.subject(), message.header(), message.payload()];
                     self.entries.message(self.written, message.timestamp(), parts);
-                    self.next = Next::Message;
+                    self.next = NextPart::Message;
                 }
                 Ok(None) => self.entries.finish(),
                 Err(error) => {
@@ -116,7 +116,7 @@ impl BackupWriter {
                     return Err(io::Error::other(text));
                 }
             },
-            Next::Nothing => {}
+            NextPart::Nothing => {}
         }
         Ok(())
     }
@@ -127,7 +127,7 @@ impl Read for BackupWriter {
         if self.taken == self.entries.output.len() {
             self.entries.output.clear();
             self.taken = 0;
-            while self.entries.output.is_empty() && !matches!(self.next, Next::Nothing) {
+            while self.entries.output.is_empty() && !matches!(self.next, NextPart::Nothing) {
                 self.step()?;
             }
         }

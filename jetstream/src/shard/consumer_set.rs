@@ -1,10 +1,10 @@
 //! The consumers of one stream.
 
 use super::commit::pending_replies::PendingReply;
-use super::entry::consumer_replica::Unsent;
+use super::entry::consumer_replica::UnsentOutput;
 use super::{ById, ConsumerId, StreamId};
 use crate::backup::ConsumerBackup;
-use crate::shard::Unusable;
+use crate::shard::DirectoryError;
 use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use jetstream_api::responses::ClusterInfo;
 use jetstream_api::types::StreamSequence;
@@ -42,7 +42,7 @@ pub struct ConsumerEntry {
     pub(crate) has_run: bool,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their
     /// commit.
-    pub(super) unsent: Option<Box<Unsent>>,
+    pub(super) unsent: Option<Box<UnsentOutput>>,
     /// The cluster information for the consumer's info, in a cluster.
     pub(super) cluster: Option<Box<ClusterInfo>>,
 }
@@ -134,7 +134,7 @@ pub struct ConsumerSet {
     /// The consumers on other servers, for the next backups.
     remote: Vec<ConsumerBackup>,
     /// The consumers that could not be opened, by name. They are in no index.
-    offline: BTreeMap<String, Unusable>,
+    offline: BTreeMap<String, DirectoryError>,
 }
 
 /// The results of [`ConsumerSet::take_counting`].
@@ -296,7 +296,7 @@ impl ConsumerSet {
     }
 
     /// The consumers that could not be opened, and why.
-    pub(crate) fn offline(&self) -> &BTreeMap<String, Unusable> {
+    pub(crate) fn offline(&self) -> &BTreeMap<String, DirectoryError> {
         &self.offline
     }
 
@@ -305,7 +305,7 @@ impl ConsumerSet {
     pub(crate) fn set_offline(
         &mut self,
         name: &str,
-        reason: Option<Unusable>,
+        reason: Option<DirectoryError>,
         stream: &mut Stream,
     ) {
         match reason {

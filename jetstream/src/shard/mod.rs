@@ -56,11 +56,11 @@ pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
 pub use assets::saved_tail::SavedTail;
-pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
+pub use catalog::validate::{CatalogView, PlannedConsumer, PlannedStream};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
 pub use context::ShardContext;
 pub use entry::StreamEntry;
-pub use entry::closing::Closing;
+pub use entry::closing::ClosingAssets;
 pub use entry::consumer_replica::DecodedState;
 pub use entry::stream_replica::{remove_absent, withdraw_mirror};
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
@@ -71,11 +71,11 @@ pub use ids::{
 pub use inspection::{Inspection, TopConsumers};
 use jetstream_util::parallel::ParallelFor;
 pub use monitor::{
-    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StreamDetail,
-    Totals, Unhealthy,
+    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, HealthProblem,
+    StreamDetail, Totals,
 };
-pub use outbox::{ClusterOutbox, Removed, ShardEvent};
-pub use recovery::files::{Files, Unusable};
+pub use outbox::{ClusterOutbox, RemovalResult, ShardEvent};
+pub use recovery::files::{DirectoryError, Files};
 pub use recovery::inspect::StreamFiles;
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};

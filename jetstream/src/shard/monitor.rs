@@ -177,7 +177,7 @@ pub struct ConsumerRaftGroup {
 
 /// A problem that a health check has found.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unhealthy {
+pub struct HealthProblem {
     /// The account, stream or consumer does not exist. If false, it exists but does not work.
     pub missing: bool,
     /// The account.
@@ -190,9 +190,9 @@ pub struct Unhealthy {
     pub error: String,
 }
 
-impl Unhealthy {
+impl HealthProblem {
     /// Reports that the last non-empty name among account, stream and consumer is unknown.
-    pub fn not_found(names: [&str; 3]) -> Unhealthy {
+    pub fn not_found(names: [&str; 3]) -> HealthProblem {
         let [account, stream, consumer] = names.map(quote);
         let text = match names {
             [_, "", _] => format!("JetStream account {account} not found"),
@@ -201,13 +201,13 @@ impl Unhealthy {
                 "JetStream consumer {consumer} not found for stream {stream} on account {account}"
             ),
         };
-        Unhealthy::new(true, names, text)
+        HealthProblem::new(true, names, text)
     }
 
     /// Creates a problem. `names` has the account, the stream and the consumer, in this order.
-    pub fn new(missing: bool, names: [&str; 3], error: String) -> Unhealthy {
+    pub fn new(missing: bool, names: [&str; 3], error: String) -> HealthProblem {
         let [account, stream, consumer] = names.map(str::to_owned);
-        Unhealthy { missing, account, stream, consumer, error }
+        HealthProblem { missing, account, stream, consumer, error }
     }
 }
 
@@ -361,10 +361,10 @@ impl Shard {
         &self,
         [account, stream, consumer]: [&str; 3],
         stored: &StoredStreams,
-    ) -> Result<(), Vec<Unhealthy>> {
+    ) -> Result<(), Vec<HealthProblem>> {
         let mut wrong = Vec::new();
         if !account.is_empty() && !self.accounts.is_enabled(account) {
-            return Err(vec![Unhealthy::not_found([account, "", ""])]);
+            return Err(vec![HealthProblem::not_found([account, "", ""])]);
         }
 
         for (name, state) in self.accounts.iter() {
@@ -379,7 +379,7 @@ impl Shard {
                     let text = format!(
                         "JetStream stream '{name} > {old}' needs prev_encryption_key until its account has JetStream"
                     );
-                    wrong.push(Unhealthy::new(false, [name, old, ""], text));
+                    wrong.push(HealthProblem::new(false, [name, old, ""], text));
                 }
                 continue;
             }
@@ -389,13 +389,13 @@ impl Shard {
 
             if let Some(reason) = self.offline.unlisted(name) {
                 let text = format!("JetStream account '{name}' could not be recovered: {reason}");
-                wrong.push(Unhealthy::new(false, [name, "", ""], text));
+                wrong.push(HealthProblem::new(false, [name, "", ""], text));
                 continue;
             }
             let is_known =
                 state.streams.contains_key(stream) || self.offline.contains(name, stream);
             if !stream.is_empty() && !is_known {
-                wrong.push(Unhealthy::not_found([name, stream, ""]));
+                wrong.push(HealthProblem::not_found([name, stream, ""]));
                 continue;
             }
 
@@ -429,17 +429,17 @@ impl Shard {
                 {
                     let label = format!("'{name} > {known} > {lost}'");
                     let text = format!("JetStream consumer {label} could not be recovered: {why}");
-                    wrong.push(Unhealthy::new(false, [name, known, lost], text));
+                    wrong.push(HealthProblem::new(false, [name, known, lost], text));
                 }
                 if !consumer.is_empty()
                     && !entry.consumers.by_name().contains_key(consumer)
                     && !offline.contains_key(consumer)
                 {
-                    wrong.push(Unhealthy::not_found([name, known, consumer]));
+                    wrong.push(HealthProblem::not_found([name, known, consumer]));
                 }
                 if let Some(error) = entry.stream.trouble() {
                     let text = format!("JetStream stream '{name} > {known}' write error: {error}");
-                    wrong.push(Unhealthy::new(false, [name, known, ""], text));
+                    wrong.push(HealthProblem::new(false, [name, known, ""], text));
                 }
             }
         }
@@ -447,9 +447,9 @@ impl Shard {
     }
 }
 
-fn not_recovered(account: &str, stream: &str) -> Unhealthy {
+fn not_recovered(account: &str, stream: &str) -> HealthProblem {
     let text = format!("JetStream stream '{account} > {stream}' could not be recovered");
-    Unhealthy::new(false, [account, stream, ""], text)
+    HealthProblem::new(false, [account, stream, ""], text)
 }
 
 impl StreamDetail {

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// The result of a committed deletion or purge. The inner result is the number of removed messages,
 /// or the error for the client. The outer error is the reason why the entry must be applied again.
-pub type Removed = Result<Result<u64, ApiError>, ApplyError>;
+pub type RemovalResult = Result<Result<u64, ApiError>, ApplyError>;
 
 /// The result of a job that the cluster has asked for, or a request to the cluster.
 pub enum ShardEvent {
@@ -44,7 +44,7 @@ pub enum ShardEvent {
     /// See [`StreamEffect::SendAfterRead`](jetstream_stream::StreamEffect::SendAfterRead).
     Refused(StreamId, OutboundMessage),
     /// A job has applied a committed deletion or purge.
-    Removed(StreamId, Removed),
+    Removed(StreamId, RemovalResult),
     /// A job has made a replica follow a snapshot.
     Followed(StreamId, StoreResult<()>),
     /// A job has restored this many lost messages.

@@ -125,9 +125,9 @@ impl Host for World {
     }
 }
 
-pub(crate) struct Counting(pub u8);
+pub(crate) struct CountingSource(pub u8);
 
-impl RandomSource for Counting {
+impl RandomSource for CountingSource {
     fn fill(&mut self, buffer: &mut [u8]) {
         for byte in buffer {
             self.0 = self.0.wrapping_add(1);
@@ -164,7 +164,7 @@ impl Shard {
         account: &str,
         stream: &str,
         consumer: &str,
-    ) -> Result<(), Vec<Unhealthy>> {
+    ) -> Result<(), Vec<HealthProblem>> {
         let stored = StoredStreams::list(self.disk().as_ref(), &self.settings().store_dir, account);
         self.check_assets([account, stream, consumer], &stored)
     }
@@ -194,7 +194,7 @@ impl Bench {
         accounts: &[(&str, Option<Tiers>)],
         now: Timestamp,
     ) -> Bench {
-        let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+        let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
         let mut bench = Bench {
             engine: Shard::new(settings, disk, secrets, 7),
             world: World::default(),
@@ -533,7 +533,7 @@ fn damaged_stream_is_reported_and_left_untouched() {
     assert!(bench.world.log.iter().any(|line| line.contains("checksums do not match")));
     assert_eq!(
         bench.engine.check_health("", "", ""),
-        Err(vec![Unhealthy {
+        Err(vec![HealthProblem {
             missing: false,
             account: "$G".to_owned(),
             stream: "S".to_owned(),
@@ -543,6 +543,6 @@ fn damaged_stream_is_reported_and_left_untouched() {
     );
     assert!(matches!(
         bench.engine.check_health("$G", "nope", "").as_ref().map_err(|w| &w[0]),
-        Err(Unhealthy { missing: true, .. })
+        Err(HealthProblem { missing: true, .. })
     ));
 }

@@ -2,12 +2,12 @@
 //!
 //! Invariant: work and timers that do not fit into a turn stay queued or due.
 
-use super::backup::restore::Restoring;
+use super::backup::restore::ActiveRestore;
 use super::backup::snapshot::Snapshot;
 use super::commit::group_commit::confirm_without_sync;
 use super::entry::retention::retry_failed;
 use super::scheduler::job::Outcome;
-use super::scheduler::run_queue::Runnable;
+use super::scheduler::run_queue::RunnableTask;
 use super::scheduler::store_queue::Input;
 use super::timers::Asset;
 use super::{
@@ -156,19 +156,19 @@ impl Shard {
             }
             match self.ready.pop() {
                 None => return,
-                Some(Runnable::Consumer(id)) => {
+                Some(RunnableTask::Consumer(id)) => {
                     self.with_stream(id, now, out, |it, cx| it.run_consumer(id, cx));
                 }
-                Some(Runnable::Snapshot(id)) => {
+                Some(RunnableTask::Snapshot(id)) => {
                     self.context(now, out).with_snapshot(id, Snapshot::step)
                 }
-                Some(Runnable::DirectGet(id, get)) => {
+                Some(RunnableTask::DirectGet(id, get)) => {
                     self.with_stream(id, now, out, |it, cx| it.resume_direct(*get, cx));
                 }
-                Some(Runnable::Step(next)) => self.run_step(next, now, out),
-                Some(Runnable::Stream(id))
+                Some(RunnableTask::Step(next)) => self.run_step(next, now, out),
+                Some(RunnableTask::Stream(id))
                     if self.entry(id).is_none_or(|it| !it.queue.is_open()) => {}
-                Some(Runnable::Stream(id)) => {
+                Some(RunnableTask::Stream(id)) => {
                     self.run_stream(id, now, out);
                     if self.entry_mut(id).is_some_and(StreamEntry::yields_to_replica) {
                         return;
@@ -207,7 +207,7 @@ impl Shard {
                 Asset::HeldGets(id) => _ = self.with_stream(id, now, out, StreamEntry::retry_gets),
                 Asset::FailedReleases(id) => _ = self.with_stream(id, now, out, retry_failed),
                 Asset::Snapshot(id) => self.context(now, out).with_snapshot(id, Snapshot::tick),
-                Asset::Restore(id) => _ = self.with_restore(id, now, out, Restoring::tick),
+                Asset::Restore(id) => _ = self.with_restore(id, now, out, ActiveRestore::tick),
                 Asset::Consumer(id) => {
                     self.with_stream(id, now, out, |entry, cx| {
                         if !entry.queue.defer_tick(id) {

@@ -5,7 +5,7 @@
 //! therefore add up to the account's whole limit. A write that is larger than `max_bytes` is
 //! charged in full.
 //!
-//! Invariant: no write is exempt. An account that is above its limit stores nothing.
+//! An account that is above its limit stores nothing, apart from the small allowance for MQTT.
 
 use super::Stream;
 use super::allowance::allowance_for;

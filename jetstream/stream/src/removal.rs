@@ -45,7 +45,7 @@ impl PurgedStore {
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let last_before = store.fast_state().last_seq;
         // A stream cannot continue at a sequence that is too large for a record. A purge up to such
-        // a sequence therefore removes all messages, and leaves the last sequence unchanged.
+        // a sequence therefore has no upper bound, and leaves the last sequence unchanged.
         let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
         let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
             store.purge()

@@ -10,7 +10,7 @@ mod streams;
 use super::{CLUSTER_LOGIN_DISCARDED, check, has_plaintext_password};
 use crate::server::tpm;
 use accounts::Flow;
-use jetstream::shard::Unusable;
+use jetstream::shard::DirectoryError;
 use jetstream_api::level;
 use jetstream_api::metadata::Metadata;
 use jetstream_api::spelling::{CONSUMER_KEYS, STREAM_KEYS};
@@ -384,7 +384,7 @@ fn check_assets(survey: &Survey, options: &Options, flows: &[Flow], notes: &mut 
 
 fn check_asset(
     name: &str,
-    metadata: Result<&Metadata, &Unusable>,
+    metadata: Result<&Metadata, &DirectoryError>,
     extensions: &[&str],
     notes: &mut Notes,
 ) {

@@ -5,7 +5,7 @@ use super::inspection::{inspect, store_dir};
 use super::{settings, store_lock};
 use cluster::inspect::{Entries, Findings, Inspector, StreamPlace};
 use cluster::meta::Assignments;
-use jetstream::shard::{StreamFiles, Unusable};
+use jetstream::shard::{DirectoryError, StreamFiles};
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
 use nats_base::config::options::Options;
@@ -36,9 +36,9 @@ pub struct SurveyedStream {
     /// The name of the stream's account.
     pub account: String,
     /// The stream's configuration, or why it cannot be read.
-    pub config: Result<StreamConfig, Unusable>,
+    pub config: Result<StreamConfig, DirectoryError>,
     /// The configurations of the stream's consumers, by name.
-    pub consumers: BTreeMap<String, Result<ConsumerConfig, Unusable>>,
+    pub consumers: BTreeMap<String, Result<ConsumerConfig, DirectoryError>>,
 }
 
 impl Survey {
@@ -95,7 +95,7 @@ impl Survey {
                     consumers: BTreeMap::new(),
                 });
             // A replica writes its configuration with its next sync.
-            if matches!(stream.config, Ok(_) | Err(Unusable::Incomplete(_))) {
+            if matches!(stream.config, Ok(_) | Err(DirectoryError::Incomplete(_))) {
                 stream.config = config();
             }
 
@@ -110,7 +110,7 @@ impl Survey {
 fn stored_consumer(
     files: &StreamFiles,
     name: String,
-) -> Option<(String, Result<ConsumerConfig, Unusable>)> {
+) -> Option<(String, Result<ConsumerConfig, DirectoryError>)> {
     let meta = files.consumer_meta(&name).transpose()?;
     Some((name, meta.map(|it| it.config)))
 }

@@ -32,7 +32,7 @@ use super::timed_disk::{DiskTimes, TimedDisk};
 use super::{Counts, Handle, ShardCall};
 use crate::server::ServerServices;
 use cluster::recover_store;
-use cluster::shard::{ServerShard, Shared, Work};
+use cluster::shard::{ServerShard, SharedState, Work};
 use cluster_raft::storage::StoredLogs;
 use cluster_raft::types::PeerId;
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
@@ -391,7 +391,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
     }
 
     if let Some(settings) = settings::of_cluster(server.core(), &server.core().options()) {
-        let shared = Shared::new(workers.len());
+        let shared = SharedState::new(workers.len());
         for worker in &mut *workers {
             let settings = settings.clone();
             let shared = shared.clone();

@@ -5,7 +5,7 @@ use super::response::Status;
 use crate::jetstream::{Handle, stored_accounts};
 use crate::server::ServerServices;
 use cluster::shard::{HealthCheck, ServerShard};
-use jetstream::shard::{StoredStreams, Unhealthy};
+use jetstream::shard::{HealthProblem, StoredStreams};
 use jetstream_disk::RealDisk;
 use nats_core::server::ServerCore;
 use serde::Serialize;
@@ -79,14 +79,14 @@ impl HealthError {
     }
 }
 
-impl From<Unhealthy> for HealthError {
-    fn from(unhealthy: Unhealthy) -> HealthError {
+impl From<HealthProblem> for HealthError {
+    fn from(unhealthy: HealthProblem) -> HealthError {
         let kind = match (unhealthy.stream.is_empty(), unhealthy.consumer.is_empty()) {
             (true, _) => ErrorType::Account,
             (false, true) => ErrorType::Stream,
             (false, false) => ErrorType::Consumer,
         };
-        let Unhealthy { account, stream, consumer, error, .. } = unhealthy;
+        let HealthProblem { account, stream, consumer, error, .. } = unhealthy;
         HealthError { kind, account, stream, consumer, error }
     }
 }

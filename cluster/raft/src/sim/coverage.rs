@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 /// The events that are counted. Over 300 seeds, no count may be zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub enum Seen {
+pub enum CoverageEvent {
     Confirmed,
     Reads,
     Elections,
@@ -28,37 +28,37 @@ pub enum Seen {
     Overruns,
 }
 
-impl Seen {
+impl CoverageEvent {
     /// All kinds of counted events.
-    pub const ALL: [Seen; 19] = [
-        Seen::Confirmed,
-        Seen::Reads,
-        Seen::Elections,
-        Seen::Transfers,
-        Seen::LostQuorums,
-        Seen::Truncations,
-        Seen::CatchUps,
-        Seen::SnapshotsTaken,
-        Seen::SnapshotsInstalled,
-        Seen::MembersAdded,
-        Seen::MembersRemoved,
-        Seen::PowerLosses,
-        Seen::FailedSyncs,
-        Seen::TailsLost,
-        Seen::VotesLost,
-        Seen::SnapshotsLost,
-        Seen::DisksWiped,
-        Seen::Mended,
-        Seen::Overruns,
+    pub const ALL: [CoverageEvent; 19] = [
+        CoverageEvent::Confirmed,
+        CoverageEvent::Reads,
+        CoverageEvent::Elections,
+        CoverageEvent::Transfers,
+        CoverageEvent::LostQuorums,
+        CoverageEvent::Truncations,
+        CoverageEvent::CatchUps,
+        CoverageEvent::SnapshotsTaken,
+        CoverageEvent::SnapshotsInstalled,
+        CoverageEvent::MembersAdded,
+        CoverageEvent::MembersRemoved,
+        CoverageEvent::PowerLosses,
+        CoverageEvent::FailedSyncs,
+        CoverageEvent::TailsLost,
+        CoverageEvent::VotesLost,
+        CoverageEvent::SnapshotsLost,
+        CoverageEvent::DisksWiped,
+        CoverageEvent::Mended,
+        CoverageEvent::Overruns,
     ];
 }
 
 /// The counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Coverage(BTreeMap<Seen, u64>);
+pub struct Coverage(BTreeMap<CoverageEvent, u64>);
 
 impl Coverage {
-    pub(super) fn count(&mut self, seen: Seen) {
+    pub(super) fn count(&mut self, seen: CoverageEvent) {
         *self.0.entry(seen).or_default() += 1;
     }
 
@@ -70,7 +70,7 @@ impl Coverage {
     }
 
     /// What was never seen.
-    pub fn missing(&self) -> Vec<Seen> {
-        Seen::ALL.into_iter().filter(|seen| !self.0.contains_key(seen)).collect()
+    pub fn missing(&self) -> Vec<CoverageEvent> {
+        CoverageEvent::ALL.into_iter().filter(|seen| !self.0.contains_key(seen)).collect()
     }
 }

@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::log::{Opened, RealLog};
+use super::log::{OpenedLog, RealLog};
 use crate::types::{
-    Condition, Damage, Found, HardState, Index, LogEvent, LogRead, LogSummary, LogWrite, PeerState,
-    Position, Record, Recovered, Snapshot, WriteId,
+    Condition, Damage, HardState, Index, LogEvent, LogRead, LogSummary, LogWrite, PeerState,
+    Position, ReadContent, Record, RecoveredState, Snapshot, WriteId,
 };
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
@@ -204,13 +204,13 @@ impl Disk {
         members: PeerState,
         was_member: bool,
         now: Time,
-    ) -> (Recovered, Option<Arc<Snapshot>>) {
+    ) -> (RecoveredState, Option<Arc<Snapshot>>) {
         let Some(real) = &mut self.real else {
             return self
                 .open_model()
-                .unwrap_or_else(|| (Recovered::nothing(members, was_member), None));
+                .unwrap_or_else(|| (RecoveredState::nothing(members, was_member), None));
         };
-        let Opened { recovered, snapshot, entries } = real.open(members, was_member, now);
+        let OpenedLog { recovered, snapshot, entries } = real.open(members, was_member, now);
         self.durable = Files {
             hard_state: Some(recovered.hard_state),
             peers: Some(recovered.peers.clone()),
@@ -222,7 +222,7 @@ impl Disk {
         (recovered, snapshot)
     }
 
-    fn open_model(&self) -> Option<(Recovered, Option<Arc<Snapshot>>)> {
+    fn open_model(&self) -> Option<(RecoveredState, Option<Arc<Snapshot>>)> {
         let files = &self.durable;
         let peers = files.peers.clone()?;
         let mut log = LogSummary::new(files.start());
@@ -246,7 +246,7 @@ impl Disk {
             Condition::Sound => Condition::Sound,
         };
 
-        let recovered = Recovered {
+        let recovered = RecoveredState {
             hard_state,
             committed_peers: peers.peers.clone(),
             peers: files.snapshot.as_ref().map_or(peers, |snapshot| snapshot.peers.clone()),
@@ -267,11 +267,11 @@ impl Disk {
         &self.written.entries
     }
 
-    pub(crate) fn read(&self, read: LogRead) -> Found {
+    pub(crate) fn read(&self, read: LogRead) -> ReadContent {
         if read.from <= self.written.start().index
             && let Some(snapshot) = &self.written.snapshot
         {
-            return Found::Snapshot(snapshot.clone());
+            return ReadContent::Snapshot(snapshot.clone());
         }
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -283,6 +283,6 @@ impl Disk {
                 break;
             }
         }
-        if records.is_empty() { Found::Nothing } else { Found::Entries(records) }
+        if records.is_empty() { ReadContent::Nothing } else { ReadContent::Entries(records) }
     }
 }

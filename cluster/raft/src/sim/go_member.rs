@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::member::Member;
 use crate::types::{
     AppendEntry, AppendEntryResponse, Entry, EntryKind, HardState, Inbox, Index, LogWrite, PeerId,
-    PeerState, Position, Record, Recovered, Snapshot, Term, VoteRequest, VoteResponse,
+    PeerState, Position, Record, RecoveredState, Snapshot, Term, VoteRequest, VoteResponse,
 };
 use crate::{Config, Effects, Event, Incoming, Input, Outgoing, Parameters, RaftError, State};
 use jetstream_util::random::Random;
@@ -52,13 +52,13 @@ struct Leader {
     first: u64,
     announced: bool,
     acks: BTreeMap<u64, BTreeSet<PeerId>>,
-    sending: BTreeMap<PeerId, Sending>,
+    sending: BTreeMap<PeerId, CatchUpTransfer>,
     active: Time,
     heartbeat_due: Time,
 }
 
 /// A catch-up in progress for one member.
-struct Sending {
+struct CatchUpTransfer {
     inbox: Inbox,
     next: u64,
     last: u64,
@@ -76,7 +76,7 @@ struct CatchUp {
 impl GoMember {
     pub(super) fn new(
         config: Config,
-        recovered: &Recovered,
+        recovered: &RecoveredState,
         snapshot: Option<Arc<Snapshot>>,
         entries: VecDeque<Arc<Record>>,
         now: Time,
@@ -498,7 +498,7 @@ impl GoMember {
         let due = now + self.parameters.catch_up_stall;
         if let Role::Leader(leader) = &mut self.role {
             let outstanding = BTreeMap::new();
-            leader.sending.insert(peer, Sending { inbox, next, last, outstanding, due });
+            leader.sending.insert(peer, CatchUpTransfer { inbox, next, last, outstanding, due });
         }
         self.send_window(peer, now, effects);
     }

@@ -14,7 +14,8 @@ use jetstream_util::time::Timestamp;
 use super::disk::DiskDamage;
 use crate::storage::{GroupLog, LogJob, LogOptions};
 use crate::types::{
-    Found, Index, LogEvent, LogRead, LogWrite, PeerId, PeerState, Record, Recovered, Snapshot,
+    Index, LogEvent, LogRead, LogWrite, PeerId, PeerState, ReadContent, Record, RecoveredState,
+    Snapshot,
 };
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
@@ -29,8 +30,8 @@ pub(crate) struct RealLog {
 }
 
 /// What a log has when it is opened.
-pub(crate) struct Opened {
-    pub(crate) recovered: Recovered,
+pub(crate) struct OpenedLog {
+    pub(crate) recovered: RecoveredState,
     pub(crate) snapshot: Option<Arc<Snapshot>>,
     pub(crate) entries: VecDeque<Arc<Record>>,
 }
@@ -58,7 +59,7 @@ impl RealLog {
     }
 
     /// Opens the existing log, or creates a new log with the given members.
-    pub(crate) fn open(&mut self, members: PeerState, was_member: bool, now: Time) -> Opened {
+    pub(crate) fn open(&mut self, members: PeerState, was_member: bool, now: Time) -> OpenedLog {
         let options = LogOptions {
             disk: Arc::new(self.disk.clone()),
             dir: directory(),
@@ -75,15 +76,15 @@ impl RealLog {
         self.log = Some(log);
 
         let (start, last) = (recovered.snapshot.index, recovered.log.last().index);
-        let mut opened = Opened { recovered, snapshot: None, entries: VecDeque::new() };
+        let mut opened = OpenedLog { recovered, snapshot: None, entries: VecDeque::new() };
         if start > Index(0) {
-            let Found::Snapshot(snapshot) = self.read(Index(0), start, now) else {
+            let ReadContent::Snapshot(snapshot) = self.read(Index(0), start, now) else {
                 panic!("the log has a snapshot");
             };
             opened.snapshot = Some(snapshot);
         }
         if start < last {
-            let Found::Entries(entries) = self.read(start.next(), last, now) else {
+            let ReadContent::Entries(entries) = self.read(start.next(), last, now) else {
                 panic!("the log has entries");
             };
             assert_eq!(entries.len() as u64, last.0 - start.0);
@@ -92,7 +93,7 @@ impl RealLog {
         opened
     }
 
-    fn read(&mut self, from: Index, through: Index, now: Time) -> Found {
+    fn read(&mut self, from: Index, through: Index, now: Time) -> ReadContent {
         let log = self.log.as_mut().expect("it is open");
         log.read(LogRead { peer: PeerId([0; 8]), from, through, max_bytes: usize::MAX });
         self.begin(now, true);

@@ -17,7 +17,7 @@ mod tests;
 
 use std::fmt;
 
-pub use coverage::{Coverage, Seen};
+pub use coverage::{Coverage, CoverageEvent};
 
 use crate::Safeguard;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use self::succession::Succession;
-use super::coverage::{Coverage, Seen};
+use super::coverage::{Coverage, CoverageEvent};
 use super::disk::Disk;
 use super::faults::{Fault, Faults};
 use super::go_member::GoMember;
@@ -68,7 +68,7 @@ struct Server {
     /// The server is stopped, with files that are damaged or not yet repaired.
     harmed: bool,
     starts: u64,
-    running: Option<Running>,
+    running: Option<RunningMember>,
     paused_until: Time,
     /// The number of upcoming syncs that take very long.
     stuck_syncs: u32,
@@ -76,7 +76,7 @@ struct Server {
     last_seen: VecDeque<Incoming>,
 }
 
-struct Running {
+struct RunningMember {
     raft: Box<dyn Member>,
     list: List,
     applied: Index,
@@ -364,7 +364,7 @@ impl World {
             }
             SimEvent::Synced(_, _, write) => {
                 if self.faults.happens(Fault::FailingSyncs, 200, &mut self.random) {
-                    self.coverage.count(Seen::FailedSyncs);
+                    self.coverage.count(CoverageEvent::FailedSyncs);
                     return self.step(server, Input::Log(LogEvent::Failed("disk".into())));
                 }
                 self.servers[server].disk.synced(write, &mut self.random);
@@ -386,7 +386,7 @@ impl World {
         }
     }
 
-    fn running(&mut self, server: usize) -> &mut Running {
+    fn running(&mut self, server: usize) -> &mut RunningMember {
         self.servers[server].running.as_mut().expect("only called for running servers")
     }
 
@@ -441,7 +441,7 @@ impl World {
         };
 
         let list = snapshot.map_or_else(List::default, |snapshot| List::decode(&snapshot.data));
-        self.servers[at].running = Some(Running {
+        self.servers[at].running = Some(RunningMember {
             raft,
             list,
             applied: recovered.snapshot.index,
@@ -479,9 +479,9 @@ impl World {
         let start = self.servers[at].starts;
         for write in effects.writes {
             match &write {
-                LogWrite::Truncate(_) => self.coverage.count(Seen::Truncations),
-                LogWrite::Install(_) => self.coverage.count(Seen::SnapshotsInstalled),
-                LogWrite::Compact(_) => self.coverage.count(Seen::SnapshotsTaken),
+                LogWrite::Truncate(_) => self.coverage.count(CoverageEvent::Truncations),
+                LogWrite::Install(_) => self.coverage.count(CoverageEvent::SnapshotsInstalled),
+                LogWrite::Compact(_) => self.coverage.count(CoverageEvent::SnapshotsTaken),
                 _ => {}
             }
             self.servers[at].disk.write(write);
@@ -625,7 +625,11 @@ impl World {
                     let before = self.members.1.peers.len();
                     if self.members.0 > Index(0) && members.peers.len() != before {
                         let added = members.peers.len() > before;
-                        let seen = if added { Seen::MembersAdded } else { Seen::MembersRemoved };
+                        let seen = if added {
+                            CoverageEvent::MembersAdded
+                        } else {
+                            CoverageEvent::MembersRemoved
+                        };
                         self.coverage.count(seen);
                     }
                     self.members = (index, members);
@@ -646,13 +650,13 @@ impl World {
                 }
             }
             Event::Leading(_) => {
-                self.coverage.count(Seen::Elections);
+                self.coverage.count(CoverageEvent::Elections);
                 self.running(at).leading = true;
             }
             Event::NotLeading(_) => self.running(at).leading = false,
             Event::Subscribe(inbox) => {
                 if inbox.0.starts_with(b"$NRG.CR.") {
-                    self.coverage.count(Seen::CatchUps);
+                    self.coverage.count(CoverageEvent::CatchUps);
                 }
                 self.running(at).inboxes.insert(inbox.0.to_vec());
             }
@@ -660,9 +664,9 @@ impl World {
                 self.running(at).inboxes.remove(inbox.0.as_ref());
             }
             Event::Closed(_) => *closed = true,
-            Event::Notice(Notice::Sound) => self.coverage.count(Seen::Mended),
-            Event::Notice(Notice::LostQuorum) => self.coverage.count(Seen::LostQuorums),
-            Event::Notice(Notice::Overrun) => self.coverage.count(Seen::Overruns),
+            Event::Notice(Notice::Sound) => self.coverage.count(CoverageEvent::Mended),
+            Event::Notice(Notice::LostQuorum) => self.coverage.count(CoverageEvent::LostQuorums),
+            Event::Notice(Notice::Overrun) => self.coverage.count(CoverageEvent::Overruns),
             Event::Notice(notice @ (Notice::Diverged { .. } | Notice::SameId)) => {
                 return Err(self.describe(&format!("{}: {notice:?}", self.servers[at].id)));
             }
@@ -699,7 +703,7 @@ impl World {
                 if it.requested.remove(&operation.id) {
                     self.history.respond(operation.id, outcome, self.now);
                     if let Outcome::At(_) = outcome {
-                        self.coverage.count(Seen::Confirmed);
+                        self.coverage.count(CoverageEvent::Confirmed);
                     }
                     self.length_seen = it.list.items.len() as u64;
                 }
@@ -761,7 +765,7 @@ impl World {
             if it.applied.0 < needed {
                 return Err(self.describe(&format!("a read on {at} misses the entry {needed}")));
             }
-            self.coverage.count(Seen::Reads);
+            self.coverage.count(CoverageEvent::Reads);
         }
         Ok(())
     }

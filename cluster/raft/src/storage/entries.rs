@@ -35,7 +35,7 @@ pub(super) struct Entries {
     location: Arc<LogLocation>,
     /// `None` while the log is idle, because a store takes several times as much memory as the rest
     /// of the log.
-    store: Option<Stored>,
+    store: Option<EntryStore>,
     /// The retained state of a closed store that had one block.
     suspended: Option<Box<SuspendedLog>>,
     /// The entries up to this index may contain a message that was erased from its stream.
@@ -43,16 +43,16 @@ pub(super) struct Entries {
     warnings: Vec<String>,
 }
 
-enum Stored {
+enum EntryStore {
     File(Box<FileStore>),
     Memory(Box<MemoryStore>),
 }
 
-impl Stored {
+impl EntryStore {
     fn as_store(&mut self) -> &mut dyn Store {
         match self {
-            Stored::File(store) => store.as_mut(),
-            Stored::Memory(store) => store.as_mut(),
+            EntryStore::File(store) => store.as_mut(),
+            EntryStore::Memory(store) => store.as_mut(),
         }
     }
 }
@@ -106,13 +106,13 @@ impl Entries {
     }
 
     /// The store, opened again if it was closed.
-    fn store(&mut self, now: Timestamp) -> StoreResult<&mut Stored> {
+    fn store(&mut self, now: Timestamp) -> StoreResult<&mut EntryStore> {
         // The labels are written only when the store is created, so none are passed here.
         if let Some(suspended) = self.suspended.take() {
             let config = store_config(&self.location, Metadata::default());
             let store =
                 FileStore::resume(*suspended, store_options(&self.location, now), config, now)?;
-            self.store = Some(Stored::File(Box::new(store)));
+            self.store = Some(EntryStore::File(Box::new(store)));
         } else if self.store.is_none() {
             self.store = Some(open_store(&self.location, Metadata::default(), None, now)?);
         }
@@ -275,8 +275,8 @@ impl Entries {
         let holds_erased = first.max(Index(1)) <= self.erased_through;
         let behind = sequence(last.next());
         let upto = match self.store(now)? {
-            Stored::Memory(_) => behind,
-            Stored::File(store) => {
+            EntryStore::Memory(_) => behind,
+            EntryStore::File(store) => {
                 let held = store.utilization().map_or(0, |(raw, _)| raw);
                 if last >= end && (held > MAX_STALE || holds_erased) {
                     behind
@@ -311,11 +311,11 @@ impl Entries {
     pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {
-            Stored::File(store) => {
+            EntryStore::File(store) => {
                 store.unlink_purged();
                 store.unlink_compacted()
             }
-            Stored::Memory(_) => Ok(()),
+            EntryStore::Memory(_) => Ok(()),
         }
     }
 
@@ -325,7 +325,7 @@ impl Entries {
             return Ok(());
         }
         self.call(now, |store| store.sync())?;
-        if let Some(Stored::File(store)) = &mut self.store {
+        if let Some(EntryStore::File(store)) = &mut self.store {
             store.unlink_purged();
         }
         Ok(())
@@ -333,21 +333,21 @@ impl Entries {
 
     /// Releases open files and cached durable data until the next use.
     pub(super) fn rest(&mut self) {
-        if let Some(Stored::File(store)) = &mut self.store {
+        if let Some(EntryStore::File(store)) = &mut self.store {
             store.rest_until_used();
         }
     }
 
     /// Frees the cached entries that are also in the files. Does no disk I/O.
     pub(super) fn release_memory(&mut self) {
-        if let Some(Stored::File(store)) = &mut self.store {
+        if let Some(EntryStore::File(store)) = &mut self.store {
             store.release_memory();
         }
     }
 
     /// Whether [`Entries::close`] has nothing left to do.
     pub(super) fn is_closed(&self) -> bool {
-        !matches!(self.store, Some(Stored::File(_)))
+        !matches!(self.store, Some(EntryStore::File(_)))
     }
 
     /// Whether the next use has to open the store from its files.
@@ -357,7 +357,7 @@ impl Entries {
 
     /// Closes the store to free its memory. The next use reopens it.
     pub(super) fn close(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Some(Stored::File(store)) = &mut self.store else { return Ok(()) };
+        let Some(EntryStore::File(store)) = &mut self.store else { return Ok(()) };
         let suspended = store.suspend();
         self.drain();
         if let Some(suspended) = suspended? {
@@ -395,15 +395,15 @@ fn open_store(
     metadata: Metadata,
     synced: Option<Index>,
     now: Timestamp,
-) -> StoreResult<Stored> {
+) -> StoreResult<EntryStore> {
     let config = store_config(location, metadata);
     if location.storage == StorageType::Memory {
-        return Ok(Stored::Memory(Box::new(MemoryStore::new(config)?)));
+        return Ok(EntryStore::Memory(Box::new(MemoryStore::new(config)?)));
     }
 
     let mut options = store_options(location, now);
     options.synced_through = synced.map(sequence);
     let mut store = FileStore::open(options, config, now)?;
     store.unlink_purged();
-    Ok(Stored::File(Box::new(store)))
+    Ok(EntryStore::File(Box::new(store)))
 }

@@ -19,8 +19,8 @@ use super::snapshots::SnapshotFiles;
 use super::votes::{Content, VoteFiles};
 use super::{LogOptions, cache};
 use crate::types::{
-    Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
-    Snapshot,
+    Condition, Damage, HardState, Index, LogRead, LogWrite, Position, ReadContent, Record,
+    RecoveredState, Snapshot,
 };
 
 /// The files of one group. Every call may wait for the disk.
@@ -74,7 +74,7 @@ impl GroupFiles {
     pub(super) fn open(
         options: LogOptions,
         now: Timestamp,
-    ) -> StoreResult<(GroupFiles, Recovered, Option<Snapshot>)> {
+    ) -> StoreResult<(GroupFiles, RecoveredState, Option<Snapshot>)> {
         GroupFiles::open_with(options, None, now)
     }
 
@@ -84,7 +84,7 @@ impl GroupFiles {
         options: LogOptions,
         kept: Option<&[Record]>,
         now: Timestamp,
-    ) -> StoreResult<(GroupFiles, Recovered, Option<Snapshot>)> {
+    ) -> StoreResult<(GroupFiles, RecoveredState, Option<Snapshot>)> {
         let location = LogLocation::new(&options);
         let is_in_files = options.storage == StorageType::File;
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
@@ -155,7 +155,7 @@ impl GroupFiles {
         let log = found_entries.log;
         Ok((
             files,
-            Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
+            RecoveredState { hard_state, peers, committed_peers, snapshot: start, log, condition },
             found.snapshot,
         ))
     }
@@ -359,7 +359,7 @@ impl GroupFiles {
     }
 
     /// Reads entries for a member that is catching up.
-    pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
+    pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> ReadContent {
         let mut found = Vec::new();
         let mut next = read.from;
         let mut bytes = 0;
@@ -378,10 +378,10 @@ impl GroupFiles {
         }
 
         if !found.is_empty() {
-            return Found::Entries(found);
+            return ReadContent::Entries(found);
         }
         let snapshot = self.snapshots.read().filter(|snapshot| snapshot.last.index >= read.from);
-        snapshot.map_or(Found::Nothing, |snapshot| Found::Snapshot(Arc::new(snapshot)))
+        snapshot.map_or(ReadContent::Nothing, |snapshot| ReadContent::Snapshot(Arc::new(snapshot)))
     }
 
     /// Whether the server's memory budget is nearly used up.

@@ -62,8 +62,8 @@ use jetstream_util::time::Timestamp;
 
 use self::group::{GroupFiles, Rest};
 use super::types::{
-    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Record, Recovered, Snapshot,
-    WriteId,
+    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Record, RecoveredState,
+    Snapshot, WriteId,
 };
 
 pub use self::audit::check_file;
@@ -127,14 +127,14 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
 
 /// What a log has appended since its last sync.
 #[derive(Debug, Default)]
-struct Unsynced {
+struct UnsyncedAppends {
     operations: u64,
     /// Whether the next job must sync its entries, even if the interval would allow leaving them
     /// unsynced.
     must_sync: bool,
 }
 
-impl Unsynced {
+impl UnsyncedAppends {
     /// Counts `writes`, and returns whether they may stay unsynced too.
     fn admits(&mut self, writes: &[LogWrite]) -> bool {
         for write in writes {
@@ -157,7 +157,7 @@ pub struct GroupLog {
     taken: WriteId,
     settle_at: Option<Timestamp>,
     sync_interval: Option<Duration>,
-    unsynced: Unsynced,
+    unsynced: UnsyncedAppends,
     failure: Option<StoreError>,
     /// See [`GroupLog::kept_entries`].
     kept: Option<Arc<[Record]>>,
@@ -172,9 +172,9 @@ impl GroupLog {
     /// Opens a log, or creates it. Blocks on the disk.
     ///
     /// # Errors
-    /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered`
+    /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `RecoveredState`
     /// reports it.
-    pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, Recovered)> {
+    pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, RecoveredState)> {
         GroupLog::open_with_snapshot(options, None, now).map(|(log, recovered, _)| (log, recovered))
     }
 
@@ -184,13 +184,13 @@ impl GroupLog {
         options: LogOptions,
         kept: Option<&[Record]>,
         now: Timestamp,
-    ) -> StoreResult<(GroupLog, Recovered, Option<Snapshot>)> {
+    ) -> StoreResult<(GroupLog, RecoveredState, Option<Snapshot>)> {
         let (mut files, recovered, snapshot) = GroupFiles::open_with(options, kept, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
             settle_at: settle_at(&files, None, None, now),
             sync_interval: None,
-            unsynced: Unsynced::default(),
+            unsynced: UnsyncedAppends::default(),
             state: files.state().unwrap_or_default(),
             last_snapshot: Timestamp::default(),
             has_erased: false,
@@ -340,7 +340,7 @@ impl GroupLog {
             self.sync_interval.is_some() && !settles && self.writes.iter().all(is_ordinary);
         let is_full = may_wait && !self.unsynced.admits(&self.writes);
         if is_full || settles {
-            self.unsynced = Unsynced::default();
+            self.unsynced = UnsyncedAppends::default();
         }
 
         Some(LogJob {

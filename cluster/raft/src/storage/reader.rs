@@ -11,14 +11,16 @@ use super::LogOptions;
 use super::group::GroupFiles;
 use super::location::LogLocation;
 use super::mark::MarkFile;
-use crate::types::{Condition, Found, Index, LogRead, PeerId, Record, Recovered, Snapshot};
+use crate::types::{
+    Condition, Index, LogRead, PeerId, ReadContent, Record, RecoveredState, Snapshot,
+};
 
 /// A recovered log. It iterates over the entries that follow its snapshot.
 ///
 /// Invariant: the snapshot's index <= `committed` <= `last`.
 pub struct LogReader {
     files: GroupFiles,
-    recovered: Recovered,
+    recovered: RecoveredState,
     committed: Index,
     next: Index,
     last: Index,
@@ -83,12 +85,12 @@ impl LogReader {
             return Ok(None);
         }
         match self.read(index, index.before()) {
-            Found::Snapshot(snapshot) => Ok(Some(snapshot)),
+            ReadContent::Snapshot(snapshot) => Ok(Some(snapshot)),
             _ => Err(StoreError::Other("the snapshot cannot be read".to_owned())),
         }
     }
 
-    fn read(&mut self, from: Index, through: Index) -> Found {
+    fn read(&mut self, from: Index, through: Index) -> ReadContent {
         self.files.read(&LogRead { peer: PeerId([0; 8]), from, through, max_bytes: 0 }, self.now)
     }
 }
@@ -100,7 +102,7 @@ impl Iterator for LogReader {
         let index = Some(self.next).filter(|next| *next <= self.last)?;
         self.next = index.next();
         let record = match self.read(index, index) {
-            Found::Entries(mut records) => records.pop(),
+            ReadContent::Entries(mut records) => records.pop(),
             _ => None,
         };
         Some(record.ok_or_else(|| StoreError::Other(format!("entry {} cannot be read", index.0))))

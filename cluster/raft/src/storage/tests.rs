@@ -15,8 +15,8 @@ use jetstream_store::RandomSource;
 
 use super::*;
 use crate::types::{
-    AppendEntry, Condition, Entry, EntryKind, Found, HardState, Index, LogSummary, PeerId,
-    Position, Record, Snapshot, Term,
+    AppendEntry, Condition, Entry, EntryKind, HardState, Index, LogSummary, PeerId, Position,
+    ReadContent, Record, Snapshot, Term,
 };
 
 pub(super) const GROUPS: &str = "/js/$SYS/_js_";
@@ -106,7 +106,7 @@ pub(super) fn settle(log: &mut GroupLog) {
     }
 }
 
-pub(super) fn read(log: &mut GroupLog, from: u64, through: u64, max_bytes: usize) -> Found {
+pub(super) fn read(log: &mut GroupLog, from: u64, through: u64, max_bytes: usize) -> ReadContent {
     let read = LogRead { peer: peer(2), from: Index(from), through: Index(through), max_bytes };
     log.read(read);
     let mut job = log.begin(at(0)).expect("there is a question");
@@ -117,8 +117,8 @@ pub(super) fn read(log: &mut GroupLog, from: u64, through: u64, max_bytes: usize
     }
 }
 
-fn indexes(found: &Found) -> Vec<u64> {
-    let Found::Entries(records) = found else { panic!("{found:?}") };
+fn indexes(found: &ReadContent) -> Vec<u64> {
+    let ReadContent::Entries(records) = found else { panic!("{found:?}") };
     records.iter().map(|record| record.entry.position().index.0).collect()
 }
 
@@ -142,7 +142,7 @@ fn a_reopened_log_has_the_state_in_which_it_was_closed() {
     assert_eq!((found.hard_state, found.log.last()), (VOTE, Position::new(1, 5)));
     assert_eq!(found.condition, Condition::Sound);
     assert_eq!(indexes(&read(&mut log, 2, 4, 1 << 20)), [2, 3, 4]);
-    let Found::Entries(read) = read(&mut log, 5, 5, 1) else { panic!("it is there") };
+    let ReadContent::Entries(read) = read(&mut log, 5, 5, 1) else { panic!("it is there") };
     assert_eq!(read[0].entry, entry(Position::new(1, 4), 1, "data").entry);
 }
 
@@ -154,12 +154,14 @@ fn a_lagging_member_gets_entries_while_the_log_has_them_and_otherwise_the_snapsh
     assert!(write(&mut log, &[LogWrite::Compact(snapshot(Position::new(1, 6)))], at(0)));
     let one = entry(Position::START, 1, "data").bytes().expect("small").len();
     assert_eq!(indexes(&read(&mut log, 3, 9, 2 * one)), [3, 4]);
-    assert!(matches!(read(&mut log, 10, 10, 1), Found::Nothing));
+    assert!(matches!(read(&mut log, 10, 10, 1), ReadContent::Nothing));
 
     let leaders = snapshot(Position::new(2, 20));
     assert!(write(&mut log, &[LogWrite::Install(leaders.clone())], at(0)));
     assert!(write(&mut log, &[LogWrite::Append(entry(leaders.last, 2, "next"))], at(0)));
-    let Found::Snapshot(read_back) = read(&mut log, 7, 21, 1) else { panic!("no entry is left") };
+    let ReadContent::Snapshot(read_back) = read(&mut log, 7, 21, 1) else {
+        panic!("no entry is left")
+    };
     assert_eq!(read_back, leaders);
     assert_eq!(indexes(&read(&mut log, 21, 21, 1)), [21]);
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::sim::disk::Disk;
 use crate::types::{
-    Entry, EntryKind, Found, Inbox, Index, LogEvent, LogReadOutcome, PeerId, PeerState, Recovered,
-    Snapshot,
+    Entry, EntryKind, Inbox, Index, LogEvent, LogReadOutcome, PeerId, PeerState, ReadContent,
+    RecoveredState, Snapshot,
 };
 use crate::{Config, Effects, Event, Incoming, Input, Notice, Outgoing, Raft, State};
 use jetstream_util::random::Random;
@@ -55,7 +55,7 @@ impl Group {
     pub(super) fn new(count: usize) -> Group {
         let mut group = Group::of(true);
         for at in 0..count {
-            group.add(at, &Recovered::nothing(peers(count), false), |config| {
+            group.add(at, &RecoveredState::nothing(peers(count), false), |config| {
                 config.initializing = true;
             });
         }
@@ -78,7 +78,7 @@ impl Group {
     pub(super) fn add(
         &mut self,
         at: usize,
-        recovered: &Recovered,
+        recovered: &RecoveredState,
         configure: impl FnOnce(&mut Config),
     ) {
         assert_eq!(at, self.members.len());
@@ -99,7 +99,7 @@ impl Group {
     pub(super) fn start_from(
         &mut self,
         at: usize,
-        recovered: &Recovered,
+        recovered: &RecoveredState,
         snapshot: Option<Arc<Snapshot>>,
         configure: impl FnOnce(&mut Config),
     ) {
@@ -130,7 +130,7 @@ impl Group {
     }
 
     /// Starts a stopped member from `recovered` instead of the state on its disk.
-    pub(super) fn start_again(&mut self, at: usize, recovered: &Recovered) {
+    pub(super) fn start_again(&mut self, at: usize, recovered: &RecoveredState) {
         self.start_from(at, recovered, None, |_| {});
     }
 
@@ -251,7 +251,7 @@ impl Group {
         }
         for read in reads {
             let found = self.members[at].disk.read(read);
-            assert!(!matches!(found, Found::Nothing), "{read:?}");
+            assert!(!matches!(found, ReadContent::Nothing), "{read:?}");
             self.step(at, Input::Log(LogEvent::Read(LogReadOutcome { read, found })));
         }
         if let Some(write) = self.members[at].disk.unsynced() {

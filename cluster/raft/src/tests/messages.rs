@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::group::{Group, id, peers};
 use crate::types::{
-    AppendEntry, AppendEntryResponse, Entry, EntryKind, Extension, ExtensionKind, Found, HardState,
-    Inbox, Index, LogEvent, LogReadOutcome, PeerState, Position, Record, Recovered, Term,
-    VoteRequest, VoteResponse,
+    AppendEntry, AppendEntryResponse, Entry, EntryKind, Extension, ExtensionKind, HardState, Inbox,
+    Index, LogEvent, LogReadOutcome, PeerState, Position, ReadContent, Record, RecoveredState,
+    Term, VoteRequest, VoteResponse,
 };
 use crate::{Event, Incoming, Input, Liveness, Notice, Outgoing, Parameters, RaftError, State};
 
@@ -19,7 +19,7 @@ const C: usize = 2;
 /// Returns a group of the members `A`, `B` and `C`, in which only `A` runs.
 fn member() -> Group {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| config.initializing = true);
     group
 }
 
@@ -341,7 +341,7 @@ fn a_vote_request_from_an_older_term_does_not_postpone_an_election() {
 #[test]
 fn a_member_with_an_empty_log_marks_its_vote_as_empty_unless_the_group_is_new() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered { peers: peers(3), ..Recovered::default() }, |_| {});
+    group.add(0, &RecoveredState { peers: peers(3), ..RecoveredState::default() }, |_| {});
     let vote = request_vote(&mut group, B, 1, (0, 0));
     assert_eq!((vote.granted, vote.empty), (true, true));
 }
@@ -349,7 +349,7 @@ fn a_member_with_an_empty_log_marks_its_vote_as_empty_unless_the_group_is_new() 
 #[test]
 fn an_empty_log_does_not_win_with_the_vote_of_one_new_member() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered { peers: peers(3), ..Recovered::default() }, |_| {});
+    group.add(0, &RecoveredState { peers: peers(3), ..RecoveredState::default() }, |_| {});
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
     group.run(Duration::from_millis(30));
     let term = group.raft(0).hard_state().term;
@@ -363,7 +363,7 @@ fn an_empty_log_does_not_win_with_the_vote_of_one_new_member() {
 #[test]
 fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| config.joining = true);
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| config.joining = true);
     group.run(Duration::from_secs(60));
     assert_eq!(group.raft(0).state(), State::Follower);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
@@ -375,7 +375,7 @@ fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
 fn the_member_with_the_only_state_wins_against_an_empty_one_that_campaigns_first() {
     let mut group = Group::of(true);
     for at in 0..2 {
-        group.add(at, &Recovered::nothing(peers(2), false), |config| {
+        group.add(at, &RecoveredState::nothing(peers(2), false), |config| {
             (config.initializing, config.has_only_state) = (true, at == 0);
         });
     }
@@ -405,7 +405,7 @@ fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
 fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
     let mut group = Group::of(true);
     let others = PeerState::expecting(2, &[id(B), id(C)]);
-    group.add(0, &Recovered::nothing(others, false), |_| {});
+    group.add(0, &RecoveredState::nothing(others, false), |_| {});
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let refuse = |group: &mut Group, term| {
         assert!(!request_vote(group, C, term, (0, 0)).granted);
@@ -473,7 +473,7 @@ fn a_leader_commits_older_entries_with_the_first_one_of_its_term() {
 #[test]
 fn confirmations_count_for_one_term_and_for_members_only() {
     let mut group = Group::of(true);
-    let five = Recovered::nothing(peers(5), false);
+    let five = RecoveredState::nothing(peers(5), false);
     group.add(0, &five, |config| config.initializing = true);
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
     let term = group.raft(0).hard_state().term;
@@ -565,7 +565,7 @@ fn a_leader_that_cannot_read_the_entries_that_a_member_lacks_steps_down() {
         let message = Incoming::AppendEntryResponse { response, reply };
         raft.step(Input::Message(message), now, effects);
         let read = effects.reads.pop().expect("it looks for the first entry");
-        let outcome = LogReadOutcome { read, found: Found::Nothing };
+        let outcome = LogReadOutcome { read, found: ReadContent::Nothing };
         raft.step(Input::Log(LogEvent::Read(outcome)), now, effects);
     });
     assert_eq!(group.raft(0).state(), State::Follower);
@@ -591,7 +591,7 @@ fn a_leader_knows_the_lag_of_each_member() {
 #[test]
 fn a_leader_with_too_many_uncommitted_entries_steps_down() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| {
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| {
         config.initializing = true;
         config.parameters.overrun = 5;
     });
@@ -610,7 +610,7 @@ fn a_leader_with_too_many_uncommitted_entries_steps_down() {
 #[test]
 fn a_follower_that_is_far_behind_in_applying_accepts_no_more_entries() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| {
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| {
         config.parameters.overrun = 5;
         config.parameters.overrun_end = 2;
     });
@@ -639,7 +639,7 @@ fn a_follower_that_is_far_behind_in_applying_accepts_no_more_entries() {
 #[test]
 fn an_overrun_follower_cancels_its_catch_up() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| {
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| {
         config.parameters.overrun = 5;
         config.parameters.overrun_end = 2;
     });
@@ -690,7 +690,7 @@ fn a_paused_follower_is_current_only_while_no_commit_waits() {
 #[test]
 fn a_confirmation_of_an_earlier_term_adds_no_member_to_the_meta_group() {
     let mut group = Group::of(false);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| config.initializing = true);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let term = elect(&mut group).0;
     confirm(&mut group, B, (term, 2));
@@ -704,7 +704,7 @@ fn a_confirmation_of_an_earlier_term_adds_no_member_to_the_meta_group() {
 #[test]
 fn heartbeats_of_a_removed_leader_do_not_make_it_a_member_again() {
     let mut group = Group::of(true);
-    group.add(0, &Recovered::nothing(peers(2), false), |_| {});
+    group.add(0, &RecoveredState::nothing(peers(2), false), |_| {});
     let removal = Entry { kind: EntryKind::RemovePeer, data: Bytes::copy_from_slice(&id(B).0) };
     hear(&mut group, entry(B, 1, (0, 0), vec![removal]), None);
     hear(&mut group, heartbeat(B, 1, (1, 1), 1), None);
@@ -827,7 +827,7 @@ fn operations_share_an_entry_until_it_is_full() {
 #[test]
 fn a_late_confirmation_does_not_add_a_removed_server_to_the_meta_group_again() {
     let mut group = Group::of(false);
-    group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
+    group.add(0, &RecoveredState::nothing(peers(3), false), |config| config.initializing = true);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let term = elect(&mut group).0;
     confirm(&mut group, B, (term, 2));
@@ -869,7 +869,7 @@ fn a_new_meta_group_elects_a_leader_once_it_expects_only_the_servers_with_jetstr
     let mut group = Group::of(false);
     for at in 0..3 {
         let expected = PeerState::expecting(7, &[id(at)]);
-        group.add(at, &Recovered::nothing(expected, true), |_| {});
+        group.add(at, &RecoveredState::nothing(expected, true), |_| {});
     }
     group.run(Duration::from_secs(5));
     assert_eq!(group.leader(), None);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::group::{Group, id, peers};
 use crate::types::{
     Condition, Damage, EntryKind, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
-    Recovered, Term, VoteResponse,
+    RecoveredState, Term, VoteResponse,
 };
 use crate::{
     Config, Effects, Incoming, Input, Notice, Outgoing, Raft, RaftError, Safeguard, State,
@@ -26,7 +26,7 @@ fn join(group: &mut Group, assigned: &[usize]) -> usize {
     let at = group.members.len();
     let known: Vec<PeerId> = assigned.iter().map(|at| id(*at)).chain([id(at)]).collect();
     let members = PeerState::expecting(known.len() as u32, &known);
-    group.add(at, &Recovered::nothing(members, false), |config| {
+    group.add(at, &RecoveredState::nothing(members, false), |config| {
         (config.initializing, config.joining) = (true, true);
     });
     at
@@ -418,7 +418,7 @@ fn new_members_do_not_elect_a_member_that_restarted_while_it_was_joining() {
     group.propose(0, "a");
     group.cut.insert(0);
     for at in 1..5 {
-        group.add(at, &Recovered::nothing(peers(5), false), |config| {
+        group.add(at, &RecoveredState::nothing(peers(5), false), |config| {
             (config.initializing, config.joining) = (true, true);
         });
     }
@@ -490,7 +490,7 @@ fn any_server_that_responds_joins_the_meta_group() {
     let mut group = Group::of(false);
     for at in 0..3 {
         let expected = PeerState::expecting(3, &[id(at)]);
-        group.add(at, &Recovered::nothing(expected, true), |_| {});
+        group.add(at, &RecoveredState::nothing(expected, true), |_| {});
     }
     let leader = group.wait_for_leader();
     group.propose(leader, "a");
@@ -498,7 +498,7 @@ fn any_server_that_responds_joins_the_meta_group() {
     assert_eq!(sizes(&group), [3; 3]);
     for at in 3..9 {
         let expected = PeerState::expecting(3, &[id(at)]);
-        group.add(at, &Recovered::nothing(expected, true), |_| {});
+        group.add(at, &RecoveredState::nothing(expected, true), |_| {});
         group.wait_for("it has joined", |group| {
             sizes(group).iter().all(|size| *size == at as u32 + 1)
                 && all_applied(group, "a")
@@ -513,7 +513,9 @@ fn any_server_that_responds_joins_the_meta_group() {
 fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
     let mut group = Group::of(false);
     for at in 0..2 {
-        group.add(at, &Recovered::nothing(peers(2), false), |config| config.initializing = true);
+        group.add(at, &RecoveredState::nothing(peers(2), false), |config| {
+            config.initializing = true
+        });
     }
     let leader = group.wait_for_leader();
     let remove = |group: &mut Group| {
@@ -532,13 +534,13 @@ fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
     let mut group = Group::of(false);
     for at in 0..3 {
         let expected = PeerState::expecting(3, &[id(at)]);
-        group.add(at, &Recovered::nothing(expected, true), |_| {});
+        group.add(at, &RecoveredState::nothing(expected, true), |_| {});
     }
     let leader = group.wait_for_leader();
     group.run(2 * SECOND);
     let dead = group.followers()[0];
     group.stop(dead);
-    group.add(3, &Recovered::nothing(PeerState::expecting(3, &[id(3)]), true), |_| {});
+    group.add(3, &RecoveredState::nothing(PeerState::expecting(3, &[id(3)]), true), |_| {});
     group.wait_for("it has joined", |group| {
         group.raft(leader).committed_members().cluster_size == 4 && !group.raft(3).damaged()
     });
@@ -563,7 +565,7 @@ fn a_wiped_member_does_not_help_elect_a_leader_that_lacks_its_confirmed_entries(
     group.members[wiped].disk = Default::default();
     group.cut.clear();
     let peers = peers(3);
-    let recovered = Recovered::nothing(peers, true);
+    let recovered = RecoveredState::nothing(peers, true);
     group.start_again(wiped, &recovered);
     group.run(120 * SECOND);
     assert_eq!(group.leader(), None);
@@ -988,7 +990,7 @@ fn a_wiped_member_confirms_no_read_of_the_leader_that_it_has_helped_to_depose() 
         group.stop(wiped);
         group.members[wiped].disk = Default::default();
         group.cut = [successor].into();
-        let nothing = Recovered::nothing(peers(3), true);
+        let nothing = RecoveredState::nothing(peers(3), true);
         group.start_from(wiped, &nothing, None, |config| config.without = without);
         group.run(2 * SECOND);
         let ticket = group.with(deposed, |raft, now, effects| {

@@ -51,10 +51,10 @@ fn updated(
     let place =
         to.map(|to| ChosenPeers { peers: peers(to), cluster: "C2".to_owned(), preferred: None });
     let group = plan(|planner| planner.update_stream(old, &config, &[], place)).expect("allowed");
-    StreamAssignment { stream: Proposed::new(config), group, ..old.clone() }
+    StreamAssignment { stream: ProposedConfig::new(config), group, ..old.clone() }
 }
 
-fn desired(group: &Group) -> &Desired {
+fn desired(group: &Group) -> &DesiredState {
     group.desired.as_ref().expect("a change")
 }
 

@@ -4,7 +4,7 @@
 //! streams.
 
 use super::balance::{self, BalanceApi};
-use super::delayed_replies::{DelayedReplies, Until};
+use super::delayed_replies::{DelayedReplies, ReplyCondition};
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{PacedMove, peer_of};
@@ -91,7 +91,7 @@ impl Admin {
                 if done.is_ok() {
                     let kind = response_type(name);
                     let body = Success { success: true };
-                    delayed.hold(cx.meta.id(), Until::Successor, request, kind, body, cx);
+                    delayed.hold(cx.meta.id(), ReplyCondition::Successor, request, kind, body, cx);
                 }
                 (name, done)
             }

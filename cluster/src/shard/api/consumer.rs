@@ -4,7 +4,7 @@
 //! nothing.
 
 use super::stream::find_peer;
-use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use crate::meta::assignment::{ConsumerAssignment, ProposedConfig, StreamAssignment};
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::Asset;
 use crate::meta::op::Op;
@@ -114,7 +114,7 @@ impl<'a> ConsumerApi<'a> {
         level::set_required(&mut config.metadata, level);
         let paused = PauseResponse::new(&config, cx.now);
 
-        let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
+        let new = ConsumerAssignment { consumer: ProposedConfig::new(config), ..old };
         cx.propose(Op::AssignConsumer(new));
         Ok(paused)
     }
@@ -183,7 +183,7 @@ fn reconfigure_consumer(
         old.group =
             cx.plan_without_loads(|p| p.resize_consumer(stream, &old.group, replicas, None))?;
     }
-    Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
+    Ok(ConsumerAssignment { consumer: ProposedConfig::new(config), ..old })
 }
 
 /// Assigns a consumer from a backup that a Go server has restored. A repeated request has no

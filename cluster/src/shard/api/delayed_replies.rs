@@ -32,7 +32,7 @@ const MAX_DELAYED: usize = 1_024;
 const MAX_REQUEST_BYTES: usize = 4_096;
 
 /// The condition that a reply waits for, in a group that this server leads.
-pub(super) enum Until {
+pub(super) enum ReplyCondition {
     /// The next leader has committed an entry.
     Successor,
     /// Every entry proposed so far has been applied, and a consumer's leader reports the assigned
@@ -106,26 +106,26 @@ impl PauseQuery {
     }
 }
 
-struct Delayed {
+struct DelayedReply {
     request: PendingRequest,
     /// The response's type, and the encoded response for a success.
     kind: String,
     json: Vec<u8>,
     group: GroupId,
-    until: Until,
+    until: ReplyCondition,
     /// The end of the group's log when the request was served.
     last: Position,
     /// When the wait ends; `Time::MAX` for a pause that is not committed yet.
     due: Time,
 }
 
-impl Delayed {
+impl DelayedReply {
     fn is_committed(&self, raft: &Raft) -> bool {
         let term = raft.hard_state().term;
         let (commit, applied) = raft.progress();
         match self.until {
-            Until::Successor => term > self.last.term && raft.is_of_current_term(commit),
-            Until::PauseApplied(_) => term == self.last.term && applied >= self.last.index,
+            ReplyCondition::Successor => term > self.last.term && raft.is_of_current_term(commit),
+            ReplyCondition::PauseApplied(_) => term == self.last.term && applied >= self.last.index,
         }
     }
 
@@ -133,23 +133,23 @@ impl Delayed {
     fn poll(&mut self, cx: &mut ClusterContext<'_>) -> Poll<Result<(), ApiError>> {
         if cx.groups.raft(self.group).is_some_and(|raft| self.is_committed(raft)) {
             let wait = match self.until {
-                Until::Successor => PROPAGATION_DELAY,
-                Until::PauseApplied(_) => MAX_PAUSE_WAIT,
+                ReplyCondition::Successor => PROPAGATION_DELAY,
+                ReplyCondition::PauseApplied(_) => MAX_PAUSE_WAIT,
             };
             self.due = self.due.min(cx.time + wait);
         }
 
         let is_due = self.due <= cx.time;
         match &mut self.until {
-            Until::Successor if is_due => Poll::Ready(Ok(())),
-            Until::Successor => Poll::Pending,
-            Until::PauseApplied(_) if self.due == Time::MAX => Poll::Pending,
-            Until::PauseApplied(query) if query.is_in_effect(cx) => Poll::Ready(Ok(())),
-            Until::PauseApplied(_) if is_due => {
+            ReplyCondition::Successor if is_due => Poll::Ready(Ok(())),
+            ReplyCondition::Successor => Poll::Pending,
+            ReplyCondition::PauseApplied(_) if self.due == Time::MAX => Poll::Pending,
+            ReplyCondition::PauseApplied(query) if query.is_in_effect(cx) => Poll::Ready(Ok(())),
+            ReplyCondition::PauseApplied(_) if is_due => {
                 let reason = "the change is stored, but the consumer's leader has not confirmed it";
                 Poll::Ready(Err(ErrorKind::ClusterNotAvail.because(reason)))
             }
-            Until::PauseApplied(query) => {
+            ReplyCondition::PauseApplied(query) => {
                 query.ask_if_due(cx);
                 Poll::Pending
             }
@@ -167,7 +167,7 @@ impl Delayed {
 /// The replies that one shard holds back until their requests have taken effect.
 #[derive(Default)]
 pub(crate) struct DelayedReplies {
-    all: Vec<Delayed>,
+    all: Vec<DelayedReply>,
 }
 
 impl DelayedReplies {
@@ -179,7 +179,7 @@ impl DelayedReplies {
     pub(super) fn hold(
         &mut self,
         group: GroupId,
-        until: Until,
+        until: ReplyCondition,
         request: &Request<'_>,
         kind: String,
         body: impl Serialize,
@@ -193,10 +193,10 @@ impl DelayedReplies {
             _ => return request.send_and_record(&json, false, cx),
         };
         let due = match until {
-            Until::Successor => cx.time + MAX_ELECTION,
-            Until::PauseApplied(_) => Time::MAX,
+            ReplyCondition::Successor => cx.time + MAX_ELECTION,
+            ReplyCondition::PauseApplied(_) => Time::MAX,
         };
-        self.all.push(Delayed {
+        self.all.push(DelayedReply {
             request: PendingRequest::new(request),
             kind,
             json,
@@ -210,7 +210,7 @@ impl DelayedReplies {
     /// Handles a consumer's info. If the info confirms a pause, the next tick sends the reply.
     pub(super) fn info_received(&mut self, subject: &str, json: &[u8], cx: &ClusterContext<'_>) {
         for reply in &mut self.all {
-            if let Until::PauseApplied(query) = &mut reply.until
+            if let ReplyCondition::PauseApplied(query) = &mut reply.until
                 && query.inbox == subject
                 && query.is_confirmed_by(json, cx)
             {

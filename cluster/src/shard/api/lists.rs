@@ -74,7 +74,7 @@ pub(crate) struct Lists {
 /// The fields of a reply that name its asset.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Named {
+struct AssetNames {
     config: Config,
     name: String,
 }
@@ -218,7 +218,7 @@ impl Lists {
     pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.inbox.request_of(&message.subject) else { return };
         let Some(list) = self.pending.get_mut(&id) else { return };
-        let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
+        let Ok(named) = serde_json::from_slice::<AssetNames>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
         if let Some(found @ None) = list.found.get_mut(name)
             && !list.offline.contains_key(name)

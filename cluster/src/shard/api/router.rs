@@ -13,7 +13,7 @@
 
 use super::admin::Admin;
 use super::consumer::ConsumerApi;
-use super::delayed_replies::{DelayedReplies, PauseQuery, Until};
+use super::delayed_replies::{DelayedReplies, PauseQuery, ReplyCondition};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::remote_consumers::RemoteConsumers;
@@ -32,7 +32,7 @@ use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::monitor::usage::Usage;
 use crate::shard::replica::reads::{Read, is_strong};
 use crate::shard::requests::passed_requests::{self, is_copy};
-use crate::shard::requests::relay::{self, Relay, Repeat};
+use crate::shard::requests::relay::{self, Relay, RepeatPolicy};
 use crate::shard::requests::request::{PendingRequest, Request, request_info};
 use crate::shard::{ClusterContext, Settings};
 use cluster_raft::types::Index;
@@ -56,7 +56,7 @@ const MAX_WAITING: usize = 1_024;
 const START_PERIOD: Time = Time::from_secs(30);
 
 /// The condition that a request waits for.
-enum Awaited {
+enum WaitCondition {
     /// This server has loaded the account.
     Account(String),
     /// This server has applied the meta log up to this entry.
@@ -83,7 +83,7 @@ enum Awaited {
 
 /// A request that this server cannot serve yet.
 struct WaitingRequest {
-    awaited: Awaited,
+    awaited: WaitCondition,
     request: PendingRequest,
     until: Time,
 }
@@ -170,7 +170,11 @@ fn is_repeatable(call: &Call<'_>) -> bool {
 ///
 /// After a reconnect, nats.js asks for its consumer's info, and nats.go replaces an ordered
 /// consumer. Both back off for a long time if they get no reply.
-fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -> Option<Repeat> {
+fn repeat_at_start(
+    account: &str,
+    request: &Incoming,
+    cx: &ClusterContext<'_>,
+) -> Option<RepeatPolicy> {
     let assignments = cx.meta.assignments();
     let is_recovering = assignments.is_recovering();
     if !is_recovering && START_PERIOD <= cx.time {
@@ -180,11 +184,12 @@ fn repeat_at_start(account: &str, request: &Incoming, cx: &ClusterContext<'_>) -
     let call = Call::parse(std::str::from_utf8(&request.subject).ok()?)?;
     if matches!(call, Call::ConsumerCreate { .. }) {
         // Repeat only once, because each request costs an entry in the meta log.
-        return (is_recovering && creates_named_watcher(&request.payload)).then_some(Repeat::Once);
+        return (is_recovering && creates_named_watcher(&request.payload))
+            .then_some(RepeatPolicy::Once);
     }
     let stream = assignments.stream(account, call.stream());
     let is_old = stream.is_some_and(|it| cx.started_after(it.assignment.created.to_timestamp()));
-    (is_info(&call) && (is_recovering || is_old)).then_some(Repeat::UntilAnswered)
+    (is_info(&call) && (is_recovering || is_old)).then_some(RepeatPolicy::UntilAnswered)
 }
 
 /// The fields of a requested consumer's configuration that decide how the request is routed.
@@ -345,7 +350,7 @@ impl Router {
             return self.relay.forward_reply(message, cx);
         }
         for request in &mut self.waiting {
-            if let Awaited::Consumers(_, remote) = &mut request.awaited {
+            if let WaitCondition::Consumers(_, remote) = &mut request.awaited {
                 remote.received(subject, &message.payload);
             }
         }
@@ -508,7 +513,7 @@ impl Router {
         }
     }
 
-    fn wait(&mut self, request: &Request<'_>, awaited: Awaited, cx: &ClusterContext<'_>) {
+    fn wait(&mut self, request: &Request<'_>, awaited: WaitCondition, cx: &ClusterContext<'_>) {
         let request = PendingRequest::new(request);
         let until = cx.time + REQUEST_WAIT;
         self.waiting.push(WaitingRequest { awaited, request, until });
@@ -524,7 +529,7 @@ impl Router {
     ) -> bool {
         let waits = is_for_lack_of_servers(error) && expects_servers(cx);
         if waits {
-            self.wait(request, Awaited::Servers(usable_servers(cx)), cx);
+            self.wait(request, WaitCondition::Servers(usable_servers(cx)), cx);
         }
         waits
     }
@@ -542,7 +547,7 @@ impl Router {
             && !cx.engine.accounts().is_enabled(account)
             && cx.out.load_account(account)
         {
-            let awaited = Awaited::Account(account.clone());
+            let awaited = WaitCondition::Account(account.clone());
             return self.wait(request, awaited, cx);
         }
 
@@ -592,7 +597,7 @@ impl Router {
         let Some(call) = call else { return };
         if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
             // The other servers already expect this server to reply.
-            return self.wait(request, Awaited::MetaLead, cx);
+            return self.wait(request, WaitCondition::MetaLead, cx);
         }
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
             && may_wait
@@ -601,7 +606,7 @@ impl Router {
         {
             // If the consumer were placed on a departing peer, it would have to move while it
             // delivers.
-            let awaited = Awaited::Peers(crate::shard::control::asset(account, stream, None));
+            let awaited = WaitCondition::Peers(crate::shard::control::asset(account, stream, None));
             return self.wait(request, awaited, cx);
         }
 
@@ -639,7 +644,7 @@ impl Router {
             let (committed, applied) = raft.progress();
             let awaited = if leads { committed } else { raft.last().index };
             if applied < awaited && cx.meta.leader().is_some() {
-                return self.wait(request, Awaited::Applied(awaited), cx);
+                return self.wait(request, WaitCondition::Applied(awaited), cx);
             }
         }
 
@@ -687,7 +692,7 @@ impl Router {
 
         if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {
             // No server would reply during the election.
-            return self.wait(request, Awaited::Election(asset), cx);
+            return self.wait(request, WaitCondition::Election(asset), cx);
         }
         if may_wait
             && !is_repeatable(&call)
@@ -702,7 +707,7 @@ impl Router {
         {
             // The followers may merely be slow, so wait. If they have instead elected another
             // leader, that leader's reply arrives first.
-            return self.wait(request, Awaited::Lead(asset), cx);
+            return self.wait(request, WaitCondition::Lead(asset), cx);
         }
         if may_wait
             && is_repeatable(&call)
@@ -711,7 +716,7 @@ impl Router {
             // Without the deferred removals, the reply would include messages that have already
             // been acknowledged.
             cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
-            return self.wait(request, Awaited::Removals(asset), cx);
+            return self.wait(request, WaitCondition::Removals(asset), cx);
         }
 
         self.serve_asset_request(&asset, &call, request, assets, cx);
@@ -730,7 +735,7 @@ impl Router {
         if (is_copy(request.message) && assets.awaits_leader(asset, cx))
             || assets.prepares_to_serve(asset, cx.engine)
         {
-            self.wait(request, Awaited::Lead(asset.clone()), cx);
+            self.wait(request, WaitCondition::Lead(asset.clone()), cx);
             return true;
         }
 
@@ -742,7 +747,7 @@ impl Router {
                 led.copy_for_successor(request.message, raft.handed_over_in(), cx.time)
             && let Some(copy) = Request::new(&message, request.info.clone())
         {
-            self.wait(&copy, Awaited::Successor(asset.clone()), cx);
+            self.wait(&copy, WaitCondition::Successor(asset.clone()), cx);
             return true;
         }
         false
@@ -757,11 +762,11 @@ impl Router {
         self.delayed.tick(cx);
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
             let is_ready = match &awaited {
-                Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
-                Awaited::Applied(index) => {
+                WaitCondition::Account(account) => cx.engine.accounts().is_enabled(account),
+                WaitCondition::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
-                Awaited::Election(asset) | Awaited::Removals(asset)
+                WaitCondition::Election(asset) | WaitCondition::Removals(asset)
                     if to.assets.successor(asset, cx).is_some() =>
                 {
                     // Publish the request again: when it first arrived, the successor may still
@@ -771,7 +776,7 @@ impl Router {
                     });
                     continue;
                 }
-                Awaited::Successor(asset) => {
+                WaitCondition::Successor(asset) => {
                     if let Some(successor) = to.assets.successor(asset, cx) {
                         passed_requests::send(request.message(), successor, cx);
                         continue;
@@ -779,23 +784,25 @@ impl Router {
                     to.assets.leads_asset(asset, cx.engine)
                         || to.assets.is_leaderless_member(asset, cx)
                 }
-                Awaited::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
-                Awaited::Servers(usable) => usable_servers(cx) > *usable || !expects_servers(cx),
-                Awaited::Lead(asset) | Awaited::Election(asset) => {
+                WaitCondition::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
+                WaitCondition::Servers(usable) => {
+                    usable_servers(cx) > *usable || !expects_servers(cx)
+                }
+                WaitCondition::Lead(asset) | WaitCondition::Election(asset) => {
                     to.assets.serves_reads(asset, cx)
                 }
-                Awaited::Removals(asset) => {
+                WaitCondition::Removals(asset) => {
                     to.assets.serves_reads(asset, cx) && deferring_stream(asset, cx).is_none()
                 }
-                Awaited::Peers(Asset { account, stream, .. }) => {
+                WaitCondition::Peers(Asset { account, stream, .. }) => {
                     !cx.meta.planned().is_choosing_peers(account, stream)
                 }
-                Awaited::Consumers(_, remote) => remote.is_due(cx.time),
+                WaitCondition::Consumers(_, remote) => remote.is_due(cx.time),
             };
 
             if !is_ready && cx.time < until {
                 self.waiting.push(WaitingRequest { awaited, request, until });
-            } else if let Awaited::Consumers(stream, remote) = awaited {
+            } else if let WaitCondition::Consumers(stream, remote) = awaited {
                 request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
             } else {
                 // A new meta leader may have to wait for an account and for several servers in
@@ -803,7 +810,9 @@ impl Router {
                 let may_wait = cx.time < until
                     && matches!(
                         awaited,
-                        Awaited::Account(_) | Awaited::MetaLead | Awaited::Servers(_)
+                        WaitCondition::Account(_)
+                            | WaitCondition::MetaLead
+                            | WaitCondition::Servers(_)
                     );
                 let held = self.waiting.len();
                 request.resume(|it| self.serve_request(&it, may_wait, to, cx));
@@ -851,7 +860,7 @@ impl Router {
                 request.serve_locally(cx);
             }
             Err(_) if cx.time < until && self.waiting.len() < MAX_WAITING => {
-                let awaited = Awaited::Consumers(stream, remote);
+                let awaited = WaitCondition::Consumers(stream, remote);
                 let request = PendingRequest::new(request);
                 self.waiting.push(WaitingRequest { awaited, request, until });
             }
@@ -900,7 +909,14 @@ impl Router {
                 let kind = call.response_type();
                 let consumer = asset(&request.account, stream, Some(consumer));
                 let query = PauseQuery::new(consumer, self.lists.new_inbox());
-                self.delayed.hold(meta, Until::PauseApplied(query), request, kind, paused, cx);
+                self.delayed.hold(
+                    meta,
+                    ReplyCondition::PauseApplied(query),
+                    request,
+                    kind,
+                    paused,
+                    cx,
+                );
             }),
             // These commands go to an asset's leader (`asset_of`) or to `Admin::serve`.
             Command::StreamInfo(_)
@@ -978,7 +994,7 @@ impl Router {
                 match group {
                     Some(id) if outcome.is_ok() && asset.consumer.is_none() => self.delayed.hold(
                         id,
-                        Until::Successor,
+                        ReplyCondition::Successor,
                         request,
                         call.response_type(),
                         Success { success: true },

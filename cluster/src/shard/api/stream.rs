@@ -3,7 +3,7 @@
 //! Invariant: a request is checked against the planned assignments, and a rejected request proposes
 //! nothing.
 
-use crate::meta::assignment::{Proposed, StreamAssignment};
+use crate::meta::assignment::{ProposedConfig, StreamAssignment};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
@@ -15,7 +15,7 @@ use crate::shard::control::asset;
 use crate::shard::meta::reconcile::{Reconciler, check_single_move};
 use crate::shard::requests::request::Request;
 use cluster_raft::types::PeerId;
-use jetstream::shard::Planned;
+use jetstream::shard::PlannedStream;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::requests::StreamConfigRequest;
@@ -45,11 +45,11 @@ impl<'a> StreamApi<'a> {
             .context(cx.now, cx.out)
             .plan_stream(catalogue, account, &config, pedantic)?
         {
-            Planned::There(_) => {
+            PlannedStream::There(_) => {
                 cx.meta.check_available(&asset(account, stream, None), cx.nodes)?;
                 (*cx.meta.planned_stream(account, stream)?).clone()
             }
-            Planned::New(config) => self.assign_new_stream(config, cx)?,
+            PlannedStream::New(config) => self.assign_new_stream(config, cx)?,
         };
         cx.propose(Op::AssignStream(requested_by(assignment, self.request)));
         Ok(())
@@ -103,7 +103,7 @@ impl<'a> StreamApi<'a> {
             })?;
         }
 
-        let new = StreamAssignment { stream: Proposed::new(config), group, ..old.clone() };
+        let new = StreamAssignment { stream: ProposedConfig::new(config), group, ..old.clone() };
         self.reconciler.propose_stream_change(requested_by(new, self.request), cx);
         Ok(())
     }
@@ -175,7 +175,7 @@ impl<'a> StreamApi<'a> {
 
         // A backup of a sealed stream is restored as a sealed stream.
         let sealed = std::mem::take(&mut config.sealed);
-        let (Planned::New(mut planned) | Planned::There(mut planned)) =
+        let (PlannedStream::New(mut planned) | PlannedStream::There(mut planned)) =
             cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, &config, false)?;
         planned.sealed = sealed;
         jetstream_api::level::copy_required(&config.metadata, &mut planned.metadata);

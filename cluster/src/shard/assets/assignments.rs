@@ -33,8 +33,8 @@ use crate::shard::replica::reads::{Reads, is_strong};
 use crate::shard::replica::{emptied, standby};
 use crate::shard::requests::interest_barrier::literal;
 use jetstream::shard::{
-    AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
-    Unusable,
+    AssetId, ConsumerEntry, ConsumerId, DirectoryError, Level, ShardEvent, StreamEntry, StreamId,
+    StreamKey,
 };
 use jetstream_api::config::{RetentionPolicy, StorageType};
 use jetstream_api::consumer::subjects::leader_subscription;
@@ -493,7 +493,7 @@ impl Hosting {
         cx: &mut ClusterContext<'_>,
     ) -> Poll<Result<StreamId, ApiError>> {
         let stream = asset(new.account(), new.name(), None);
-        let failed = |error: Unusable| ErrorKind::StreamCreate.with(error);
+        let failed = |error: DirectoryError| ErrorKind::StreamCreate.with(error);
         if let Some(group) = unreplayed_log(&stream, &new.group, assets, cx).map_err(failed)? {
             return self.host_stream(&new.with_group(group), attempt, assets, cx);
         }
@@ -741,7 +741,7 @@ impl Hosting {
                 }
                 // The files may belong to a newer consumer. The confirmed assignment is carried out
                 // later.
-                Err(error @ Unusable::Unreadable(_)) => {
+                Err(error @ DirectoryError::Unreadable(_)) => {
                     cx.with_stream(stream, |it, cx| {
                         it.set_consumer_offline(&new.name, Some(error), cx)
                     });
@@ -772,7 +772,7 @@ impl Hosting {
         {
             Ok(id) => assets.assignment_hosted(consumer, id.into(), reply, cx),
             Err(error) => {
-                let reason = Some(Unusable::Unreadable(error.to_string()));
+                let reason = Some(DirectoryError::Unreadable(error.to_string()));
                 cx.with_stream(stream, |it, cx| it.set_consumer_offline(&new.name, reason, cx));
                 self.failures.report(&consumer, error, reply, cx);
             }
@@ -869,7 +869,7 @@ fn convert_consumer(
 fn is_stored_as_assigned(
     assignment: &StreamAssignment,
     cx: &ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let (group, config) = (&assignment.group, assignment.running_config());
     if !group.has(cx.own) || config.storage == StorageType::Memory {
         return Ok(group.has(cx.own));
@@ -893,10 +893,13 @@ fn is_stored_as_assigned(
 /// Checks that the stored files belong to the assigned replica before their corrupt metadata is
 /// replaced. The existence of the group's log proves ownership, because the log is created only
 /// after any earlier stream with the same name was set aside.
-fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
+fn check_owner(
+    assignment: &StreamAssignment,
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), DirectoryError> {
     match cx.engine.stored_stream(assignment.account(), assignment.name()) {
-        Ok(_) | Err(Unusable::Incomplete(_)) => Ok(()),
-        Err(Unusable::Damaged(text)) if has_log(&assignment.group, cx)? => {
+        Ok(_) | Err(DirectoryError::Incomplete(_)) => Ok(()),
+        Err(DirectoryError::Damaged(text)) if has_log(&assignment.group, cx)? => {
             let text = format!("{text}; rewriting the metadata from the stream's assignment");
             cx.out.log(Level::Warn, &text);
             Ok(())
@@ -906,7 +909,7 @@ fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Re
 }
 
 /// Returns whether a group has a log on disk or does not need a log on disk.
-fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
+fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, DirectoryError> {
     Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
         || cx.engine.files().exists(&cx.log_dir(&group.name))?)
@@ -1063,7 +1066,7 @@ fn unreplayed_log(
     assigned: &Group,
     assets: &Assets,
     cx: &ClusterContext<'_>,
-) -> Result<Option<Group>, Unusable> {
+) -> Result<Option<Group>, DirectoryError> {
     let running =
         assets.replicas().group_of(asset, cx.engine).and_then(|id| assets.registry().get(id));
     if assigned.peers.len() > 1 || running.is_some_and(|group| group.leads.is_some()) {

@@ -24,7 +24,7 @@ pub(crate) enum Origin {
 
 /// The waiting changes of one stream. The first change cannot be carried out yet, and blocks the
 /// rest.
-struct Blocked {
+struct BlockedChanges {
     since: Time,
     changes: VecDeque<(Change, Origin)>,
 }
@@ -37,7 +37,7 @@ pub(crate) struct ChangeQueue {
     /// before the stream starts.
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// The changes that wait, by stream.
-    blocked: BTreeMap<Asset, Blocked>,
+    blocked: BTreeMap<Asset, BlockedChanges>,
     /// The latest change of each consumer that is waiting for its stream's replica, by stream and
     /// consumer name. A deferred change blocks no other change, because a later change may restore
     /// the stream's quorum.
@@ -69,7 +69,7 @@ impl ChangeQueue {
 
     /// Blocks a change, behind the changes of its stream that are already blocked.
     pub(crate) fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
-        let new = || Blocked { since: now, changes: VecDeque::new() };
+        let new = || BlockedChanges { since: now, changes: VecDeque::new() };
         self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));
     }
 

@@ -59,10 +59,10 @@ pub(crate) struct Key(u64);
 
 /// The replies that wait.
 #[derive(Default)]
-pub(crate) struct Confirmations(BTreeMap<Key, Waiting>);
+pub(crate) struct Confirmations(BTreeMap<Key, WaitingReply>);
 
 /// A client's reply that waits for the confirmation.
-pub(crate) struct Waiting {
+pub(crate) struct WaitingReply {
     pub asset: Asset,
     /// The asset's id in the engine.
     pub local: AssetId,
@@ -125,7 +125,7 @@ impl Confirmations {
         key: Key,
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
-    ) -> Option<Waiting> {
+    ) -> Option<WaitingReply> {
         if self.0.get_mut(&key)?.lacks_confirmation(key, replicas, cx) {
             return None;
         }
@@ -149,7 +149,7 @@ impl Confirmations {
         }
 
         let key = Key(cx.random.next());
-        let mut waiting = Waiting {
+        let mut waiting = WaitingReply {
             asset: asset.clone(),
             local,
             reply: reply.clone(),
@@ -188,7 +188,7 @@ impl Confirmations {
         message: &Incoming,
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
-    ) -> Option<Waiting> {
+    ) -> Option<WaitingReply> {
         let last = subject.rsplit('.').next().unwrap_or_default();
         if last != ASK {
             let (key, peer) = last.split_once('-')?;
@@ -216,7 +216,7 @@ impl Confirmations {
     }
 }
 
-impl Waiting {
+impl WaitingReply {
     /// Returns whether the reply must still wait, and asks the peers that have yet to confirm.
     fn lacks_confirmation(
         &mut self,

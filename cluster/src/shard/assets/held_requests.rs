@@ -45,7 +45,7 @@ const RECONNECT_GRACE: Time = Time::from_millis(500);
 /// How often the shard checks whether a disconnected client has subscribed to its inbox again.
 const AWAY_INTERVAL: Time = Time::from_millis(100);
 
-struct Held {
+struct HeldRequest {
     request: UnservedRequest,
     since: Time,
     until: Time,
@@ -57,7 +57,7 @@ struct Held {
 /// The pull requests and acknowledgements that one shard holds until their consumers have leaders.
 #[derive(Default)]
 pub(crate) struct HeldRequests {
-    by_consumer: BTreeMap<Asset, Vec<Held>>,
+    by_consumer: BTreeMap<Asset, Vec<HeldRequest>>,
     /// The consumers with held requests, in the order in which they are checked.
     turns: VecDeque<Asset>,
     bytes_by_account: BTreeMap<String, usize>,
@@ -213,7 +213,7 @@ impl HeldRequests {
         let account = &consumer.account;
         let bytes = self.bytes_by_account.get(account).unwrap_or(&0) + request.size();
         let wait = request.expires().map_or(MAX_WAIT, |expires| expires.min(MAX_WAIT));
-        let held = Held { request, since: cx.time, until: cx.time + wait, away_at: None };
+        let held = HeldRequest { request, since: cx.time, until: cx.time + wait, away_at: None };
         if bytes > MAX_BYTES {
             cx.out.warn_rate_limited(&format!(
                 "JetStream is dropping requests of account '{account}': too many requests are \
@@ -257,12 +257,12 @@ impl HeldRequests {
 
         let leader = find_leader(&consumer, cx);
         let (account, now, out) = (&consumer.account, cx.time, &*cx.out);
-        let is_due = |held: &mut Held| match leader {
+        let is_due = |held: &mut HeldRequest| match leader {
             _ if held.until <= limit => true,
             Ok(()) => !held.waits_for_client(account, now, out),
             Err(failure) => !held.request.waits_through(failure),
         };
-        let due: Vec<Held> = requests.extract_if(.., is_due).collect();
+        let due: Vec<HeldRequest> = requests.extract_if(.., is_due).collect();
         for held in due {
             *bytes -= held.request.size();
             held.end(&consumer, leader, cx);
@@ -279,7 +279,7 @@ impl HeldRequests {
     }
 }
 
-impl Held {
+impl HeldRequest {
     /// Returns whether the client is disconnected or has only just reconnected, for example after
     /// its server crashed.
     fn waits_for_client(&mut self, account: &str, now: Time, out: &dyn Host) -> bool {

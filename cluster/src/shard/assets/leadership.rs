@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Leader balancing starts this long after a server joins, by which time the server has opened its
 /// groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
-/// Balancing ends this long after its start or its last transfer; [`Balancing::movable`] limits the
+/// Balancing ends this long after its start or its last transfer; [`BalancingRound::movable`] limits the
 /// number of transfers. Outside this period, leaders stay where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
 /// A server transfers a group to a peer if, among the groups that the two servers share, the server
@@ -64,7 +64,7 @@ struct BrokenRoute {
 }
 
 /// A round of leader balancing in progress.
-struct Balancing {
+struct BalancingRound {
     from: Time,
     until: Time,
     count_due: Time,
@@ -94,7 +94,7 @@ pub(crate) struct Leadership {
     /// Accounts that will be added to `observed_accounts`, each with the time at which that
     /// happens.
     observed_from: BTreeMap<String, Time>,
-    balancing: Option<Balancing>,
+    balancing: Option<BalancingRound>,
     broken_route: Option<BrokenRoute>,
 }
 
@@ -126,7 +126,7 @@ impl Leadership {
     /// Schedules leader balancing, because a server has joined and does not lead any group yet.
     pub(crate) fn balance_soon(&mut self, assets: &Assets, now: Time) {
         let from = now + BALANCE_AFTER;
-        self.balancing = Some(Balancing {
+        self.balancing = Some(BalancingRound {
             from,
             until: from + BALANCE_FOR,
             count_due: now,

@@ -8,11 +8,13 @@
 //!
 //! Invariant: each migrating group is in the schedule once, at the earliest requested time.
 
-use super::registry::{Registry, Replicated};
+use super::registry::{Registry, ReplicatedAsset};
 use super::scale_down_marker::ScaleDownMarker;
 use super::verification::Verification;
 use crate::meta::assignment::ConsumerAssignment;
-use crate::meta::convergence::{self, Asset, Kind, Member, MigrationAction, Reconcile, View};
+use crate::meta::convergence::{
+    self, Asset, Kind, Member, MigrationAction, ReconcileRequest, View,
+};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::op::Op;
 use crate::shard::control::asset;
@@ -195,7 +197,7 @@ impl Migrations {
     fn migrate(
         &mut self,
         id: GroupId,
-        replicated: &Replicated,
+        replicated: &ReplicatedAsset,
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -368,7 +370,7 @@ impl Migrations {
     fn take_step(
         &mut self,
         id: GroupId,
-        group: &Replicated,
+        group: &ReplicatedAsset,
         step: MigrationAction,
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
@@ -415,7 +417,7 @@ impl Migrations {
     fn is_durable_without_log(
         &mut self,
         id: GroupId,
-        group: &Replicated,
+        group: &ReplicatedAsset,
         step: &MigrationAction,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -499,10 +501,10 @@ impl Migrations {
         cx: &mut ClusterContext<'_>,
     ) -> &'static str {
         let status = match &step {
-            MigrationAction::Ask(Reconcile { scale_down_peers: Some(_), .. }) => {
+            MigrationAction::Ask(ReconcileRequest { scale_down_peers: Some(_), .. }) => {
                 "selecting peers to scale down to"
             }
-            MigrationAction::Ask(Reconcile { meta_peers: None, .. }) => {
+            MigrationAction::Ask(ReconcileRequest { meta_peers: None, .. }) => {
                 "requesting desired state from meta leader"
             }
             _ => "waiting for peer set to settle",
@@ -567,7 +569,7 @@ impl Migrations {
 /// replica which messages it still has to fetch. If the corruption were found only during the copy,
 /// both servers would wait for each other.
 fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
-    let MigrationAction::Ask(Reconcile { meta_peers: Some(peers), .. }) = step else {
+    let MigrationAction::Ask(ReconcileRequest { meta_peers: Some(peers), .. }) = step else {
         return false;
     };
     peers.iter().any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer))
@@ -623,7 +625,7 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
 /// group must be checked again.
 fn evict(
     id: GroupId,
-    group: &Replicated,
+    group: &ReplicatedAsset,
     peers: Vec<PeerId>,
     removed: &[PeerId],
     replicas: &mut Replicas,

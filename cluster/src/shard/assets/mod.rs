@@ -44,7 +44,7 @@ use jetstream_api::requests::StepdownRequest;
 use jetstream_util::random::Random;
 use jetstream_util::time::DateTime;
 use migration::Migrations;
-use registry::{Registry, Replicated};
+use registry::{Registry, ReplicatedAsset};
 use replies::Replies;
 use std::task::{Poll, ready};
 
@@ -234,7 +234,7 @@ impl Assets {
         cx: &ClusterContext<'_>,
     ) {
         let preferred = group.first_leader();
-        let replicated = Replicated {
+        let replicated = ReplicatedAsset {
             asset,
             local,
             group: group.name.clone(),

@@ -9,7 +9,7 @@ use super::orphans::{ADOPTION_RETRY, CONFLICTS_DIR, ORPHANS_DIR, adoption_file, 
 use super::scale_down_marker::ScaleDownMarker;
 use crate::shard::control::asset;
 use crate::shard::{ClusterContext, JoinError};
-use jetstream::shard::{Level, Unusable};
+use jetstream::shard::{DirectoryError, Level};
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +106,7 @@ impl OrphanSweeper {
         &mut self,
         running: &[String],
         cx: &mut ClusterContext<'_>,
-    ) -> Result<(), Unusable> {
+    ) -> Result<(), DirectoryError> {
         let mut used: BTreeSet<&str> = running.iter().map(String::as_str).collect();
         for stream in cx.meta.assignments().all() {
             let consumers = stream.consumers.values().map(|consumer| &consumer.group);
@@ -189,13 +189,13 @@ fn dirs_named(name: &str, cx: &mut ClusterContext<'_>) -> BTreeSet<PathBuf> {
     dirs
 }
 
-fn report_kept(error: &Unusable, cx: &mut ClusterContext<'_>) {
+fn report_kept(error: &DirectoryError, cx: &mut ClusterContext<'_>) {
     cx.out.warn_rate_limited(&format!("JetStream could not clean up orphaned streams: {error}"));
 }
 
 /// Deletes the streams in `dir` that have been set aside long enough, or all of them if the disk is
 /// low on space.
-fn delete_expired(dir: &Path, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
+fn delete_expired(dir: &Path, cx: &mut ClusterContext<'_>) -> Result<(), DirectoryError> {
     let disk = cx.engine.disk();
     let is_low = || disk.free_bytes(dir).is_some_and(|free| free < LOW_SPACE_BYTES);
     for entry in cx.engine.files().list(dir)? {
@@ -240,7 +240,7 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
 
 /// Returns the logs that this server's streams and consumers will stop using after a scale-down in
 /// progress; see [`ScaleDownMarker`].
-fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, Unusable> {
+fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, DirectoryError> {
     let mut logs = BTreeSet::new();
     for stream in cx.meta.assignments().all() {
         let own = &stream.assignment;

@@ -25,7 +25,7 @@ use crate::meta::planner::group_name;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::{ClusterContext, JoinError};
-use jetstream::shard::{Level, StreamKey, Unusable};
+use jetstream::shard::{DirectoryError, Level, StreamKey};
 use jetstream_api::config::{StorageType, StreamMeta};
 use jetstream_disk::{Durability, FileName};
 use jetstream_util::time::Time;
@@ -84,7 +84,7 @@ impl Orphans {
         self.next_check = Some(at);
     }
 
-    fn is_adopting(&self, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
+    fn is_adopting(&self, cx: &ClusterContext<'_>) -> Result<bool, DirectoryError> {
         Ok(!self.has_adopted && cx.engine.files().exists(&adoption_file(cx))?)
     }
 
@@ -162,7 +162,7 @@ impl Orphans {
         account: &str,
         stream: &str,
         cx: &ClusterContext<'_>,
-    ) -> Result<bool, Unusable> {
+    ) -> Result<bool, DirectoryError> {
         let is_unknown =
             |name: &String| cx.meta.assignments().consumer(account, stream, name).is_none();
         Ok(cx.engine.hosted(account, stream).is_none()
@@ -216,26 +216,28 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
 }
 
 /// Returns the account and name of every stream that has a directory on this server.
-pub(crate) fn all_stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
+pub(crate) fn all_stored_streams(
+    cx: &ClusterContext<'_>,
+) -> Result<Vec<StreamKey>, DirectoryError> {
     cx.engine.files().stored_stream_names(&cx.engine.accounts().account_names())
 }
 
 /// Returns the account and name of every stream of this shard that has a directory.
-fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
+fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, DirectoryError> {
     let mut streams = all_stored_streams(cx)?;
     streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
     Ok(streams)
 }
 
-fn report(error: &Unusable, cx: &mut ClusterContext<'_>) {
+fn report(error: &DirectoryError, cx: &mut ClusterContext<'_>) {
     cx.out.log(Level::Warn, &format!("JetStream cannot check for orphans: {error}"));
 }
 
 /// Treats missing or corrupt metadata as absent. Metadata that is currently unreadable remains an
 /// error.
-fn if_intact<T>(stored: Result<Option<T>, Unusable>) -> Result<Option<T>, Unusable> {
+fn if_intact<T>(stored: Result<Option<T>, DirectoryError>) -> Result<Option<T>, DirectoryError> {
     match stored {
-        Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => Ok(None),
+        Err(DirectoryError::Incomplete(_) | DirectoryError::Damaged(_)) => Ok(None),
         stored => stored,
     }
 }
@@ -247,7 +249,7 @@ fn check_stream(
     is_adopting: bool,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let assigned = cx.meta.assignments().stream(account, name);
     if cx.engine.openings().is_opening(account, name) {
         Ok(true)
@@ -318,7 +320,7 @@ fn set_aside_conflict(
     name: &str,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let is_pending = set_aside(account, name, true, assets, cx).is_pending();
     let files = cx.engine.files();
     if !is_pending && files.exists(&files.stream_dir(account, name))? {
@@ -329,8 +331,8 @@ fn set_aside_conflict(
 
 /// Returns the error that keeps an adoption from finishing while a conflicting stream has not been
 /// moved. If the adoption finished, the stream would be treated as an orphan.
-fn unmoved_conflict(account: &str, name: &str) -> Unusable {
-    Unusable::Unreadable(format!(
+fn unmoved_conflict(account: &str, name: &str) -> DirectoryError {
+    DirectoryError::Unreadable(format!(
         "the conflicting stream '{account} > {name}' has not been moved to .conflicts yet"
     ))
 }
@@ -343,7 +345,7 @@ fn check_consumers(
     is_adopting: bool,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let Some(found) = cx.meta.assignments().stream(account, stream) else { return Ok(false) };
     let parent = found.assignment.clone();
     let mut names = cx.engine.consumer_names_of(account, stream)?;
@@ -409,7 +411,7 @@ fn adopt_stream(
     name: &str,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let stored = if_intact(cx.engine.stored_stream(account, name))?;
     if stored.is_none() {
         // Listing the directory fails if it is behind a broken symbolic link, so the adoption waits
@@ -510,7 +512,7 @@ pub(crate) fn set_aside_unsynced(
     account: &str,
     name: &str,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let dir = cx.engine.files().stream_dir(account, name);
     let has = |file| cx.engine.files().exists(&dir.join(file));
     Ok(has("msgs")?
@@ -524,7 +526,7 @@ pub(crate) fn set_aside_unsynced(
 pub(crate) fn take_back(
     assigned: &StreamAssignment,
     cx: &mut ClusterContext<'_>,
-) -> Result<bool, Unusable> {
+) -> Result<bool, DirectoryError> {
     let (account, name) = (assigned.account(), assigned.name());
     let files = cx.engine.files();
     // If the directory cannot be read, the error is reported when the stream is opened.
@@ -536,7 +538,7 @@ pub(crate) fn take_back(
     let Some(from) = latest_orphan(assigned, cx)? else { return Ok(false) };
 
     let moved = cx.engine.move_stream_back(account, name, &from);
-    moved.map_err(|error| Unusable::unreadable(&from, &error))?;
+    moved.map_err(|error| DirectoryError::unreadable(&from, &error))?;
     let stream = asset(account, name, None);
     let text = format!("JetStream moved the files of {stream} back from {}", from.display());
     cx.out.log(Level::Warn, &text);
@@ -548,7 +550,7 @@ pub(crate) fn take_back(
 fn latest_orphan(
     assigned: &StreamAssignment,
     cx: &ClusterContext<'_>,
-) -> Result<Option<PathBuf>, Unusable> {
+) -> Result<Option<PathBuf>, DirectoryError> {
     let (account, name) = (assigned.account(), assigned.name());
     let files = cx.engine.files();
     let label = label_of(account, name);

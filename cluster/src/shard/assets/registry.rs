@@ -23,7 +23,7 @@ const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
 const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
 
 /// A stream or consumer with a RAFT group on this server.
-pub(crate) struct Replicated {
+pub(crate) struct ReplicatedAsset {
     pub asset: Asset,
     /// The asset's id in the engine.
     pub local: AssetId,
@@ -44,7 +44,7 @@ pub(crate) struct Replicated {
 }
 
 /// A group without a known leader.
-struct Leaderless {
+struct LeaderlessGroup {
     since: Time,
     next_report: Time,
 }
@@ -52,18 +52,18 @@ struct Leaderless {
 /// The replicated assets on this shard, by group id.
 #[derive(Default)]
 pub(crate) struct Registry {
-    groups: BTreeMap<GroupId, Replicated>,
+    groups: BTreeMap<GroupId, ReplicatedAsset>,
     /// The group ids in asset order: a stream, then its consumers.
     by_asset: BTreeMap<Asset, GroupId>,
-    leaderless: BTreeMap<GroupId, Leaderless>,
+    leaderless: BTreeMap<GroupId, LeaderlessGroup>,
 }
 
 impl Registry {
-    pub(crate) fn get(&self, id: GroupId) -> Option<&Replicated> {
+    pub(crate) fn get(&self, id: GroupId) -> Option<&ReplicatedAsset> {
         self.groups.get(&id)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (GroupId, &Replicated)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (GroupId, &ReplicatedAsset)> {
         self.groups.iter().map(|(id, found)| (*id, found))
     }
 
@@ -80,10 +80,10 @@ impl Registry {
         from.take_while(move |(asset, _)| asset.account == account).map(|(_, id)| *id)
     }
 
-    pub(crate) fn insert(&mut self, id: GroupId, replicated: Replicated, now: Time) {
+    pub(crate) fn insert(&mut self, id: GroupId, replicated: ReplicatedAsset, now: Time) {
         self.by_asset.insert(replicated.asset.clone(), id);
         self.groups.insert(id, replicated);
-        self.leaderless.insert(id, Leaderless { since: now, next_report: Time::MAX });
+        self.leaderless.insert(id, LeaderlessGroup { since: now, next_report: Time::MAX });
     }
 
     /// Records that a group's log is open. Until then, this server cannot tell whether the group
@@ -94,7 +94,7 @@ impl Registry {
         }
     }
 
-    pub(crate) fn remove(&mut self, id: GroupId) -> Option<Replicated> {
+    pub(crate) fn remove(&mut self, id: GroupId) -> Option<ReplicatedAsset> {
         let removed = self.groups.remove(&id)?;
         self.by_asset.remove(&removed.asset);
         self.leaderless.remove(&id);
@@ -125,7 +125,7 @@ impl Registry {
             self.leaderless.remove(&id);
         } else {
             let next_report = now + QUORUM_LOST_AFTER;
-            self.leaderless.entry(id).or_insert(Leaderless { since: now, next_report });
+            self.leaderless.entry(id).or_insert(LeaderlessGroup { since: now, next_report });
         }
     }
 
@@ -162,7 +162,7 @@ mod tests {
     fn registry(assets: &[(&str, &str, Option<&str>)]) -> Registry {
         let mut registry = Registry::default();
         for (id, (account, stream, consumer)) in (1..).zip(assets) {
-            let replicated = Replicated {
+            let replicated = ReplicatedAsset {
                 asset: asset(account, stream, *consumer),
                 local: AssetId::Stream(StreamId::new(id)),
                 group: String::new(),

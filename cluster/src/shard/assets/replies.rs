@@ -6,7 +6,7 @@
 //! replies before it transfers leadership, unless they take longer than [`MAX_TRANSFER_DELAY`].
 
 use super::Assets;
-use super::consumer_barrier::Waiting;
+use super::consumer_barrier::WaitingReply;
 use super::info::show_asset;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
@@ -375,8 +375,8 @@ impl Assets {
         }
     }
 
-    fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
-        let Waiting { asset, local, reply, .. } = waiting;
+    fn end_confirmation(&mut self, waiting: WaitingReply, cx: &mut ClusterContext<'_>) {
+        let WaitingReply { asset, local, reply, .. } = waiting;
         let has_start = |id| cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start);
         if local.consumer().is_none_or(has_start) {
             self.announce(&asset, local, &reply, cx);

@@ -8,7 +8,7 @@
 //! [`ScaleDownMarker::clear`].
 
 use crate::meta::convergence::Asset;
-use jetstream::shard::{Shard, Unusable};
+use jetstream::shard::{DirectoryError, Shard};
 use jetstream_disk::{Durability, SharedDisk, SideFile, remove_file_if_exists};
 use jetstream_store::error::StoreResult;
 use jetstream_store::file::disk_error;
@@ -31,14 +31,16 @@ impl ScaleDownMarker {
     }
 
     /// Returns the name of the recorded log, or `None` if there is no marker.
-    pub(crate) fn read(&self) -> Result<Option<String>, Unusable> {
+    pub(crate) fn read(&self) -> Result<Option<String>, DirectoryError> {
         let path = SideFile::LastLog.path(&self.dir);
-        let file =
-            self.disk.read_if_exists(&path).map_err(|error| Unusable::unreadable(&path, &error))?;
+        let file = self
+            .disk
+            .read_if_exists(&path)
+            .map_err(|error| DirectoryError::unreadable(&path, &error))?;
         let Some(file) = file else { return Ok(None) };
         match SideFile::LastLog.decode(&file).map(str::from_utf8) {
             Ok(Ok(log)) => Ok(Some(log.to_owned())),
-            _ => Err(Unusable::Damaged(format!("{} names no log", path.display()))),
+            _ => Err(DirectoryError::Damaged(format!("{} names no log", path.display()))),
         }
     }
 

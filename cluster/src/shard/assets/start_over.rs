@@ -9,7 +9,7 @@
 //! Invariant: a repeated or outdated request changes nothing.
 
 use super::new_assignment;
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
@@ -43,9 +43,9 @@ pub(crate) fn request(id: StreamId, cx: &mut ClusterContext<'_>) {
 
 /// Serves a [`StartOver`] as the meta leader. The new mirror has the same peers, so a mirror whose
 /// peers are changing must ask again.
-pub(crate) fn replace(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), Malformed> {
+pub(crate) fn replace(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), DecodeError> {
     let StartOver { account, stream, created, from } =
-        serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
+        serde_json::from_slice(payload).map_err(|error| DecodeError(error.to_string()))?;
     let Ok(old) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
     let config = old.stream.config.clone();
     if old.created.to_timestamp() != created

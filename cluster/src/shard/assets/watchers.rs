@@ -11,7 +11,7 @@
 //! Invariant: a watcher that was stopped on this server either moves, or resumes here after
 //! [`MAX_WAIT`].
 
-use crate::meta::Malformed;
+use crate::meta::DecodeError;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -212,9 +212,9 @@ pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>
 }
 
 /// Serves a [`Move`] as the meta leader. A repeated or outdated request changes nothing.
-pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), Malformed> {
+pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), DecodeError> {
     let Move { account, stream, consumer, group, from, delivered, stream_end } =
-        serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
+        serde_json::from_slice(payload).map_err(|error| DecodeError(error.to_string()))?;
     let Ok(parent) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
     let Ok(moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
         return Ok(());

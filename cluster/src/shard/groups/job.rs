@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
-use cluster_raft::types::{Record, Recovered, Snapshot};
+use cluster_raft::types::{Record, RecoveredState, Snapshot};
 use jetstream::shard::{GroupId, Job};
 use jetstream_disk::{SharedDisk, remove_dir_if_exists};
 use jetstream_store::error::{StoreError, StoreResult};
@@ -40,7 +40,7 @@ impl Work {
 
 /// Work that another thread does for RAFT groups. Running the work may block on the disk.
 pub(crate) enum GroupWork {
-    Open(Box<Opening>),
+    Open(Box<OpeningJob>),
     Logs(Vec<(GroupId, LogJob)>),
     Remove(SharedDisk, PathBuf),
     /// Encodes the payload of a large append entry in the form that
@@ -71,26 +71,26 @@ impl GroupWork {
     }
 }
 
-type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
+type OpenedLog = (GroupLog, RecoveredState, Option<Arc<Snapshot>>);
 
 /// A job that opens a group's log.
-pub(crate) struct Opening {
+pub(crate) struct OpeningJob {
     id: GroupId,
     options: LogOptions,
     kept: Option<Arc<[Record]>>,
     now: Timestamp,
-    opened: Option<StoreResult<Opened>>,
+    opened: Option<StoreResult<OpenedLog>>,
 }
 
-impl Opening {
-    pub(crate) fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { id, options, kept: None, now, opened: None }
+impl OpeningJob {
+    pub(crate) fn new(id: GroupId, options: LogOptions, now: Timestamp) -> OpeningJob {
+        OpeningJob { id, options, kept: None, now, opened: None }
     }
 
     /// Makes the new log start with the entries that were kept from the previous log; see
     /// [`GroupLog::kept_entries`].
-    pub(crate) fn with_entries(self, kept: Option<Arc<[Record]>>) -> Opening {
-        Opening { kept, ..self }
+    pub(crate) fn with_entries(self, kept: Option<Arc<[Record]>>) -> OpeningJob {
+        OpeningJob { kept, ..self }
     }
 
     /// Returns the group's id.
@@ -119,14 +119,14 @@ impl Opening {
     }
 
     /// Returns the group id and the result.
-    pub(crate) fn finish(self) -> (GroupId, StoreResult<Opened>) {
+    pub(crate) fn finish(self) -> (GroupId, StoreResult<OpenedLog>) {
         let not_run = || Err(StoreError::Closed);
         (self.id, self.opened.unwrap_or_else(not_run))
     }
 }
 
 /// Opens a log, and reads the snapshot from which the group's state starts.
-fn open(options: LogOptions, kept: Option<&[Record]>, now: Timestamp) -> StoreResult<Opened> {
+fn open(options: LogOptions, kept: Option<&[Record]>, now: Timestamp) -> StoreResult<OpenedLog> {
     let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, kept, now)?;
     Ok((log, recovered, snapshot.map(Arc::new)))
 }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn an_opening_job_yields_a_log_only_after_it_has_run() {
-        let opening = || Opening::new(GroupId::new(1), log_options("g"), Timestamp::ZERO);
+        let opening = || OpeningJob::new(GroupId::new(1), log_options("g"), Timestamp::ZERO);
         assert_eq!(opening().finish().1.err(), Some(StoreError::Closed));
         let mut opening = opening();
         opening.run();

@@ -10,7 +10,7 @@
 //! in a later term.
 
 use crate::shard::peer_windows::{Offset, POLL_INTERVAL, PeerWindows, Place};
-use cluster_raft::types::{Found, Index, LogReadOutcome, PeerId, Term};
+use cluster_raft::types::{Index, LogReadOutcome, PeerId, ReadContent, Term};
 use jetstream::shard::GroupId;
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, VecDeque};
@@ -47,14 +47,14 @@ struct LogSender {
     ticket: Option<u64>,
     /// The sent entries that are not yet durable on the member. The first `arrived` entries have
     /// reached the member.
-    unsynced: VecDeque<Sent>,
+    unsynced: VecDeque<SentRecord>,
     arrived: usize,
     unsynced_bytes: usize,
     /// The time since which the `unsynced` entries have been waiting for an acknowledgement.
     waits_since: Time,
 }
 
-struct Sent {
+struct SentRecord {
     index: Index,
     bytes: usize,
     end: Offset,
@@ -63,11 +63,13 @@ struct Sent {
 /// Returns the index and the size of each message in which an outcome is sent.
 fn messages(outcome: &LogReadOutcome) -> Vec<(Index, usize)> {
     match &outcome.found {
-        Found::Entries(records) => {
+        ReadContent::Entries(records) => {
             records.iter().map(|it| (it.entry.position().index, it.weight() + OVERHEAD)).collect()
         }
-        Found::Snapshot(snapshot) => vec![(snapshot.last.index, snapshot.data.len() + OVERHEAD)],
-        Found::Nothing => Vec::new(),
+        ReadContent::Snapshot(snapshot) => {
+            vec![(snapshot.last.index, snapshot.data.len() + OVERHEAD)]
+        }
+        ReadContent::Nothing => Vec::new(),
     }
 }
 
@@ -137,7 +139,7 @@ impl LogSenders {
         }
         for (index, bytes) in messages(outcome) {
             let end = self.windows.send(peer, bytes, now);
-            sender.unsynced.push_back(Sent { index, bytes, end });
+            sender.unsynced.push_back(SentRecord { index, bytes, end });
             sender.unsynced_bytes += bytes;
         }
     }

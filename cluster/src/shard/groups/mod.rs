@@ -26,8 +26,8 @@ use bytes::Bytes;
 use cluster_id::ClusterId;
 use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
 use cluster_raft::types::{
-    Entry, EntryKind, Extension, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome,
-    LogWrite, PeerId, PeerState, Record, Snapshot, Term,
+    Entry, EntryKind, Extension, ExtensionKind, Index, LogEvent, LogRead, LogReadOutcome, LogWrite,
+    PeerId, PeerState, ReadContent, Record, Snapshot, Term,
 };
 use cluster_raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError};
 use cluster_raft::{Liveness, Outgoing, Parameters, State};
@@ -41,7 +41,7 @@ use jetstream_util::meter::Charge;
 use jetstream_util::parallel::ParallelFor;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
-use job::{GroupWork, Opening};
+use job::{GroupWork, OpeningJob};
 use log_senders::{ACKNOWLEDGED_BYTES, LogSenders};
 use parking_lot::Mutex;
 use partners::{Partners, Suspicion};
@@ -50,7 +50,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use transport::Transport;
-use unapplied::Unapplied;
+use unapplied::UnappliedEntries;
 use work_queue::WorkQueue;
 use xxhash_rust::xxh64::xxh64;
 
@@ -107,7 +107,7 @@ struct Group {
     deadline: Time,
     /// When the log next needs a job even without new writes or reads.
     log_deadline: Option<Timestamp>,
-    unapplied: Unapplied,
+    unapplied: UnappliedEntries,
     /// The size in bytes of the entries that have not been passed to a log job yet.
     unwritten_bytes: usize,
     /// The memory budget's charge for the unapplied and the unwritten entries.
@@ -191,7 +191,7 @@ impl Group {
 }
 
 /// A group while its log is being opened.
-struct Unopened {
+struct UnopenedGroup {
     name: String,
     account: Arc<str>,
     config: Config,
@@ -204,7 +204,7 @@ pub(crate) struct Groups {
     /// The system account.
     account: Arc<str>,
     groups: BTreeMap<GroupId, Group>,
-    opening: BTreeMap<GroupId, Unopened>,
+    opening: BTreeMap<GroupId, UnopenedGroup>,
     due: BTreeSet<(Time, GroupId)>,
     logs_due: BTreeSet<(Timestamp, GroupId)>,
     failed: FailedLogs,
@@ -268,16 +268,16 @@ impl Groups {
 
     /// Queues the opening of a group under an unused `id`. [`GroupEvent::Opened`] reports when the
     /// group is open.
-    pub(crate) fn open(&mut self, id: GroupId, config: Config, opening: Opening) {
+    pub(crate) fn open(&mut self, id: GroupId, config: Config, opening: OpeningJob) {
         let name = opening.name().to_owned();
         let options = opening.options().clone();
         let account = self.account.clone();
-        self.opening.insert(id, Unopened { name, account, config, options });
+        self.opening.insert(id, UnopenedGroup { name, account, config, options });
         self.work.push_opening(opening);
     }
 
     /// Starts the group whose log a job has opened, or records the job's failure.
-    fn opened(&mut self, opening: Opening, now: Time, out: &mut dyn Host) {
+    fn opened(&mut self, opening: OpeningJob, now: Time, out: &mut dyn Host) {
         let (id, result) = opening.finish();
         let Some(unopened) = self.opening.remove(&id) else { return self.work.returned(id) };
         let (mut log, mut recovered, snapshot) = match result {
@@ -294,7 +294,7 @@ impl Groups {
             }
         };
 
-        let Unopened { name, account, mut config, options } = unopened;
+        let UnopenedGroup { name, account, mut config, options } = unopened;
         config.shard = self.partners.own();
         config.has_extensions = has_extensions(&self.go_servers, &config, &recovered.peers);
         for warning in log.take_warnings() {
@@ -320,11 +320,11 @@ impl Groups {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
                 raft.set_loss_notice(earlier.raft.loss_notice());
-                Unapplied::after(earlier.unapplied.handed_over())
+                UnappliedEntries::after(earlier.unapplied.handed_over())
             }
             None => {
                 self.events.push_back((id, GroupEvent::Opened(snapshot)));
-                Unapplied::after(recovered.snapshot.index)
+                UnappliedEntries::after(recovered.snapshot.index)
             }
         };
 
@@ -365,7 +365,7 @@ impl Groups {
         }
         let name = group.transport.name().to_owned();
         let account = group.transport.account().clone();
-        self.opening.insert(id, Unopened { name, account, config, options });
+        self.opening.insert(id, UnopenedGroup { name, account, config, options });
         out.unsubscribe_all(Target::Group(id));
         self.events.push_back((id, GroupEvent::Leader(None)));
     }
@@ -405,7 +405,7 @@ impl Groups {
         for id in self.failed.take_due(now) {
             if let Some(unopened) = self.opening.get(&id) {
                 let kept = self.groups.get(&id).and_then(|group| group.log.kept_entries());
-                let opening = Opening::new(id, unopened.options.clone(), wall);
+                let opening = OpeningJob::new(id, unopened.options.clone(), wall);
                 self.work.push_reopening(opening.with_entries(kept));
             }
         }
@@ -1096,7 +1096,7 @@ impl Groups {
     /// instead, and fetches the messages in a paced catch-up.
     fn send_read(&mut self, id: GroupId, outcome: LogReadOutcome, now: Time, out: &mut dyn Host) {
         let Some(group) = self.groups.get_mut(&id) else { return };
-        if let Found::Entries(records) = &outcome.found {
+        if let ReadContent::Entries(records) = &outcome.found {
             let start = group.raft.log_start().index;
             let covered = records.iter().take_while(|it| it.entry.position().index <= start);
             let entries = covered.flat_map(|record| &record.entry.entries);
@@ -1126,17 +1126,17 @@ impl Groups {
 
     /// Accepts committed entries that were read back from the log because they were no longer in
     /// memory.
-    fn read_again(&mut self, id: GroupId, found: Found) {
+    fn read_again(&mut self, id: GroupId, found: ReadContent) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.reads = false;
         match found {
-            Found::Entries(entries) => {
+            ReadContent::Entries(entries) => {
                 group.unapplied.add_read(entries);
                 self.ready.insert(id);
             }
             // A snapshot has replaced the entries, and is handed to the owner separately.
-            Found::Snapshot(_) => drop(self.ready.insert(id)),
-            Found::Nothing => {
+            ReadContent::Snapshot(_) => drop(self.ready.insert(id)),
+            ReadContent::Nothing => {
                 let text = "failed to read committed entries from the RAFT log".to_owned();
                 self.failed.set_broken(id);
                 self.events.push_back((id, GroupEvent::Failed(text)));
@@ -1277,7 +1277,9 @@ fn is_removal_of(peer: PeerId, entry: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Config, Entry, GroupId, Groups, Opening, PeerId, Time, Timestamp, is_removal_of};
+    use super::{
+        Config, Entry, GroupId, Groups, OpeningJob, PeerId, Time, Timestamp, is_removal_of,
+    };
     use crate::meta::op::Op;
     use crate::shard::tests::fixtures::{Recorder, log_options};
     use crate::shard::tests::large_streams::CONSUMERS;
@@ -1396,7 +1398,7 @@ mod tests {
         let id = GroupId::new(1);
         let peers = [PeerId([1; 8]), PeerId([2; 8])];
         let mut groups = Groups::new("$SYS", 1, Default::default(), Default::default());
-        let opening = Opening::new(id, log_options("g"), Timestamp::ZERO);
+        let opening = OpeningJob::new(id, log_options("g"), Timestamp::ZERO);
         groups.open(id, Config::new(peers[0], 1, 1), opening);
 
         groups.assign(id, &peers, Time::ZERO, &mut Recorder::default());

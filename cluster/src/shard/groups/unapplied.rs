@@ -13,7 +13,7 @@ use std::sync::Arc;
 const KEPT_BYTES: usize = 32 << 20;
 
 /// The entries of a group that have not been handed to the group's owner yet.
-pub(crate) struct Unapplied {
+pub(crate) struct UnappliedEntries {
     /// Committed entries that were read from the log; they directly follow `handed_over`.
     read: VecDeque<Arc<Record>>,
     /// The newest entries of the log, without gaps.
@@ -27,10 +27,10 @@ fn index_of(record: &Record) -> Index {
     record.entry.position().index
 }
 
-impl Unapplied {
+impl UnappliedEntries {
     /// Creates the state for an owner that already has all entries up to `index`.
-    pub(super) fn after(index: Index) -> Unapplied {
-        Unapplied {
+    pub(super) fn after(index: Index) -> UnappliedEntries {
+        UnappliedEntries {
             read: VecDeque::new(),
             newest: VecDeque::new(),
             newest_bytes: 0,
@@ -53,7 +53,7 @@ impl Unapplied {
     pub(super) fn restore(&mut self, index: Index) -> bool {
         let is_ahead = index > self.handed_over;
         if is_ahead {
-            *self = Unapplied::after(index);
+            *self = UnappliedEntries::after(index);
         }
         is_ahead
     }
@@ -127,7 +127,7 @@ impl Unapplied {
     }
 
     /// Returns the first and last index of the committed entries that must be read from the log
-    /// when [`Unapplied::take`] returns `None`.
+    /// when [`UnappliedEntries::take`] returns `None`.
     pub(super) fn missing(&self) -> Option<(Index, Index)> {
         let kept = self.newest.front().map_or(self.committed, |record| index_of(record).before());
         let (from, through) = (self.handed_over.next(), kept.min(self.committed));
@@ -161,14 +161,14 @@ mod tests {
         }))
     }
 
-    fn with(entries: impl IntoIterator<Item = Arc<Record>>) -> Unapplied {
-        let mut unapplied = Unapplied::after(Index(0));
+    fn with(entries: impl IntoIterator<Item = Arc<Record>>) -> UnappliedEntries {
+        let mut unapplied = UnappliedEntries::after(Index(0));
         entries.into_iter().for_each(|entry| _ = unapplied.record(&LogWrite::Append(entry)));
         unapplied
     }
 
     /// Takes all available entries, and returns the index and term of each.
-    fn taken(unapplied: &mut Unapplied) -> Vec<(u64, u64)> {
+    fn taken(unapplied: &mut UnappliedEntries) -> Vec<(u64, u64)> {
         let records = std::iter::from_fn(|| unapplied.take());
         records.map(|record| (index_of(&record).0, record.entry.term.0)).collect()
     }
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_counts_only_if_it_is_ahead_of_the_owner() {
-        let mut unapplied = Unapplied::after(Index(5));
+        let mut unapplied = UnappliedEntries::after(Index(5));
         assert!(!unapplied.restore(Index(5)) && unapplied.restore(Index(7)));
         assert_eq!((unapplied.handed_over(), unapplied.missing()), (Index(7), None));
     }

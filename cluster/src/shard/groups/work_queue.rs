@@ -4,7 +4,7 @@
 //! Invariant: no log is opened in a directory that is waiting to be removed, and no directory is
 //! opened or removed while a thread holds its log.
 
-use super::job::{GroupWork, Opening};
+use super::job::{GroupWork, OpeningJob};
 use cluster_raft::storage::LogJob;
 use cluster_raft::types::Record;
 use jetstream::shard::GroupId;
@@ -25,7 +25,7 @@ const MAX_SHARED_JOBS: usize = 256;
 const MAX_BACKLOG: usize = 128;
 
 /// A callback that begins the next job of a group's log, if the log has work.
-type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
+type JobStarter<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 
 /// The work of a shard's RAFT groups that waits for another thread.
 #[derive(Default)]
@@ -43,12 +43,12 @@ pub(crate) struct WorkQueue {
     lone_turn: u8,
     /// See [`WorkQueue::gives_way`].
     jobs_ahead: u8,
-    openings: VecDeque<Opening>,
+    openings: VecDeque<OpeningJob>,
     /// The jobs that open logs only after all other logs have been opened.
-    late_openings: VecDeque<Opening>,
+    late_openings: VecDeque<OpeningJob>,
     /// The openings that wait until an earlier log in the same directory has been removed. This is
     /// needed because a server can leave a group and rejoin it immediately.
-    postponed: Vec<Opening>,
+    postponed: Vec<OpeningJob>,
     /// The large records to encode. Each record is the first of its group's unsent messages.
     large_records: VecDeque<(GroupId, Arc<Record>)>,
     /// The directories to remove when a thread returns the files of a group that this server has
@@ -76,7 +76,7 @@ impl WorkQueue {
         std::mem::take(&mut self.lone_jobs)
     }
 
-    pub(crate) fn push_opening(&mut self, opening: Opening) {
+    pub(crate) fn push_opening(&mut self, opening: OpeningJob) {
         let doomed = self.leaving.values().chain(&self.removals).map(|(_, dir)| dir);
         let mut busy = doomed.chain(&self.removing).chain(self.kept.values());
         if busy.any(|dir| *dir == opening.options().dir) {
@@ -89,7 +89,7 @@ impl WorkQueue {
     }
 
     /// Queues the reopening of a failed log whose group this server has not left.
-    pub(crate) fn push_reopening(&mut self, opening: Opening) {
+    pub(crate) fn push_reopening(&mut self, opening: OpeningJob) {
         self.openings.push_back(opening);
     }
 
@@ -164,7 +164,7 @@ impl WorkQueue {
 
     /// Takes the next work for another thread. Writes that share an fsync alternate with all other
     /// work, so that neither kind waits behind a long queue of the other kind.
-    pub(crate) fn next(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
+    pub(crate) fn next(&mut self, begin: &mut JobStarter<'_>) -> Option<GroupWork> {
         self.shared_first = !self.shared_first;
         if self.shared_first {
             self.shared_work(begin).or_else(|| self.lone_work())
@@ -200,7 +200,7 @@ impl WorkQueue {
     }
 
     /// Begins the jobs of the logs that have work, and returns the jobs that share an fsync.
-    fn shared_work(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
+    fn shared_work(&mut self, begin: &mut JobStarter<'_>) -> Option<GroupWork> {
         let mut jobs = Vec::new();
         while jobs.len() < MAX_SHARED_JOBS
             && let Some(id) = self.logs.pop_front()
@@ -237,8 +237,8 @@ mod tests {
     fn a_log_is_reopened_only_after_its_job_has_ended_and_its_directory_is_removed() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.remove_dir_when_returned(left, options.disk.clone(), options.dir.clone());
-        queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
-        queue.push_opening(Opening::new(GroupId::new(3), log_options("other"), Timestamp::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Timestamp::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(3), log_options("other"), Timestamp::ZERO));
         assert_eq!(take_all(&mut queue), ["open other"]);
         queue.returned(left);
         assert_eq!(take_all(&mut queue), ["remove /g"]);
@@ -250,7 +250,7 @@ mod tests {
     fn a_kept_log_is_reopened_only_after_its_job_has_ended() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.keep_dir_until_returned(left, options.dir.clone());
-        queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Timestamp::ZERO));
         assert!(!queue.has_work());
         queue.returned(left);
         assert_eq!(take_all(&mut queue), ["open g"]);
@@ -262,7 +262,7 @@ mod tests {
         consumer.was_member = true;
         consumer.metadata.insert("type", "consumer");
         for (id, options) in [(1, consumer), (2, log_options("stream"))] {
-            queue.push_opening(Opening::new(GroupId::new(id), options, Timestamp::ZERO));
+            queue.push_opening(OpeningJob::new(GroupId::new(id), options, Timestamp::ZERO));
         }
         assert_eq!(take_all(&mut queue), ["open stream", "open consumer"]);
     }

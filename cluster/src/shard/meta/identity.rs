@@ -14,7 +14,7 @@ use crate::shard::groups::cluster_id::ClusterId;
 use crate::shard::{ClusterContext, JoinError};
 use cluster_raft::storage::LOGS_DIR;
 use cluster_raft::types::{Index, PeerId};
-use jetstream::shard::{Level, StreamKey, Unusable};
+use jetstream::shard::{DirectoryError, Level, StreamKey};
 use jetstream_disk::Durability;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -255,7 +255,7 @@ fn find_stream(
     let mut streams = all_stored_streams(cx).map_err(JoinError::UnreadableStore)?.into_iter();
     let found = streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
         Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
-        Err(error) => matches!(error, Unusable::Unreadable(_)),
+        Err(error) => matches!(error, DirectoryError::Unreadable(_)),
     });
     Ok(found.map(|StreamKey { account, name }| format!("'{account} > {name}'")))
 }
@@ -268,7 +268,7 @@ fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, JoinError> {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> JoinError {
-    JoinError::UnreadableStore(Unusable::unreadable(path, error))
+    JoinError::UnreadableStore(DirectoryError::unreadable(path, error))
 }
 
 #[cfg(test)]

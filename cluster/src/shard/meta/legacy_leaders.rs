@@ -247,7 +247,7 @@ fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use crate::meta::assignment::Proposed;
+    use crate::meta::assignment::ProposedConfig;
     use crate::meta::op::Op;
     use crate::shard::tests::mixed::{
         assert_nothing_is_lost, begin_stream_change, claim_old_version, desiring, filled, hosts,
@@ -332,7 +332,7 @@ mod tests {
             (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
         let mut config = consumer.consumer.config.clone();
         config.num_replicas = 1;
-        consumer.consumer = Proposed::new(config);
+        consumer.consumer = ProposedConfig::new(config);
         consumer.group = desiring(&consumer.group, &[0, 1, 2], 1);
         cluster.propose_to_meta(&Op::AssignConsumer(consumer));
         reply_with_raftz(&mut cluster, leader, "LEADER");

@@ -34,7 +34,7 @@ use super::assets::{Files, orphans};
 use super::cluster_log::ClusterLog;
 use super::control::asset;
 use super::groups::GroupEvent;
-use super::groups::job::Opening;
+use super::groups::job::OpeningJob;
 use super::meta_state::Meta;
 use super::requests::request::audit_deletion;
 use super::{ClusterContext, ClusterState, JoinError, MetaCompaction, ServerShard};
@@ -111,7 +111,7 @@ impl ClusterState {
         let mut config = Config::new(cx.own, xxh64(NAME.as_bytes(), 0), cx.random.next());
         config.parameters = cx.settings.raft.clone();
         config.managed = false;
-        cx.groups.open(id, config, Opening::new(id, options, cx.now));
+        cx.groups.open(id, config, OpeningJob::new(id, options, cx.now));
         *cx.meta = Meta::new(id);
         self.meta_snapshots = MetaSnapshots::default();
     }
@@ -635,7 +635,7 @@ mod tests {
         cluster.add_consumer(json!({}));
         cluster.fill(0..3);
         assert_eq!(cluster.fetch("c", 2).len(), 2);
-        let delete = stream::Delete {
+        let delete = stream::Deletion {
             requested: stream::ClientRequest::default(),
             sequence: 3,
             no_erase: true,

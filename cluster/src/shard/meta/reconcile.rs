@@ -7,7 +7,7 @@ use super::evacuation_room::EvacuationRoom;
 use super::leader_queue::LeaderQueue;
 use super::move_queue::LeaderlessChanges;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
-use crate::meta::convergence::{Asset, Reconcile, reconcile};
+use crate::meta::convergence::{Asset, ReconcileRequest, reconcile};
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::placement::Loads;
@@ -194,7 +194,7 @@ impl Reconciler {
     pub(crate) fn reconcile(
         &mut self,
         asset: &Asset,
-        request: &Reconcile,
+        request: &ReconcileRequest,
         cx: &mut ClusterContext<'_>,
     ) {
         let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
@@ -210,7 +210,7 @@ impl Reconciler {
     fn reconcile_stream(
         &mut self,
         old: &StreamAssignment,
-        request: &Reconcile,
+        request: &ReconcileRequest,
         cx: &mut ClusterContext<'_>,
     ) {
         let mut consumers =
@@ -375,7 +375,7 @@ fn remap_step(
 fn reconcile_consumer(
     stream: &StreamAssignment,
     name: &str,
-    request: &Reconcile,
+    request: &ReconcileRequest,
     cx: &mut ClusterContext<'_>,
 ) {
     let Ok(old) = cx.meta.planned_consumer(stream.account(), stream.name(), name) else { return };
@@ -393,7 +393,7 @@ fn next_group(
     kind: char,
     old: &Group,
     replicas: usize,
-    request: &Reconcile,
+    request: &ReconcileRequest,
     settled: bool,
     cx: &mut ClusterContext<'_>,
 ) -> Option<Group> {

@@ -21,7 +21,7 @@ use crate::shard::meta::start_time::StartTime;
 use crate::shard::replica::local_id;
 use crate::shard::replica::streams::Condition;
 use cluster_raft::State;
-use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
+use jetstream::shard::{AssetId, GroupId, HealthProblem, StoredStreams};
 use jetstream_api::route::Route;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
@@ -45,7 +45,7 @@ const MAX_CHECKED_PER_TURN: usize = 512;
 #[derive(Default)]
 pub struct HealthCheck {
     /// The problems so far, ordered by account, stream and consumer.
-    pub problems: Vec<Unhealthy>,
+    pub problems: Vec<HealthProblem>,
     /// Whether everything is checked.
     pub is_done: bool,
     /// The account, stream and consumer at which the check continues. If the consumer is empty, the
@@ -158,11 +158,11 @@ impl Check<'_> {
                         "JetStream can not lookup account {}: account missing",
                         quote(account)
                     );
-                    problems.push(Unhealthy::new(false, [account, "", ""], text));
+                    problems.push(HealthProblem::new(false, [account, "", ""], text));
                 }
             } else if let Some(why) = self.stream_problem(assignment) {
                 let text = format!("JetStream stream '{account} > {name}' is not current: {why}");
-                problems.push(Unhealthy::new(false, [account, name, ""], text));
+                problems.push(HealthProblem::new(false, [account, name, ""], text));
             } else {
                 let first = if (account, name) == from { from_consumer.as_str() } else { "" };
                 if let Some(next) = self.consumers(stream, names[2], first, &mut left, problems) {
@@ -174,7 +174,7 @@ impl Check<'_> {
 
     /// Returns the streams that the request names. A stream or consumer that is not assigned to
     /// this server counts as not found.
-    fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, Unhealthy> {
+    fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, HealthProblem> {
         let [account, stream, consumer] = names;
         let assignments = self.cluster.meta.assignments();
         let own = self.cluster.own;
@@ -182,7 +182,7 @@ impl Check<'_> {
             return Ok(assignments.all().collect());
         }
         if assignments.streams(account).next().is_none() {
-            return Err(Unhealthy::not_found([account, "", ""]));
+            return Err(HealthProblem::not_found([account, "", ""]));
         }
         if stream.is_empty() {
             return Ok(assignments.streams(account).collect());
@@ -190,11 +190,11 @@ impl Check<'_> {
 
         let found = assignments.stream(account, stream);
         let found = found.filter(|found| found.assignment.group.has(own));
-        let found = found.ok_or_else(|| Unhealthy::not_found([account, stream, ""]))?;
+        let found = found.ok_or_else(|| HealthProblem::not_found([account, stream, ""]))?;
         if consumer.is_empty() || found.consumers.get(consumer).is_some_and(|c| c.group.has(own)) {
             Ok(vec![found])
         } else {
-            Err(Unhealthy::not_found(names))
+            Err(HealthProblem::not_found(names))
         }
     }
 
@@ -206,7 +206,7 @@ impl Check<'_> {
         only: &str,
         first: &str,
         left: &mut usize,
-        problems: &mut Vec<Unhealthy>,
+        problems: &mut Vec<HealthProblem>,
     ) -> Option<&'a str> {
         let (account, parent) = (stream.assignment.account(), stream.assignment.name());
         let range = if only.is_empty() {
@@ -223,7 +223,7 @@ impl Check<'_> {
                 let text = format!(
                     "JetStream consumer '{account} > {parent} > {name}' is not current: {why}"
                 );
-                problems.push(Unhealthy::new(false, [account, parent, name], text));
+                problems.push(HealthProblem::new(false, [account, parent, name], text));
             }
         }
         None

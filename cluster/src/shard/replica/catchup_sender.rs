@@ -17,7 +17,7 @@ use crate::entries::stream::StreamOp;
 use crate::meta::group::peer_of;
 use crate::meta::planner;
 use crate::shard::context::Services;
-use crate::shard::exchange::Shared;
+use crate::shard::exchange::SharedState;
 use crate::shard::peer_windows::{Offset, POLL_INTERVAL, Place};
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use bytes::Bytes;
@@ -541,7 +541,7 @@ impl CatchupSenders {
 }
 
 /// The bytes that may be in flight to each replica.
-fn window(settings: &Settings, shared: &Shared) -> usize {
+fn window(settings: &Settings, shared: &SharedState) -> usize {
     let all = match settings.max_catch_up_bytes {
         0 => ALL_WINDOWS_BYTES,
         configured => configured,

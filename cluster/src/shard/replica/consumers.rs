@@ -57,7 +57,7 @@ const GIVE_UP_INTERVAL: Time = Time::from_secs(5);
 
 /// A step-down that waits until the leader's last proposals are committed. The successor would
 /// commit the proposals too, but would never send their deliveries and confirmations.
-struct Draining {
+struct PendingStepDown {
     successor: Option<PeerId>,
     until: Time,
 }
@@ -80,7 +80,7 @@ pub(crate) struct ConsumerReplica {
     elected_at: Time,
     /// Whether this server leads and has started delivering, because its stream replica was ready.
     delivers: bool,
-    draining: Option<Draining>,
+    draining: Option<PendingStepDown>,
     /// When this server last transferred the leadership because it could not serve.
     gave_up_at: Option<Time>,
     /// How many times in a row this server has transferred the leadership because it could not
@@ -489,7 +489,7 @@ impl ConsumerReplica {
         if !self.delivers {
             return cx.step_down(self.id, successor);
         }
-        self.draining.get_or_insert(Draining { successor, until: cx.time + MAX_DRAIN });
+        self.draining.get_or_insert(PendingStepDown { successor, until: cx.time + MAX_DRAIN });
         cx.work.draining.insert(self.id);
         cx.work.checks.watch(self.id);
 
@@ -509,7 +509,7 @@ impl ConsumerReplica {
 
     /// Steps down now if a leadership transfer is in progress.
     pub(super) fn end_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some(Draining { successor, .. }) = self.draining.take() else { return };
+        let Some(PendingStepDown { successor, .. }) = self.draining.take() else { return };
         cx.work.draining.remove(&self.id);
         if cx.out.has_stalled_disk() {
             // This shard may hang before it has ended the pull requests, so send the requests to

@@ -27,7 +27,7 @@ mod write_back;
 use super::ClusterContext;
 use super::context::Services;
 use super::groups::GroupEvent;
-use super::groups::job::Opening;
+use super::groups::job::OpeningJob;
 use super::successors::{self, Successor};
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
@@ -655,7 +655,7 @@ fn open_group(
         group.scale_up && group.preferred != Some(cx.own) && can_wait && !is_sole_source;
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
 
-    cx.groups.open(id, config, Opening::new(id, options, cx.now));
+    cx.groups.open(id, config, OpeningJob::new(id, options, cx.now));
     id
 }
 

@@ -10,7 +10,7 @@
 
 use super::Replicas;
 use crate::entries::consumer;
-use crate::entries::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
+use crate::entries::stream::{ClientRequest, Deletion, Purge, PurgeRequest, StreamOp};
 use crate::meta::op::Op;
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::Request;
@@ -260,7 +260,7 @@ fn delete_of(
     stream: &Stream,
     requested: ClientRequest,
     read: &MessageDeleteRequest,
-) -> Result<Delete, ApiError> {
+) -> Result<Deletion, ApiError> {
     stream.check_delete()?;
     // A Go server that replays the entry would delete the message that gets this sequence
     // later.
@@ -270,7 +270,7 @@ fn delete_of(
             StorageType::File => ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof),
         });
     }
-    Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })
+    Ok(Deletion { requested, sequence: read.sequence, no_erase: read.no_erase })
 }
 
 #[cfg(test)]

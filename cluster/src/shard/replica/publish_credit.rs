@@ -42,13 +42,13 @@ struct Grant {
 /// receives large messages.
 #[derive(Default)]
 pub(crate) struct OwedCredit {
-    streams: BTreeMap<StreamId, Owed>,
+    streams: BTreeMap<StreamId, CreditDebt>,
     /// Whether some stream owes at least [`MIN_GRANT_BYTES`].
     is_due: bool,
 }
 
 #[derive(Default)]
-struct Owed {
+struct CreditDebt {
     bytes: u64,
     received_at: Time,
     next_trickle: Time,

@@ -73,7 +73,7 @@ struct Notice {
 }
 
 /// A leader that has asked its successor to stand by.
-struct Recording {
+struct RecordingLeader {
     successor: PeerId,
     term: Term,
     digests: Vec<u8>,
@@ -90,7 +90,7 @@ enum Reason {
 }
 
 /// A successor that stands by.
-struct Holding {
+struct HoldingSuccessor {
     reason: Reason,
     until: Time,
     publishes: VecDeque<Incoming>,
@@ -114,8 +114,8 @@ struct Duplicates {
 /// The state of one shard's stream leadership transfers, both as the leader and as the successor.
 #[derive(Default)]
 pub(super) struct Standbys {
-    recording: BTreeMap<StreamId, Recording>,
-    holding: BTreeMap<StreamId, Holding>,
+    recording: BTreeMap<StreamId, RecordingLeader>,
+    holding: BTreeMap<StreamId, HoldingSuccessor>,
     held_bytes: usize,
     duplicates: BTreeMap<StreamId, Duplicates>,
     /// The streams whose publishes another server has also received. Until this server leads such a
@@ -175,7 +175,9 @@ impl Standbys {
         if self.take_duplicate(stream, publish) || self.ignored.contains(&stream) {
             return false;
         }
-        let Some(Recording { digests, .. }) = self.recording.get_mut(&stream) else { return true };
+        let Some(RecordingLeader { digests, .. }) = self.recording.get_mut(&stream) else {
+            return true;
+        };
         let has_room = digests.len() < MAX_DIGESTS * size_of::<u64>();
         if has_room {
             digests.extend(digest(publish).to_le_bytes());
@@ -251,7 +253,8 @@ pub(super) fn request(
     cx: &mut ClusterContext<'_>,
 ) {
     let Some(raft) = cx.groups.raft(replica.id()) else { return };
-    let recording = Recording { successor, term: raft.hard_state().term, digests: Vec::new() };
+    let recording =
+        RecordingLeader { successor, term: raft.hard_state().term, digests: Vec::new() };
     send(replica.stream(), &recording, Some(reply), cx);
     cx.work.standbys.recording.insert(replica.stream(), recording);
 }
@@ -266,7 +269,12 @@ pub(super) fn pass_on(stream: StreamId, cx: &mut ClusterContext<'_>) {
 }
 
 /// Sends the first message if `reply` is given, and the final message otherwise.
-fn send(stream: StreamId, recording: &Recording, reply: Option<&str>, cx: &mut ClusterContext<'_>) {
+fn send(
+    stream: StreamId,
+    recording: &RecordingLeader,
+    reply: Option<&str>,
+    cx: &mut ClusterContext<'_>,
+) {
     let Some(key) = cx.engine.entry(stream).map(|entry| entry.key()) else { return };
     let notice = Notice {
         account: key.account,
@@ -332,7 +340,7 @@ fn stand_by(replica: &StreamReplica, term: Term, cx: &mut ClusterContext<'_>) ->
 }
 
 fn start_holding(stream: StreamId, reason: Reason, cx: &mut ClusterContext<'_>) {
-    let holding = Holding {
+    let holding = HoldingSuccessor {
         reason,
         until: cx.time + MAX_STANDBY,
         publishes: VecDeque::new(),

@@ -39,7 +39,7 @@ const MAX_REMEMBERED: usize = 256;
 
 /// A request that a leader has served.
 #[derive(PartialEq, Eq)]
-struct Served {
+struct ServedRequest {
     id: u64,
     is_copy: bool,
 }
@@ -51,7 +51,7 @@ pub(crate) struct LedTerm {
     term: Term,
     began_at: Time,
     ended_at: Option<Time>,
-    served: Vec<Served>,
+    served: Vec<ServedRequest>,
 }
 
 impl LedTerm {
@@ -100,7 +100,7 @@ impl LedTerm {
     pub(crate) fn admit(&mut self, request: &Incoming, now: Time) -> bool {
         let is_copy = is_copy(request);
         let Some(id) = id_of(request) else { return !is_copy };
-        if self.served.contains(&Served { id, is_copy: !is_copy }) {
+        if self.served.contains(&ServedRequest { id, is_copy: !is_copy }) {
             return false;
         }
         if self.served.len() == MAX_REMEMBERED || self.began_at + PASSES_FOR <= now {
@@ -111,7 +111,7 @@ impl LedTerm {
         if wanted_term.is_some_and(|term| term != self.term.0.to_string().as_bytes()) {
             return false;
         }
-        self.served.push(Served { id, is_copy });
+        self.served.push(ServedRequest { id, is_copy });
         true
     }
 }

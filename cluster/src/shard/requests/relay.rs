@@ -49,7 +49,7 @@ const MAX_REPEATED: usize = 64;
 
 /// How many times an unanswered request is repeated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum RepeatPolicy {
     Once,
     UntilAnswered,
 }
@@ -57,12 +57,12 @@ pub(crate) enum Repeat {
 /// The copy of a relayed request.
 struct Repetition {
     outbound: Incoming,
-    repeat: Repeat,
+    repeat: RepeatPolicy,
     due: Time,
 }
 
 /// A client that waits for a reply.
-struct Waiting {
+struct WaitingClient {
     account: String,
     reply: Bytes,
     /// Whether the request makes a server subscribe; see [`creates`].
@@ -83,13 +83,13 @@ struct AccountRequests {
 }
 
 /// A reply that waits for interest.
-struct Held {
-    client: Waiting,
+struct HeldReply {
+    client: WaitingClient,
     response: Incoming,
     barrier: InterestBarrier,
 }
 
-impl Held {
+impl HeldReply {
     /// Sends the reply if the wait for interest is over. Returns whether the reply was sent.
     fn try_deliver(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let is_over = self.barrier.poll(&self.client.account, &self.response.subject, cx);
@@ -103,8 +103,8 @@ impl Held {
 /// The relayed requests that wait for replies, and the replies that wait for interest.
 pub(crate) struct Relay {
     inbox: Inbox,
-    waiting: BTreeMap<RequestId, Waiting>,
-    held: BTreeMap<RequestId, Held>,
+    waiting: BTreeMap<RequestId, WaitingClient>,
+    held: BTreeMap<RequestId, HeldReply>,
     next_check: Time,
     /// The waiting requests that have a [`Repetition`], ordered by due time.
     repetitions: BTreeSet<(Time, RequestId)>,
@@ -151,7 +151,7 @@ impl Relay {
         own.bytes += bytes;
         self.waiting.insert(
             id,
-            Waiting {
+            WaitingClient {
                 account: account.to_owned(),
                 reply,
                 creates,
@@ -173,7 +173,7 @@ impl Relay {
     /// Keeps a copy of a request for repeating. The request must have just received its reply
     /// subject from [`Relay::expect`]. No copy is kept if the account would use more than half of
     /// its memory limit, so that copies do not displace requests.
-    pub(crate) fn keep_copy(&mut self, outbound: &Incoming, repeat: Repeat) {
+    pub(crate) fn keep_copy(&mut self, outbound: &Incoming, repeat: RepeatPolicy) {
         let Some(id) = self.inbox.request_of(&outbound.reply) else { return };
         let Some(client) = self.waiting.get_mut(&id) else { return };
         let Some(own) = self.accounts.get_mut(&client.account) else { return };
@@ -209,7 +209,7 @@ impl Relay {
             if can_reply {
                 requests.push(copy.outbound.clone());
             }
-            if !can_reply || copy.repeat == Repeat::UntilAnswered {
+            if !can_reply || copy.repeat == RepeatPolicy::UntilAnswered {
                 copy.due = now + REPEAT_INTERVAL;
                 self.repetitions.insert((copy.due, id));
                 client.repetition = Some(copy);
@@ -218,7 +218,7 @@ impl Relay {
         requests
     }
 
-    fn remove(&mut self, number: RequestId) -> Option<Waiting> {
+    fn remove(&mut self, number: RequestId) -> Option<WaitingClient> {
         let client = self.waiting.remove(&number)?;
         if let Some(copy) = &client.repetition {
             self.repetitions.remove(&(copy.due, number));
@@ -245,7 +245,7 @@ impl Relay {
         let Some(number) = self.inbox.request_of(&response.subject) else { return true };
         let mut held = if let Some(client) = self.remove(number) {
             let subjects = next_subjects(&client, &response.payload, cx).unwrap_or_default();
-            Held {
+            HeldReply {
                 client,
                 response: response.clone(),
                 barrier: InterestBarrier::new(subjects, cx.time),
@@ -300,7 +300,7 @@ pub(crate) fn publish(system: &str, message: &Incoming, out: &mut dyn Host) {
     out.send(system, ClientId::API, message);
 }
 
-fn deliver(client: &Waiting, response: &Incoming, out: &mut dyn Host) {
+fn deliver(client: &WaitingClient, response: &Incoming, out: &mut dyn Host) {
     let message = Outgoing::answer(&client.reply, &response.payload);
     out.send(&client.account, ClientId::API, Outgoing { header: &response.header, ..message });
 }
@@ -343,7 +343,11 @@ fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
 }
 
 /// Returns the subjects whose interest a reply must wait for, if any.
-fn next_subjects(client: &Waiting, reply: &[u8], cx: &ClusterContext<'_>) -> Option<Vec<String>> {
+fn next_subjects(
+    client: &WaitingClient,
+    reply: &[u8],
+    cx: &ClusterContext<'_>,
+) -> Option<Vec<String>> {
     if client.creates {
         return first_subjects(reply);
     }
@@ -379,9 +383,9 @@ mod tests {
     #[test]
     fn repetitions_wait_for_the_cluster_and_are_bounded_in_time_and_bytes() {
         for (repeat, bytes, expected) in [
-            (Repeat::Once, 0, 1),
-            (Repeat::UntilAnswered, 0, 7),
-            (Repeat::UntilAnswered, MAX_ACCOUNT_BYTES / 2, 0),
+            (RepeatPolicy::Once, 0, 1),
+            (RepeatPolicy::UntilAnswered, 0, 7),
+            (RepeatPolicy::UntilAnswered, MAX_ACCOUNT_BYTES / 2, 0),
         ] {
             let mut relay = Relay::new(&Settings::default(), &mut Random::new(1));
             let payload = Bytes::from(vec![b' '; bytes]);

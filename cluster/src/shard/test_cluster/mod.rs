@@ -15,7 +15,7 @@ pub use transit::Transit;
 
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::transport::LARGE_RECORD_BYTES;
-use crate::shard::{ServerShard, Settings, Shared};
+use crate::shard::{ServerShard, Settings, SharedState};
 use bytes::Bytes;
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Requester, Shard, Target, Watcher,
@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use sublist::subject::match_literal;
-use transit::Pending;
+use transit::PendingOperation;
 
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
@@ -60,16 +60,16 @@ struct Process {
 
 /// The owner of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum To {
+pub enum Subscriber {
     /// A shard, with its client and the purpose of the subscription.
     Engine(usize, ClientId, Target),
     /// A client, by the number of its subscription.
     Client(usize),
 }
 
-impl To {
+impl Subscriber {
     fn is(self, shard: usize, target: Target) -> bool {
-        matches!(self, To::Engine(own_shard, _, own) if (own_shard, own) == (shard, target))
+        matches!(self, Subscriber::Engine(own_shard, _, own) if (own_shard, own) == (shard, target))
     }
 }
 
@@ -80,7 +80,7 @@ struct Subscription {
     account: String,
     subject: String,
     queue: Option<String>,
-    to: To,
+    to: Subscriber,
     /// The length of the subject before its first wildcard.
     literal: usize,
 }
@@ -100,7 +100,7 @@ fn literal_length(subject: &str) -> usize {
 
 /// A published message.
 #[derive(Clone)]
-pub struct Sent {
+pub struct SentMessage {
     server: usize,
     /// The shard and its client; `None` for a client of the server.
     from: Option<(usize, ClientId)>,
@@ -124,7 +124,7 @@ struct Router {
     /// The shards that get the requests which find no consumer, by server and the consumer's
     /// address.
     fallbacks: BTreeMap<(usize, String), usize>,
-    queue: VecDeque<Sent>,
+    queue: VecDeque<SentMessage>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// The deliver subjects of consumers, and whether each consumer knows of a subscriber there.
     watched: BTreeMap<(usize, usize, Watcher), (String, String, bool)>,
@@ -146,7 +146,7 @@ struct Router {
     unannounced: Option<usize>,
     /// For each server, the other clusters by their distance.
     nearest: BTreeMap<usize, Vec<String>>,
-    transit: Transit<(To, Sent)>,
+    transit: Transit<(Subscriber, SentMessage)>,
 }
 
 impl Router {
@@ -194,21 +194,21 @@ impl Router {
 
     /// Returns the receivers of a message: all plain subscriptions, and one member of each queue
     /// group.
-    fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
+    fn receivers(&mut self, sent: &SentMessage) -> Vec<(usize, Subscriber)> {
         self.turn += 1;
         let mut plain = Vec::new();
-        let mut groups: BTreeMap<&str, Vec<(usize, To)>> = BTreeMap::new();
+        let mut groups: BTreeMap<&str, Vec<(usize, Subscriber)>> = BTreeMap::new();
         for s in &self.subscriptions {
             if !s.may_match(&sent.to) {
                 continue;
             }
-            let is_api = matches!(s.to, To::Engine(.., Target::Api)) && s.account != SYSTEM;
+            let is_api = matches!(s.to, Subscriber::Engine(.., Target::Api)) && s.account != SYSTEM;
             // The API is one client on all shards.
-            let is_own = matches!((s.to, sent.from), (To::Engine(shard, id, _), Some((other, from)))
+            let is_own = matches!((s.to, sent.from), (Subscriber::Engine(shard, id, _), Some((other, from)))
                 if id == from && (shard == other || id == ClientId::API));
             let is_dropped = |(part, to): &(String, Option<usize>)| {
                 sent.to.contains(part)
-                    && to.is_none_or(|to| to == s.server && matches!(s.to, To::Engine(..)))
+                    && to.is_none_or(|to| to == s.server && matches!(s.to, Subscriber::Engine(..)))
             };
             if s.account != sent.account
                 || self.dropped.iter().any(is_dropped)
@@ -227,14 +227,14 @@ impl Router {
         }
         plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
         if sent.from.is_none()
-            && plain.iter().all(|(_, to)| matches!(to, To::Client(_)))
+            && plain.iter().all(|(_, to)| matches!(to, Subscriber::Client(_)))
             && let Some(address) = jetstream_api::consumer::subjects::address(sent.to.as_bytes())
             && let Some(shard) = self.fallbacks.get(&(sent.server, text(address))).or_else(|| {
                 let any = (sent.server, jetstream_api::consumer::subjects::ANY_ADDRESS.to_owned());
                 if plain.is_empty() { self.fallbacks.get(&any) } else { None }
             })
         {
-            plain.push((sent.server, To::Engine(*shard, ClientId::API, Target::Fallback)));
+            plain.push((sent.server, Subscriber::Engine(*shard, ClientId::API, Target::Fallback)));
         }
         plain
     }
@@ -261,7 +261,7 @@ impl Port<'_> {
             payload: copy(message.payload),
         };
         let is_seen = self.has_interest(account, message.to);
-        self.router.queue.push_back(Sent {
+        self.router.queue.push_back(SentMessage {
             server: self.server,
             from: Some((self.shard, from)),
             account: account.to_owned(),
@@ -353,7 +353,7 @@ impl Host for Port<'_> {
             account: account.to_owned(),
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
-            to: To::Engine(self.shard, from, target),
+            to: Subscriber::Engine(self.shard, from, target),
             literal: literal_length(subject),
         });
     }
@@ -459,7 +459,7 @@ pub struct TestCluster {
     /// A client's request without a subscriber gets status 503, as on a real server.
     pub reports_no_responders: bool,
     /// The paused servers, with the messages and jobs that wait for each.
-    paused: BTreeMap<usize, Vec<Pending<(To, Sent)>>>,
+    paused: BTreeMap<usize, Vec<PendingOperation<(Subscriber, SentMessage)>>>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// The settings that differ between servers. A change takes effect at the next start; a change
@@ -613,7 +613,7 @@ impl TestCluster {
         }
         let process = Process { id: settings.server_id.clone(), cluster: settings.cluster.clone() };
         self.router.processes.insert(server, process);
-        let (shared, mut seeds) = (Shared::new(self.members[server].len()), Random::new(seed));
+        let (shared, mut seeds) = (SharedState::new(self.members[server].len()), Random::new(seed));
         for shard in 0..self.members[server].len() {
             let joined = self.drive(server, shard, |member, now, port| {
                 member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, port)
@@ -655,7 +655,9 @@ impl TestCluster {
         self.paused.remove(&server);
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
-        self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
+        self.router
+            .subscriptions
+            .retain(|s| s.server != server || matches!(s.to, Subscriber::Client(_)));
         self.router.fallbacks.retain(|(other, _), _| *other != server);
         self.router.watched.retain(|(other, ..), _| *other != server);
         self.pull_owners.retain(|_, owner| owner.server != server);
@@ -668,9 +670,9 @@ impl TestCluster {
     pub fn stop(&mut self, server: usize) {
         for pending in self.router.transit.take_all(server) {
             let (shard, work) = match pending {
-                Pending::Message(_) | Pending::Order(..) => continue,
-                Pending::Done(shard, work) => (shard, work),
-                Pending::Job(shard, mut work) => {
+                PendingOperation::Message(_) | PendingOperation::Order(..) => continue,
+                PendingOperation::Done(shard, work) => (shard, work),
+                PendingOperation::Job(shard, mut work) => {
                     work.run();
                     (shard, work)
                 }
@@ -707,7 +709,7 @@ impl TestCluster {
         self.settle();
         let waiting = self.paused.remove(&server).expect("a paused server");
         let (clients, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(
-            |pending| matches!(pending, Pending::Message((_, sent)) if sent.account != SYSTEM),
+            |pending| matches!(pending, PendingOperation::Message((_, sent)) if sent.account != SYSTEM),
         );
         for connection in [clients, others] {
             connection.into_iter().for_each(|pending| self.advance(server, pending));
@@ -839,7 +841,7 @@ impl TestCluster {
     }
 
     /// The delays and faults of messages and jobs.
-    pub fn transit(&mut self) -> &mut Transit<(To, Sent)> {
+    pub fn transit(&mut self) -> &mut Transit<(Subscriber, SentMessage)> {
         &mut self.router.transit
     }
 
@@ -1050,7 +1052,7 @@ impl TestCluster {
     }
 
     /// Sends a message to its receivers. Returns whether there are any.
-    fn route(&mut self, sent: &Sent) -> bool {
+    fn route(&mut self, sent: &SentMessage) -> bool {
         let receivers = self.router.receivers(sent);
         for &(server, to) in &receivers {
             // Each account has its own connection, and RAFT's inboxes may use a different
@@ -1072,11 +1074,12 @@ impl TestCluster {
     }
 
     /// Answers a client's request with status 503, if the test has asked for that.
-    fn report_no_responders(&mut self, request: &Sent) {
+    fn report_no_responders(&mut self, request: &SentMessage) {
         if !self.reports_no_responders {
             return;
         }
-        let Sent { server, from: None, account, message: Incoming { reply, .. }, .. } = request
+        let SentMessage { server, from: None, account, message: Incoming { reply, .. }, .. } =
+            request
         else {
             return;
         };
@@ -1087,7 +1090,7 @@ impl TestCluster {
             payload: Bytes::new(),
         };
         for found in &self.router.subscriptions {
-            if let To::Client(id) = found.to
+            if let Subscriber::Client(id) = found.to
                 && (found.server, &found.account) == (*server, account)
                 && !reply.is_empty()
                 && match_literal(reply, found.subject.as_bytes())
@@ -1107,7 +1110,7 @@ impl TestCluster {
         {
             is_busy = true;
             if let Some(job) =
-                self.router.transit.defer(server, Pending::Job(shard, work), self.now)
+                self.router.transit.defer(server, PendingOperation::Job(shard, work), self.now)
             {
                 self.advance(server, job);
             }
@@ -1128,25 +1131,25 @@ impl TestCluster {
         for (to, command) in self.members[server][shard].take_commands() {
             is_busy = true;
             if let Some(command) = self.router.transit.command(server, to, command, self.now) {
-                self.advance(server, Pending::Order(to, command));
+                self.advance(server, PendingOperation::Order(to, command));
             }
         }
         is_busy
     }
 
-    fn arrive(&mut self, server: usize, to: To, sent: Sent) {
+    fn arrive(&mut self, server: usize, to: Subscriber, sent: SentMessage) {
         if let Some(waiting) = self.paused.get_mut(&server) {
-            return waiting.push(Pending::Message((to, sent)));
+            return waiting.push(PendingOperation::Message((to, sent)));
         }
         match to {
-            To::Client(id) => self.arrive_at_client(id, sent),
+            Subscriber::Client(id) => self.arrive_at_client(id, sent),
             // A Go server does not answer the confirmation requests of the consumer barrier. The
             // simulated Go server still sends such requests, so it keeps the subscription for the
             // answers.
-            To::Engine(..)
+            Subscriber::Engine(..)
                 if self.profiles[server].is_like_go
                     && match_literal(sent.to.as_bytes(), b"$JSC.KNOWS.*.ask") => {}
-            To::Engine(shard, _, target) if shard < self.members[server].len() => {
+            Subscriber::Engine(shard, _, target) if shard < self.members[server].len() => {
                 let client = Client(self.user);
                 let sender: &dyn Requester =
                     if sent.from.is_none() { &client } else { &NoRequester };
@@ -1154,29 +1157,29 @@ impl TestCluster {
                     member.received(target, &sent.account, sent.message, sender, now, port);
                 });
             }
-            To::Engine(..) => {}
+            Subscriber::Engine(..) => {}
         }
     }
 
     /// Takes the next step of a message, a job or a shard command.
-    fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
+    fn advance(&mut self, server: usize, pending: PendingOperation<(Subscriber, SentMessage)>) {
         if let Some(waiting) = self.paused.get_mut(&server) {
             return waiting.push(pending);
         }
         match pending {
-            Pending::Message((to, sent)) => self.arrive(server, to, sent),
-            Pending::Job(shard, mut work) => {
+            PendingOperation::Message((to, sent)) => self.arrive(server, to, sent),
+            PendingOperation::Job(shard, mut work) => {
                 work.run();
                 if let Some(done) =
-                    self.router.transit.defer(server, Pending::Done(shard, work), self.now)
+                    self.router.transit.defer(server, PendingOperation::Done(shard, work), self.now)
                 {
                     self.advance(server, done);
                 }
             }
-            Pending::Done(shard, work) => {
+            PendingOperation::Done(shard, work) => {
                 self.drive(server, shard, |member, now, port| member.finish(work, now, port));
             }
-            Pending::Order(shard, command) => {
+            PendingOperation::Order(shard, command) => {
                 self.drive(server, shard, |member, now, port| member.carry_out(command, now, port));
             }
         }
@@ -1251,7 +1254,7 @@ impl TestCluster {
             account: ACCOUNT.to_owned(),
             subject: subject.to_owned(),
             queue: None,
-            to: To::Client(self.clients),
+            to: Subscriber::Client(self.clients),
             literal: literal_length(subject),
         });
         self.clients
@@ -1267,13 +1270,13 @@ impl TestCluster {
     /// Publishes as a client of the system account.
     pub fn publish_as_system(&mut self, server: usize, subject: &str, reply: &str, body: &[u8]) {
         self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
-        let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
+        let SentMessage { account, .. } = self.router.queue.back_mut().expect("the message");
         *account = SYSTEM.to_owned();
     }
 
     /// Ends the subscription of a client.
     pub fn unsubscribe(&mut self, client: usize) {
-        self.router.subscriptions.retain(|found| found.to != To::Client(client));
+        self.router.subscriptions.retain(|found| found.to != Subscriber::Client(client));
         self.pull_owners.remove(&client);
     }
 
@@ -1290,7 +1293,7 @@ impl TestCluster {
     /// Publishes as a client of a server. `header` is empty or a complete header block.
     pub fn publish(&mut self, server: usize, subject: &str, reply: &str, header: &str, body: &str) {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-        self.router.queue.push_back(Sent {
+        self.router.queue.push_back(SentMessage {
             server,
             from: None,
             account: ACCOUNT.to_owned(),

@@ -1,7 +1,7 @@
 //! Operations on simulated servers that no client of the account could perform: forging log
 //! entries, setting limits by tier, entering lame duck mode, and inspecting subscriptions.
 
-use super::{ACCOUNT, SYSTEM, TestCluster, To};
+use super::{ACCOUNT, SYSTEM, Subscriber, TestCluster};
 use crate::shard::Services;
 use crate::shard::replica::Replicas;
 use bytes::Bytes;
@@ -37,11 +37,11 @@ impl TestCluster {
 
         for subscription in self.router.subscriptions.iter().filter(|it| it.server == server) {
             match subscription.to {
-                To::Client(_) | To::Engine(super::META_SHARD, ..) => {}
-                To::Engine(.., Target::Api | Target::Forwarded | Target::Fallback) => {}
-                To::Engine(.., Target::Cluster)
+                Subscriber::Client(_) | Subscriber::Engine(super::META_SHARD, ..) => {}
+                Subscriber::Engine(.., Target::Api | Target::Forwarded | Target::Fallback) => {}
+                Subscriber::Engine(.., Target::Cluster)
                     if !subscription.subject.starts_with("$JSC.SYNC") => {}
-                To::Engine(..) => found.push(subscription.subject.clone()),
+                Subscriber::Engine(..) => found.push(subscription.subject.clone()),
             }
         }
         let watched = self.router.watched.iter().filter(|((at, ..), _)| *at == server);
@@ -95,7 +95,7 @@ impl TestCluster {
     pub(crate) fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
         let own = self.router.subscriptions.iter().filter(|found| {
             found.server == server
-                && matches!(found.to, To::Engine(..))
+                && matches!(found.to, Subscriber::Engine(..))
                 && (found.account == SYSTEM) == of_system
         });
         let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
@@ -120,7 +120,7 @@ impl TestCluster {
     pub(crate) fn run_one_job(&mut self, server: usize) {
         let (shard, now) = (self.holder(server, "S"), self.now);
         if let Some(work) = self.member(server).next_job(now) {
-            self.advance(server, super::Pending::Job(shard, work));
+            self.advance(server, super::PendingOperation::Job(shard, work));
         }
     }
 

@@ -1,6 +1,6 @@
 //! The owners of pull requests, driven as a client's connection drives them on a real server.
 
-use super::{ACCOUNT, Sent, TestCluster, To, text};
+use super::{ACCOUNT, SentMessage, Subscriber, TestCluster, text};
 use bytes::Bytes;
 use jetstream_api::consumer::pull_owner::{
     OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner, RECEIVERS_INTERVAL,
@@ -34,14 +34,14 @@ impl Owner {
 impl TestCluster {
     /// Sends a client's pull request through its owner. Returns `false` if the message is not a
     /// pull request, or has no owner.
-    pub(super) fn own_pull(&mut self, sent: &Sent) -> bool {
+    pub(super) fn own_pull(&mut self, sent: &SentMessage) -> bool {
         let Incoming { subject, reply, header, payload } = &sent.message;
         let server = sent.server;
         if sent.from.is_some() || !is_pull(subject) || !self.owns_pulls(server) {
             return false;
         }
         let own = self.router.subscriptions.iter().rev().find_map(|found| match found.to {
-            To::Client(client)
+            Subscriber::Client(client)
                 if found.server == server && match_literal(reply, found.subject.as_bytes()) =>
             {
                 Some((client, found))
@@ -74,7 +74,7 @@ impl TestCluster {
     }
 
     /// Gives a message to a client, unless the owner of its pull requests withholds the message.
-    pub(super) fn arrive_at_client(&mut self, client: usize, mut sent: Sent) {
+    pub(super) fn arrive_at_client(&mut self, client: usize, mut sent: SentMessage) {
         let now = self.owners_time();
         if let Some(Owner { engine, .. }) = self.pull_owners.get_mut(&client) {
             let (to, message) = (sent.to.as_bytes(), &mut sent.message);
@@ -198,6 +198,12 @@ impl TestCluster {
     }
 }
 
-fn of_client(server: usize, message: Incoming) -> Sent {
-    Sent { server, from: None, account: ACCOUNT.to_owned(), to: text(&message.subject), message }
+fn of_client(server: usize, message: Incoming) -> SentMessage {
+    SentMessage {
+        server,
+        from: None,
+        account: ACCOUNT.to_owned(),
+        to: text(&message.subject),
+        message,
+    }
 }

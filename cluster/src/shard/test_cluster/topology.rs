@@ -1,7 +1,7 @@
 //! Simulated servers that differ: several clusters, tags, limits, servers that join later, and
 //! subjects that the network drops.
 
-use super::{ACCOUNT, META_SHARD, Profile, TestCluster, To};
+use super::{ACCOUNT, META_SHARD, Profile, Subscriber, TestCluster};
 use crate::meta::assignments::Assignments;
 use crate::meta::op::Op;
 use crate::shard::{ClusterContext, ClusterState, Settings};
@@ -86,7 +86,8 @@ impl TestCluster {
 
     /// The subjects that the servers themselves subscribe to, sorted.
     pub(crate) fn server_subscriptions(&self) -> Vec<String> {
-        let own = self.router.subscriptions.iter().filter(|s| matches!(s.to, To::Engine(..)));
+        let own =
+            self.router.subscriptions.iter().filter(|s| matches!(s.to, Subscriber::Engine(..)));
         let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
         subjects.sort();
         subjects

@@ -12,7 +12,7 @@ use std::time::Duration;
 const CONNECTIONS: usize = 3;
 
 /// An operation that completes at a later time.
-pub(crate) enum Pending<M> {
+pub(crate) enum PendingOperation<M> {
     Message(M),
     /// A shard's job that no thread has begun.
     Job(usize, Work),
@@ -51,7 +51,7 @@ pub struct Transit<M> {
     /// The time at which the link of each server with a limited bandwidth will have transmitted its
     /// backlog.
     busy_until: BTreeMap<usize, Timestamp>,
-    pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
+    pending: BTreeMap<(Timestamp, u64), (usize, PendingOperation<M>)>,
     last_arrival: BTreeMap<(usize, usize, usize), Timestamp>,
     count: u64,
 }
@@ -79,7 +79,7 @@ impl<M> Default for Transit<M> {
 }
 
 impl<M> Transit<M> {
-    fn add(&mut self, at: Timestamp, server: usize, pending: Pending<M>) {
+    fn add(&mut self, at: Timestamp, server: usize, pending: PendingOperation<M>) {
         self.count += 1;
         self.pending.insert((at, self.count), (server, pending));
     }
@@ -101,7 +101,7 @@ impl<M> Transit<M> {
             let last = self.last_arrival.entry((from, to, kind % CONNECTIONS)).or_default();
             *last = at.max(*last);
             let at = *last;
-            self.add(at, to, Pending::Message(message));
+            self.add(at, to, PendingOperation::Message(message));
         }
         None
     }
@@ -132,7 +132,7 @@ impl<M> Transit<M> {
         let last = self.last_arrival.entry((server, server, shard)).or_default();
         *last = at.max(*last);
         let at = *last;
-        self.add(at, server, Pending::Order(shard, command));
+        self.add(at, server, PendingOperation::Order(shard, command));
         None
     }
 
@@ -140,9 +140,9 @@ impl<M> Transit<M> {
     pub(crate) fn defer(
         &mut self,
         server: usize,
-        job: Pending<M>,
+        job: PendingOperation<M>,
         now: Timestamp,
-    ) -> Option<Pending<M>> {
+    ) -> Option<PendingOperation<M>> {
         if let Some(until) = self.hung_until.get(&server).copied().filter(|until| now < *until) {
             self.add(until, server, job);
             return None;
@@ -157,12 +157,12 @@ impl<M> Transit<M> {
         self.pending.keys().next().map(|(at, _)| *at)
     }
 
-    pub(crate) fn take_due(&mut self, now: Timestamp) -> Option<(usize, Pending<M>)> {
+    pub(crate) fn take_due(&mut self, now: Timestamp) -> Option<(usize, PendingOperation<M>)> {
         Some(self.pending.first_entry().filter(|first| first.key().0 <= now)?.remove())
     }
 
     /// Takes everything that is in transit to a server, or pending within the server.
-    pub(crate) fn take_all(&mut self, server: usize) -> Vec<Pending<M>> {
+    pub(crate) fn take_all(&mut self, server: usize) -> Vec<PendingOperation<M>> {
         let all = std::mem::take(&mut self.pending).into_iter();
         let (own, others): (BTreeMap<_, _>, _) = all.partition(|(_, (to, _))| *to == server);
         self.pending = others;

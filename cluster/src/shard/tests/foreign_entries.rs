@@ -3,7 +3,7 @@
 use super::operator::{assert_has, assert_refused, durable};
 use super::script::numbers;
 use super::test_cluster::TestCluster;
-use crate::meta::assignment::Proposed;
+use crate::meta::assignment::ProposedConfig;
 use crate::meta::op::Op;
 use jetstream_api::level::{API_LEVEL, REQUIRED_LEVEL};
 use jetstream_api::metadata::Metadata;
@@ -15,14 +15,14 @@ fn set_metadata(cluster: &mut TestCluster, asset: &str, metadata: Metadata) {
         let mut stream = cluster.assignment("S");
         let mut config = stream.stream.config;
         config.metadata = metadata;
-        stream.stream = Proposed::new(config);
+        stream.stream = ProposedConfig::new(config);
         Op::UpdateStream(stream)
     } else {
         let mut consumer =
             (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
         let mut config = consumer.consumer.config;
         config.metadata = metadata;
-        consumer.consumer = Proposed::new(config);
+        consumer.consumer = ProposedConfig::new(config);
         Op::AssignConsumer(consumer)
     };
     cluster.propose_to_meta(&op);

@@ -4,9 +4,9 @@
 use super::features::{back_up, restore};
 use super::script::{SECOND, error_code, numbers};
 use super::test_cluster::TestCluster;
-use crate::meta::assignment::{ConsumerAssignment, Proposed};
-use crate::meta::convergence::{Asset, Reconcile};
-use crate::meta::group::{Desired, Group};
+use crate::meta::assignment::{ConsumerAssignment, ProposedConfig};
+use crate::meta::convergence::{Asset, ReconcileRequest};
+use crate::meta::group::{DesiredState, Group};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use cluster_raft::types::PeerId;
@@ -167,7 +167,7 @@ fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
     cluster.publish(meta_leader, "$JS.API.STREAM.UPDATE.S", "reply", "", &config.to_string());
     cluster.run_for(std::time::Duration::ZERO);
     let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
-    let request = Reconcile { term: 1, ..Reconcile::default() }.encode(&stream);
+    let request = ReconcileRequest { term: 1, ..ReconcileRequest::default() }.encode(&stream);
     cluster.publish_as_system(old, "$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE", "", &request);
     cluster.run_for(std::time::Duration::from_millis(1));
     assert!(cluster.assignment("S").group.desired.is_some());
@@ -322,12 +322,12 @@ pub(crate) fn peer(server: usize) -> PeerId {
 /// Returns the group with a desired state that targets these servers, which is how a Go meta leader
 /// of version 2.15 begins a change.
 pub(crate) fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
-    let desired = Desired {
+    let desired = DesiredState {
         id: "begun".to_owned(),
         peers: servers.iter().copied().map(peer).collect(),
         cluster: "C".to_owned(),
         scale_down: servers.len() > replicas,
-        ..Desired::default()
+        ..DesiredState::default()
     };
     Group { desired: Some(Box::new(desired)), preferred: None, ..group.clone() }
 }
@@ -337,7 +337,7 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
     let mut config = old.stream.config.clone();
     config.num_replicas = replicas as i64;
     let mut new = old.with_group(desiring(&old.group, servers, replicas));
-    new.stream = Proposed::new(config);
+    new.stream = ProposedConfig::new(config);
     cluster.propose_to_meta(&Op::UpdateStream(new));
 }
 
@@ -357,7 +357,7 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
         let mut config = old.stream.config.clone();
         config.num_replicas = replicas as i64;
         let mut new = old.with_group(group);
-        new.stream = Proposed::new(config);
+        new.stream = ProposedConfig::new(config);
 
         cluster.propose_to_meta(&Op::UpdateStream(new));
         assert_nothing_is_lost(&mut cluster);
@@ -380,8 +380,12 @@ fn in_a_group_with_an_old_server_a_peer_stays_assigned_while_it_hosts_a_consumer
     cluster.seconds(1);
     let desired = cluster.assignment("S").group.desired.expect("the consumer holds it up");
     let meta_peers = Some(stays.map(peer).to_vec());
-    let request =
-        Reconcile { id: desired.id, term: desired.term, meta_peers, ..Reconcile::default() };
+    let request = ReconcileRequest {
+        id: desired.id,
+        term: desired.term,
+        meta_peers,
+        ..ReconcileRequest::default()
+    };
     let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
     cluster.publish_as_system(
         leader,

@@ -77,10 +77,11 @@ fn a_replica_that_cannot_apply_an_update_keeps_its_log_and_messages() {
     );
     let mut bad = good.with_group(good.group.clone());
     let storage = jetstream_api::config::StorageType::Memory;
-    bad.stream = crate::meta::assignment::Proposed::new(jetstream_api::config::StreamConfig {
-        storage,
-        ..bad.stream.config
-    });
+    bad.stream =
+        crate::meta::assignment::ProposedConfig::new(jetstream_api::config::StreamConfig {
+            storage,
+            ..bad.stream.config
+        });
     for assignment in [bad, good.with_group(good.group.clone())] {
         cluster.forge(
             "",

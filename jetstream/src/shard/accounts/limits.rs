@@ -4,7 +4,7 @@
 //! that is removed keeps its files.
 
 use super::account::AccountSpec;
-use crate::shard::{AccountOpener, Closing, Host, OpenedAccount, Shard, StreamKey};
+use crate::shard::{AccountOpener, ClosingAssets, Host, OpenedAccount, Shard, StreamKey};
 use jetstream_api::error::ApiError;
 use jetstream_util::time::Timestamp;
 
@@ -100,9 +100,9 @@ impl Shard {
         name: &str,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<Closing> {
+    ) -> Option<ClosingAssets> {
         self.accounts.disable(name)?;
-        let mut closing = Closing::default();
+        let mut closing = ClosingAssets::default();
         let unfinished = self.creations.of_account(name).next().cloned();
         if let Some(stream) = unfinished {
             self.end_creation(StreamKey::new(name, &stream), now, out);
@@ -162,14 +162,14 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use crate::shard::tests::deletion::{CONSUMERS, MAX_STEPS, crowded, global};
-    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::disk_jobs::WatchedBench;
 
     use crate::shard::tests::*;
     use jetstream_util::work_counter;
 
     #[test]
     fn removing_an_account_also_removes_a_stream_whose_files_are_being_created() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
         watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
         let jobs = watched.bench.start_commit();
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn account_is_refused_when_the_server_cannot_cover_its_limits() {
-        let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+        let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
         let mut engine = Shard::new(settings(), Arc::new(SimDisk::new(1)), secrets, 7);
         let limits = AccountLimits { max_memory: 1 << 19, ..AccountLimits::UNLIMITED };
         let mut add = |name: &str| {

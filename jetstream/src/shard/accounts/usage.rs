@@ -32,12 +32,12 @@ pub const LEASE_BYTES: i64 = 256 << 10;
 
 /// One number for memory and one for files.
 #[derive(Debug, Default)]
-struct ByStorage {
+struct StorageCounters {
     memory: AtomicI64,
     files: AtomicI64,
 }
 
-impl ByStorage {
+impl StorageCounters {
     fn of(&self, storage: StorageType) -> &AtomicI64 {
         match storage {
             StorageType::Memory => &self.memory,
@@ -63,11 +63,11 @@ impl ByStorage {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Share {
-    held: ByStorage,
+    held: StorageCounters,
     /// The bytes that the other replicas of the shard's streams hold once they have caught up.
-    copies: ByStorage,
+    copies: StorageCounters,
     /// The shard's lease, which is at least the sum of `held` and `copies`.
-    leased: ByStorage,
+    leased: StorageCounters,
 }
 
 /// Bytes in memory and in files. Every shard reads this value for every message, so the value has
@@ -76,13 +76,13 @@ struct Share {
 #[repr(align(128))]
 pub struct Bytes {
     /// Bytes that belong to no shard: reservations, and archives that are being restored.
-    common: ByStorage,
+    common: StorageCounters,
     /// The counters of each shard. A shard that has stored nothing here has no counters.
     shares: Box<[OnceLock<Box<Share>>]>,
     /// The sum of the shards' leases.
-    leased: ByStorage,
+    leased: StorageCounters,
     /// The bytes on the other servers of a cluster.
-    remote: ByStorage,
+    remote: StorageCounters,
 }
 
 /// An account's usage of one tier on one server.
@@ -218,7 +218,7 @@ pub struct ServerUsage {
     /// Bytes reserved by streams.
     pub reserved: Bytes,
     /// The byte limits.
-    max: ByStorage,
+    max: StorageCounters,
     /// The default consumer limit, for streams without another limit.
     max_consumers: AtomicI64,
     /// See [`Resources::is_disk_full`].

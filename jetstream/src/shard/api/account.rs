@@ -8,9 +8,9 @@
 //! created after the purge had finished on the stream's shard.
 
 use super::info::InfoOptions;
-use super::request::{ApiResult, PendingRequest, Request, Served};
+use super::request::{ApiResult, HandlerResult, PendingRequest, Request};
 use crate::shard::accounts::account::StreamSums;
-use crate::shard::assets::offline::{Listed, MixedPage};
+use crate::shard::assets::offline::{AssetList, MixedPage};
 use crate::shard::catalog::Catalog;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::exchange::Exchange;
@@ -43,21 +43,21 @@ fn gather_names(
     request: &Request<'_>,
     subject: String,
     exchange: &mut Exchange,
-    then: impl FnOnce(&mut Shard, PendingRequest, Listed, Timestamp, &mut dyn Host) + Send + 'static,
-) -> Served {
+    then: impl FnOnce(&mut Shard, PendingRequest, AssetList, Timestamp, &mut dyn Host) + Send + 'static,
+) -> HandlerResult {
     let pending = PendingRequest::new(request);
     let account = request.account.to_owned();
     let names =
         move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &subject);
     exchange.gather(pending.bytes(), names, move |shard, parts, now, out| {
-        let mut all: Listed = parts.into_iter().flatten().collect();
+        let mut all: AssetList = parts.into_iter().flatten().collect();
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         then(shard, pending, all, now, out);
     });
     Ok(None)
 }
 
-pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> Served {
+pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> HandlerResult {
     let pending = PendingRequest::new(request);
     let account = request.account.to_owned();
     let sums = move |shard: &mut Shard, _, _: &mut dyn Host| {
@@ -79,7 +79,7 @@ pub(super) fn stream_names(
     request: &Request<'_>,
     page: PageRequest,
     exchange: &mut Exchange,
-) -> Served {
+) -> HandlerResult {
     gather_names(request, page.subject, exchange, move |shard, pending, all, now, out| {
         let (page, part) = Page::of(&all, page.offset, NAMES_LIMIT);
         let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
@@ -94,7 +94,7 @@ pub(super) fn stream_list(
     request: &Request<'_>,
     page: PageRequest,
     exchange: &mut Exchange,
-) -> Served {
+) -> HandlerResult {
     gather_names(request, page.subject, exchange, move |shard, pending, all, _, _| {
         let named = all.into_iter().map(|(name, it)| (name.clone(), it.map(|_| name)));
         let page = MixedPage::of(named.collect(), page.offset, LIST_LIMIT);
@@ -129,7 +129,7 @@ fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Ex
 impl Shard {
     /// This shard's streams of an account whose subjects overlap `subject`, each with its id or
     /// offline reason.
-    fn streams_with(&self, account: &str, subject: &str) -> Listed {
+    fn streams_with(&self, account: &str, subject: &str) -> AssetList {
         let Some(state) = self.accounts.get(account) else { return Vec::new() };
         let filter = Tokenized::new(subject.as_bytes());
         let collides = |own: &String| filter.collides_with(own.as_bytes());
@@ -149,7 +149,7 @@ impl Shard {
         account: &str,
         request: &Request<'_>,
         out: &mut dyn Host,
-    ) -> Served {
+    ) -> HandlerResult {
         let has_account = self.accounts.get(account).is_some();
         let count = self.catalog.assignments().configs(account).count();
         let text = format!(

@@ -3,9 +3,9 @@
 //! Invariant: the reply to a change of a durable consumer waits until the change is durable, and a
 //! refused creation leaves no files.
 
-use super::request::{ApiResult, Request, Served};
+use super::request::{ApiResult, HandlerResult, Request};
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
-use crate::shard::assets::offline::{Listed, MixedPage};
+use crate::shard::assets::offline::{AssetList, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::consumer_set::Handover;
 use crate::shard::entry::consumers::{ConsumerPlan, not_created};
@@ -14,7 +14,7 @@ use crate::shard::entry::{kept, source_consumers};
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::{StoreState, size};
-use crate::shard::{ConsumerId, Level, ShardContext, StreamEntry, Unusable};
+use crate::shard::{ConsumerId, DirectoryError, Level, ShardContext, StreamEntry};
 use jetstream_api::command::check_identity;
 use jetstream_api::config::{ConsumerConfig, StorageType};
 use jetstream_api::consumer::config::admission;
@@ -59,12 +59,12 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         ConsumerApi { entry, request, cx }
     }
 
-    pub(super) fn names(self, page: &PageRequest) -> Served {
+    pub(super) fn names(self, page: &PageRequest) -> HandlerResult {
         names(self.request, page, &listed(self.entry))
     }
 
     /// Creates or updates a consumer.
-    pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
+    pub(super) fn create(self, requested: CreateConsumerRequest) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         if requested.config.is_internal() {
             check_identity(&entry.stream.identity(), request.header)?;
@@ -102,7 +102,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             config.name.clone_from(&name);
         }
         // A corrupt consumer may be replaced, but an unreadable consumer's state may be intact.
-        if let Some(reason @ Unusable::Unreadable(_)) = entry.consumers.offline().get(&name) {
+        if let Some(reason @ DirectoryError::Unreadable(_)) = entry.consumers.offline().get(&name) {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
 
@@ -153,20 +153,20 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         })
     }
 
-    pub(super) fn info(self) -> Served {
+    pub(super) fn info(self) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         let info = entry.consumer_info(named(entry, request)?, true, cx);
         Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
     }
 
-    pub(super) fn unacked(self, page: &UnackedRequest) -> Served {
+    pub(super) fn unacked(self, page: &UnackedRequest) -> HandlerResult {
         let ConsumerApi { entry, request, .. } = self;
         let id = named(entry, request)?;
         let consumer = &entry.consumers.get(id).ok_or(ErrorKind::ConsumerNotFound)?.consumer;
         Ok(Some(request.response(consumer.unacked(page))))
     }
 
-    pub(super) fn delete(self) -> Served {
+    pub(super) fn delete(self) -> HandlerResult {
         if self.entry.consumers.offline().contains_key(self.request.call.consumer()) {
             return self.delete_offline();
         }
@@ -179,7 +179,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         if let Err(error) = entry.remove_consumer(id, cx) {
             // A restart may restore the consumer, so keep it as offline. The request can then be
             // retried.
-            let reason = Unusable::Unreadable(format!("its deletion has failed: {error}"));
+            let reason = DirectoryError::Unreadable(format!("its deletion has failed: {error}"));
             entry.set_consumer_offline(request.call.consumer(), Some(reason), cx);
             return Err(ErrorKind::StreamGeneral.with(error));
         }
@@ -189,7 +189,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
     }
 
-    fn delete_offline(self) -> Served {
+    fn delete_offline(self) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         let name = request.call.consumer();
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
@@ -200,7 +200,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         Ok(Some(request.response(Success { success: true }).once_durable(Some(awaited))))
     }
 
-    pub(super) fn pause(self, body: &PauseRequest) -> Served {
+    pub(super) fn pause(self, body: &PauseRequest) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
         let paused = entry.with_consumer(id, cx, |it, turn| {
@@ -211,7 +211,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))
     }
 
-    pub(super) fn unpin(self, body: &UnpinRequest) -> Served {
+    pub(super) fn unpin(self, body: &UnpinRequest) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
         let unpinned = entry.with_consumer(id, cx, |it, turn| {
@@ -226,7 +226,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         Ok(Some(request.response(EmptyBody {}).once_durable(Some(SyncTarget::Proposals(id)))))
     }
 
-    pub(super) fn list(self, page: &PageRequest) -> Served {
+    pub(super) fn list(self, page: &PageRequest) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
         let MixedPage { mut page, mut online, missing, offline } =
             MixedPage::of(listed(entry), page.offset, LIST_LIMIT);
@@ -256,17 +256,17 @@ fn changed(
     info: Option<ConsumerInfo>,
     awaited: SyncTarget,
     header: Vec<u8>,
-) -> Served {
+) -> HandlerResult {
     let response =
         request.response(info.ok_or(ErrorKind::ConsumerNotFound)?).once_durable(Some(awaited));
     Ok(Some(response.with_header(header)))
 }
 
 /// A stream's consumers by name, except those of mirrors and sources.
-fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
+fn listed(entry: &StreamEntry) -> AssetList<ConsumerId> {
     let (all, direct) = (entry.consumers.by_name().iter(), entry.consumers.direct());
     let running = all.filter(|(_, id)| !direct.contains(id));
-    let mut listed: Listed<ConsumerId> =
+    let mut listed: AssetList<ConsumerId> =
         running.map(|(name, id)| (name.clone(), Ok(*id))).collect();
     let offline = entry.consumers.offline().iter();
     listed.extend(offline.map(|(name, reason)| (name.clone(), Err(reason.to_string()))));
@@ -274,7 +274,11 @@ fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
     listed
 }
 
-pub(crate) fn names<Id>(request: &Request<'_>, page: &PageRequest, all: &Listed<Id>) -> Served {
+pub(crate) fn names<Id>(
+    request: &Request<'_>,
+    page: &PageRequest,
+    all: &AssetList<Id>,
+) -> HandlerResult {
     let (page, part) = Page::of(all, page.offset, NAMES_LIMIT);
     let consumers = part.iter().map(|(name, _)| name.clone()).collect();
     Ok(Some(request.response(ConsumerNames { page, consumers })))
@@ -354,7 +358,7 @@ fn end_reset(
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::disk_jobs::WatchedBench;
     use crate::shard::tests::durable_changes::{bench, syncs};
     use crate::shard::tests::sharding::spec;
     use crate::shard::tests::*;
@@ -480,7 +484,7 @@ mod tests {
 
     #[test]
     fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         watched.bench.create("S", "");
         watched.bench.consumer("S", "first", "");
         watched.ask("CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#);

@@ -9,7 +9,7 @@
 
 use super::stream::StreamApi;
 use super::{account, consumer};
-use crate::shard::api::request::{Parsed, PendingRequest, Request, Served};
+use crate::shard::api::request::{HandlerResult, ParsedRequest, PendingRequest, Request};
 use crate::shard::assets::offline::OfflineStream;
 use crate::shard::catalog::Scope;
 use crate::shard::scheduler::job::{Continuation, JobClass};
@@ -114,7 +114,7 @@ impl Shard {
     fn serve(
         &mut self,
         request: &Request<'_>,
-        (command, warning): Parsed,
+        (command, warning): ParsedRequest,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
@@ -136,7 +136,7 @@ impl Shard {
         command: Command,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Served {
+    ) -> HandlerResult {
         let (owner, name) = (request.account, request.call.stream());
         if let Some(reason) = self.offline.unlisted(owner) {
             return Err(ErrorKind::StreamOfflineReason.with(reason));
@@ -196,7 +196,7 @@ impl Shard {
 }
 
 /// Handles a command for a running stream, or for one of its consumers.
-fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
+fn execute_on(api: StreamApi<'_, '_>, command: Command) -> HandlerResult {
     match command {
         Command::UpdateStream(body) => api.update(&body),
         Command::StreamInfo(body) => api.info(body),

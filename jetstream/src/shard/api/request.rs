@@ -62,10 +62,10 @@ pub struct CompletedRequest<'a> {
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
 
 /// What a handler returns. `None` means that the reply is sent later.
-pub(crate) type Served = ApiResult<Option<ApiResponse>>;
+pub(crate) type HandlerResult = ApiResult<Option<ApiResponse>>;
 
 /// A request's command or error, and a warning for the log.
-pub(super) type Parsed = (ApiResult<Command>, Option<String>);
+pub(super) type ParsedRequest = (ApiResult<Command>, Option<String>);
 
 /// The reply to a request.
 pub(crate) struct ApiResponse {
@@ -153,7 +153,7 @@ impl<'a> Request<'a> {
         ApiResponse { is_error: false, ..self.refusal(error) }
     }
 
-    pub(super) fn parse(&self, admission: Admission, is_strict: bool) -> Parsed {
+    pub(super) fn parse(&self, admission: Admission, is_strict: bool) -> ParsedRequest {
         let mut body = Body::new(&self.message.payload, is_strict);
         let command = command::parse(&self.call, self.subject, self.header, &mut body, admission);
         (command, body.warning(self.account, self.subject))
@@ -171,7 +171,7 @@ impl<'a> Request<'a> {
     /// stream.
     pub(crate) fn reply(
         &self,
-        served: Served,
+        served: HandlerResult,
         entry: Option<&mut StreamEntry>,
         cx: &mut ShardContext<'_>,
     ) {
@@ -220,10 +220,10 @@ impl<'a> Request<'a> {
         cost: Cost,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         cx: &mut ShardContext<'_>,
-        finish: impl FnOnce(&mut StreamEntry, &Request<'_>, T, &mut ShardContext<'_>) -> Served
+        finish: impl FnOnce(&mut StreamEntry, &Request<'_>, T, &mut ShardContext<'_>) -> HandlerResult
         + Send
         + 'static,
-    ) -> Served {
+    ) -> HandlerResult {
         if cost == Cost::Trivial
             && let StoreState::Free(mut store) = entry.store_state()
         {
@@ -304,7 +304,7 @@ impl PendingRequest {
         self,
         entry: Option<&mut StreamEntry>,
         cx: &mut ShardContext<'_>,
-        rest: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> Served
+        rest: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> HandlerResult
         + Send
         + 'static,
     ) {

@@ -4,7 +4,7 @@
 
 use super::consumer::ConsumerApi;
 use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_per_page};
-use super::request::{ApiResponse, ApiResult, Request, Served};
+use super::request::{ApiResponse, ApiResult, HandlerResult, Request};
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
@@ -54,11 +54,11 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         ConsumerApi::new(self.entry, self.request, self.cx)
     }
 
-    pub(super) fn snapshot(self, body: SnapshotRequest) -> Served {
+    pub(super) fn snapshot(self, body: SnapshotRequest) -> HandlerResult {
         snapshot::start(self.entry, self.request, body, self.cx)
     }
 
-    pub(super) fn info(self, requested: StreamInfoRequest) -> Served {
+    pub(super) fn info(self, requested: StreamInfoRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
         let mut info = entry.stream_info(InfoOptions::REQUESTED, cx);
         let kind = request.response_type();
@@ -97,7 +97,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         })
     }
 
-    pub(super) fn update(self, body: &StreamConfigRequest) -> Served {
+    pub(super) fn update(self, body: &StreamConfigRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
         let old = entry.stream.config();
         let consumers = entry.consumers.configs();
@@ -114,7 +114,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         })
     }
 
-    pub(super) fn purge(self, body: &PurgeRequest) -> Served {
+    pub(super) fn purge(self, body: &PurgeRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
         let filter = filter_of(&body.filter);
         let below = StreamSequence::new(body.sequence);
@@ -129,7 +129,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         })
     }
 
-    pub(super) fn delete_message(self, body: MessageDeleteRequest) -> Served {
+    pub(super) fn delete_message(self, body: MessageDeleteRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
         entry.stream.check_delete()?;
         let sequence = StreamSequence::new(body.sequence);
@@ -147,7 +147,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     }
 
     /// Gets a message. The lookup is tried inline, then in a short job, and then in a long job.
-    pub(super) fn get_message(self, get: GetRequest) -> Served {
+    pub(super) fn get_message(self, get: GetRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
         if let Some(count) = headers::value(&request.message.header, headers::GET_FOLLOWING) {
             let count = std::str::from_utf8(count).ok().and_then(|it| it.parse().ok());
@@ -190,7 +190,10 @@ fn cost_of_removal(entry: &mut StreamEntry) -> Cost {
 }
 
 /// Returns the response to a removal, which waits until the removal is durable.
-fn removal_response(request: &Request<'_>, outcome: ApiResult<impl serde::Serialize>) -> Served {
+fn removal_response(
+    request: &Request<'_>,
+    outcome: ApiResult<impl serde::Serialize>,
+) -> HandlerResult {
     Ok(Some(match outcome {
         Ok(body) => request.response(body).once_durable(Some(SyncTarget::Messages)),
         Err(error) => request.failure(error),
@@ -203,7 +206,7 @@ fn get_response(
     request: &Request<'_>,
     found: StoreResult<Option<StoredMessage>>,
     no_headers: bool,
-) -> Served {
+) -> HandlerResult {
     let found = found.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     let message = Some(message_json(&found.ok_or(ErrorKind::NoMessageFound)?, no_headers));
     read_response(entry, request, MessageGet { message })
@@ -217,7 +220,7 @@ fn get_batch(
     get: GetRequest,
     count: usize,
     cx: &mut ShardContext<'_>,
-) -> Served {
+) -> HandlerResult {
     let short = move |store: &mut dyn Store| {
         let first = briefly(store, |it| find_message(&get, it));
         (first.map(|first| read_batch(store, &get, first, count)), get)
@@ -267,7 +270,7 @@ fn read_response(
     entry: &StreamEntry,
     request: &Request<'_>,
     body: impl serde::Serialize,
-) -> Served {
+) -> HandlerResult {
     let response = ApiResponse { is_counted: false, ..request.response(body) };
     let awaited = entry.stream.reads_await_sync().then_some(SyncTarget::Stream);
     Ok(Some(response.once_durable(awaited)))

@@ -6,8 +6,8 @@
 
 use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
-use crate::shard::recovery::opened::Opened;
-use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey, Unusable};
+use crate::shard::recovery::opened::OpenedStores;
+use crate::shard::{ConsumerId, DirectoryError, Host, Level, Shard, StreamId, StreamKey};
 use jetstream_api::config::{StorageType, StreamConfig, StreamMeta};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::subjects::{Call, StreamCall};
@@ -59,7 +59,7 @@ impl Shard {
         let dir = self.files.stream_dir(account, &config.name);
         let failed = |error| ErrorKind::StreamCreate.with(error);
         let stored = match self.stored_stream(account, &config.name) {
-            Err(Unusable::Incomplete(_) | Unusable::Damaged(_))
+            Err(DirectoryError::Incomplete(_) | DirectoryError::Damaged(_))
                 if self.files.holds_no_data(&dir).map_err(failed)? =>
             {
                 None
@@ -197,7 +197,7 @@ impl Shard {
             let create =
                 self.store_creator(&NewStream { account, config, created, is_replica }, now);
             self.openings.open(key, Some(meta), &mut self.jobs, move || {
-                Opened::stream(&owner, wanted, create(), now)
+                OpenedStores::stream(&owner, wanted, create(), now)
             });
             return true;
         }
@@ -208,14 +208,14 @@ impl Shard {
                 Ok(found) if found.meta.created.to_timestamp() == created.to_timestamp() => {
                     files.reopen(&owner, &found.meta, &wanted, is_replica, now)
                 }
-                Err(Unusable::Damaged(_)) if is_replica => {
+                Err(DirectoryError::Damaged(_)) if is_replica => {
                     files.reopen_damaged(&owner, &wanted, created, now)
                 }
                 // `host_stream` deals with files that are unusable, or belong to another stream of
                 // this name.
-                _ => return Opened::default(),
+                _ => return OpenedStores::default(),
             };
-            Opened::stream(&owner, wanted, store, now)
+            OpenedStores::stream(&owner, wanted, store, now)
         });
         true
     }
@@ -249,7 +249,7 @@ impl Shard {
         &self,
         account: &str,
         stream: &str,
-    ) -> Result<Option<StreamMeta>, Unusable> {
+    ) -> Result<Option<StreamMeta>, DirectoryError> {
         if let Some(meta) = self.openings.created(&StreamKey::new(account, stream)) {
             return Ok(Some(meta.clone()));
         }
@@ -268,7 +268,7 @@ impl Shard {
         &self,
         account: &str,
         stream: &str,
-    ) -> Result<BTreeSet<String>, Unusable> {
+    ) -> Result<BTreeSet<String>, DirectoryError> {
         let running = self.hosted(account, stream).and_then(|id| self.streams.get(id));
         let running = running.into_iter().flat_map(|entry| entry.consumers.public());
         let running = running.map(|consumer| consumer.name().to_owned());

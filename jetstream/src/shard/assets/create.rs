@@ -5,14 +5,14 @@
 //! name and subjects, and requests about the stream wait. For a cluster, see
 //! [`Shard::host_stream`].
 
-use crate::shard::Unusable;
+use crate::shard::DirectoryError;
 use crate::shard::accounts::usage::StreamResources;
 use crate::shard::api::info::InfoOptions;
-use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
+use crate::shard::api::request::{ApiResult, HandlerResult, PendingRequest, Request};
 use crate::shard::assets::offline::OfflineStream;
 use crate::shard::assets::staging::FileStaging;
-use crate::shard::catalog::Existing;
-use crate::shard::catalog::validate::Planned;
+use crate::shard::catalog::ExistingStream;
+use crate::shard::catalog::validate::PlannedStream;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::job::JobClass;
@@ -86,7 +86,7 @@ impl Shard {
         pedantic: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Served {
+    ) -> HandlerResult {
         let account = request.account;
         let name = StreamKey::new(account, &requested.name);
         if self.creations.contains(&name) {
@@ -100,14 +100,16 @@ impl Shard {
         let replaced = self.offline.take_for_creation(account, requested, &self.catalog);
         let running = self.hosted(account, &requested.name);
         let existing = match running.and_then(|id| self.stream(id)) {
-            Some(stream) => Existing::Running(stream.config()),
-            None if self.is_taken(account, &requested.name) => Existing::Unavailable,
-            None => Existing::Nothing,
+            Some(stream) => ExistingStream::Running(stream.config()),
+            None if self.is_taken(account, &requested.name) => ExistingStream::Unavailable,
+            None => ExistingStream::Nothing,
         };
         let planned = self.catalog.planner(account).assign_new(existing, requested, pedantic);
         let config = match planned {
-            Ok(Planned::New(config)) => config,
-            Ok(Planned::There(_)) => return self.creation_response(request, running, now, out),
+            Ok(PlannedStream::New(config)) => config,
+            Ok(PlannedStream::There(_)) => {
+                return self.creation_response(request, running, now, out);
+            }
             Err(error) => {
                 if let Some(replaced) = replaced {
                     self.offline.insert(account, replaced, &self.catalog);
@@ -222,7 +224,7 @@ impl Shard {
         id: Option<StreamId>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Served {
+    ) -> HandlerResult {
         let (entry, cx) = self.split(id, now, out);
         let info = entry.ok_or(ErrorKind::StreamNotFound)?.stream_info(InfoOptions::CREATED, &cx);
         Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))
@@ -299,7 +301,8 @@ impl Shard {
 
         Ok(self.add_stream(new, (store, None), now, out, |entry, cx| {
             for name in consumers {
-                let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
+                let reason =
+                    DirectoryError::Unreadable("it is opened at the next start".to_owned());
                 entry.set_consumer_offline(&name, Some(reason), cx);
             }
             // The messages belong to a former stream whose consumers are unknown, so keep the
@@ -377,14 +380,14 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::disk_jobs::WatchedBench;
     use crate::shard::tests::durable_changes::bench;
     use crate::shard::tests::sharding::{SHARDS, Server, names};
     use crate::shard::tests::*;
 
     #[test]
     fn jobs_create_the_files_of_streams_and_consumers() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
         for (call, body) in
             [("STREAM.CREATE.S", r#"{"name":"S"}"#), ("CONSUMER.CREATE.S.c", consumer)]
@@ -398,7 +401,7 @@ mod tests {
 
     #[test]
     fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         let long =
             format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::api::dispatch::LONG_BODY));
         let requests = [

@@ -12,7 +12,7 @@ use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::run_queue::{Progress, steps};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{Closing, Host, Shard, StreamEntry, StreamId};
+use crate::shard::{ClosingAssets, Host, Shard, StreamEntry, StreamId};
 use jetstream_api::error::ErrorKind;
 use jetstream_store::error::StoreError;
 use jetstream_util::time::Timestamp;
@@ -138,7 +138,7 @@ impl Shard {
     /// Stops a stream and removes it from the engine. The stream's files are kept. This function
     /// blocks on the disk, so use it only when the server stops all of JetStream.
     pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let mut closing = Closing::default();
+        let mut closing = ClosingAssets::default();
         while !self.unload_step(id, &mut closing, now, out) {}
         closing.run_now(&mut self.context(now, out));
     }
@@ -149,7 +149,7 @@ impl Shard {
         let entry = self.streams.get(id).filter(|entry| entry.queue.phase() != Phase::Ending);
         let Some(key) = entry.map(StreamEntry::key) else { return };
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
-            let mut closing = Closing::default();
+            let mut closing = ClosingAssets::default();
             if shard.unload_step(id, &mut closing, now, out) {
                 return Progress::Done(closing);
             }
@@ -159,7 +159,7 @@ impl Shard {
             Progress::More
         };
 
-        let close = move |shard: &mut Shard, closing: Closing, now, _: &mut dyn Host| {
+        let close = move |shard: &mut Shard, closing: ClosingAssets, now, _: &mut dyn Host| {
             let parallel_for = shard.files.parallel_for().clone();
             shard.openings.close(key, &mut shard.jobs, move || closing.run(&parallel_for, now));
         };
@@ -171,7 +171,7 @@ impl Shard {
     pub(crate) fn unload_step(
         &mut self,
         id: StreamId,
-        closing: &mut Closing,
+        closing: &mut ClosingAssets,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> bool {

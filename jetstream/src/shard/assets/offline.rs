@@ -4,7 +4,7 @@
 //! version. The stream's files stay untouched for that version. The API shows that the stream
 //! exists and why it is offline, and can delete the stream.
 
-use crate::shard::api::request::{ApiResult, Request, Served};
+use crate::shard::api::request::{ApiResult, HandlerResult, Request};
 use crate::shard::catalog::Catalog;
 use crate::shard::recovery::paths;
 use crate::shard::{StreamId, StreamKey};
@@ -98,7 +98,7 @@ impl OfflineStream {
     }
 
     /// Replies to a command for this stream or one of its consumers, except a deletion.
-    pub(crate) fn serve(&self, request: &Request<'_>, command: Command) -> Served {
+    pub(crate) fn serve(&self, request: &Request<'_>, command: Command) -> HandlerResult {
         if self.has_failed {
             return Err(self.error());
         }
@@ -237,7 +237,7 @@ impl OfflineStreams {
 }
 
 /// Assets by name, each with its id or offline reason.
-pub(crate) type Listed<Id = StreamId> = Vec<(String, Result<Id, String>)>;
+pub(crate) type AssetList<Id = StreamId> = Vec<(String, Result<Id, String>)>;
 
 /// A page of a list with offline assets: up to `limit` online assets, and the offline assets in the
 /// same range with the reasons why they are offline.
@@ -250,7 +250,7 @@ pub(crate) struct MixedPage<Id = StreamId> {
 
 impl<Id> MixedPage<Id> {
     /// Takes a page from a sorted list.
-    pub(crate) fn of(all: Listed<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
+    pub(crate) fn of(all: AssetList<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
         let (page, _) = Page::of(&all, offset, limit);
         let mut mixed =
             MixedPage { page, online: Vec::new(), missing: Vec::new(), offline: BTreeMap::new() };

@@ -84,7 +84,7 @@ impl StagingArea for FileStaging {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::disk_jobs::WatchedBench;
     use crate::shard::tests::*;
     use jetstream_disk::Fault;
 
@@ -233,7 +233,7 @@ mod tests {
     /// refused.
     #[test]
     fn pipelined_batches_may_have_the_same_id_and_sync_only_in_jobs() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         watched.bench.create("S", r#","allow_atomic":true"#);
         let work = watched.under_lock(|watched| {
             (0..5).for_each(|_| publish_batch(&mut watched.bench, &["S", "S"]));

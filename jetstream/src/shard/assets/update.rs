@@ -10,7 +10,7 @@ use jetstream_stream::Stream;
 use jetstream_util::time::Timestamp;
 
 /// The configuration that a stream must adopt, and the outcome of storing the new configuration.
-pub(crate) type Updated = (StreamConfig, StoreResult<()>);
+pub(crate) type UpdateOutcome = (StreamConfig, StoreResult<()>);
 
 /// A stream's new configuration that has not been stored yet.
 pub(crate) struct StreamUpdate {
@@ -30,7 +30,7 @@ impl StreamUpdate {
 
     /// Like [`StreamUpdate::store`] for a standalone server, where only the store remembers the
     /// configuration. After an error, the stream therefore runs with the store's configuration.
-    pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Timestamp) -> Updated {
+    pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Timestamp) -> UpdateOutcome {
         match self.store(store, now) {
             (_, Err(error)) => (store.config().clone(), Err(error)),
             stored => stored,
@@ -39,7 +39,7 @@ impl StreamUpdate {
 
     /// Gives the configuration to `store`, on any thread. The stream adopts the configuration even
     /// after an error, because the meta group has committed the configuration.
-    pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
+    pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> UpdateOutcome {
         let mut update = || {
             if self.expires_first {
                 // Updating with the old configuration expires the messages that are due, as a Go

@@ -75,7 +75,7 @@ impl Plan {
 }
 
 /// A stream that is complete, but has not been moved to its final directory.
-pub(super) struct Complete {
+pub(super) struct CompleteStream {
     plan: Plan,
     /// The store of a stream that has no files.
     memory: Option<MemoryStore>,
@@ -83,7 +83,7 @@ pub(super) struct Complete {
 }
 
 /// A stream that was opened in its final directory.
-pub(super) struct Placed {
+pub(super) struct PlacedStream {
     pub store: Box<dyn Store>,
     pub contents: Contents,
 }
@@ -107,31 +107,31 @@ pub(super) struct Contents {
 }
 
 /// The store that is being filled.
-enum Filled {
+enum TargetStore {
     Files(Box<FileStore>),
     Memory(Box<MemoryStore>),
 }
 
-impl Filled {
+impl TargetStore {
     fn store(&mut self) -> &mut dyn Store {
         match self {
-            Filled::Files(store) => store.as_mut(),
-            Filled::Memory(store) => store.as_mut(),
+            TargetStore::Files(store) => store.as_mut(),
+            TargetStore::Memory(store) => store.as_mut(),
         }
     }
 
     /// Discards the effects that filling the store has produced.
     fn drop_effects(&mut self) {
         match self {
-            Filled::Files(store) => while store.poll_effect().is_some() {},
-            Filled::Memory(store) => store.report_anew(),
+            TargetStore::Files(store) => while store.poll_effect().is_some() {},
+            TargetStore::Memory(store) => store.report_anew(),
         }
     }
 }
 
 /// A stream being built.
 pub(super) struct StreamBuilder {
-    filled: Filled,
+    filled: TargetStore,
     created: DateTime,
     /// The backup's epochs. A tar and a backup of the Go server have none.
     epochs: EpochRecord,
@@ -221,11 +221,11 @@ impl StreamBuilder {
         // `first_seq` may have been configured after messages were stored.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
         let filled = if config.storage == StorageType::Memory {
-            MemoryStore::new(config).map(|store| Filled::Memory(Box::new(store)))
+            MemoryStore::new(config).map(|store| TargetStore::Memory(Box::new(store)))
         } else {
             let store =
                 plan.files.open_files(&plan.account, &config, plan.dir.clone(), created, now);
-            store.map(|store| Filled::Files(Box::new(store)))
+            store.map(|store| TargetStore::Files(Box::new(store)))
         };
 
         Ok(StreamBuilder {
@@ -251,8 +251,8 @@ impl StreamBuilder {
     /// the stream is complete.
     pub(super) fn stored_bytes(&self) -> u64 {
         match &self.filled {
-            Filled::Files(store) => self.stored_bytes + store.surcharge_bytes(),
-            Filled::Memory(_) => self.stored_bytes,
+            TargetStore::Files(store) => self.stored_bytes + store.surcharge_bytes(),
+            TargetStore::Memory(_) => self.stored_bytes,
         }
     }
 
@@ -432,7 +432,7 @@ impl StreamBuilder {
         claim: Claim,
         removals: Option<Removals>,
         now: Timestamp,
-    ) -> Result<Complete, ApiError> {
+    ) -> Result<CompleteStream, ApiError> {
         if let Some(removals) = &removals {
             self.remove(removals, now).map_err(failed)?;
         }
@@ -463,13 +463,13 @@ impl StreamBuilder {
         };
 
         let memory = match self.filled {
-            Filled::Files(mut store) => {
+            TargetStore::Files(mut store) => {
                 store.sync().map_err(failed)?;
                 store.stop(now).map_err(failed)?;
                 kept::save_restored(plan.files.disk(), &plan.dir, kept_through).map_err(failed)?;
                 None
             }
-            Filled::Memory(store) => Some(*store),
+            TargetStore::Memory(store) => Some(*store),
         };
 
         let StreamBuilder { created, is_updated, consumers, consumers_in_memory, .. } = self;
@@ -483,7 +483,7 @@ impl StreamBuilder {
             warnings,
             claim,
         };
-        Ok(Complete { plan, memory, contents })
+        Ok(CompleteStream { plan, memory, contents })
     }
 
     /// Removes the messages that had been removed from the stream of a tar.
@@ -543,7 +543,7 @@ fn not_added(consumer: &str, error: impl Display) -> ApiError {
     failed(format!("failed to add consumer {}: {error}", quote(consumer)))
 }
 
-impl Complete {
+impl CompleteStream {
     /// Moves the stream into place, and opens it with the current configuration. `created` replaces
     /// the time of creation in its files.
     pub(super) fn place(
@@ -551,8 +551,8 @@ impl Complete {
         config: &StreamConfig,
         created: Option<DateTime>,
         now: Timestamp,
-    ) -> Result<Placed, ApiError> {
-        let Complete { plan, memory, mut contents } = self;
+    ) -> Result<PlacedStream, ApiError> {
+        let CompleteStream { plan, memory, mut contents } = self;
         contents.is_updated |= plan.config != *config;
         let is_changed = created.is_some() || plan.config != *config;
         let update = |mut store: Box<dyn Store>| {
@@ -565,7 +565,7 @@ impl Complete {
             Ok(store)
         };
         if let Some(store) = memory {
-            return Ok(Placed { store: update(Box::new(store)).map_err(failed)?, contents });
+            return Ok(PlacedStream { store: update(Box::new(store)).map_err(failed)?, contents });
         }
 
         let (files, account) = (&plan.files, plan.account.as_str());
@@ -578,7 +578,7 @@ impl Complete {
             // Report only the first error.
             let _ = remove_dir_if_exists(plan.files.disk().as_ref(), &place);
         })?;
-        Ok(Placed { store, contents })
+        Ok(PlacedStream { store, contents })
     }
 }
 

@@ -8,15 +8,15 @@
 //! Jobs do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a
 //! job's result, and starts the next.
 
-use super::builder::{Complete, Contents, Placed, Plan, failed};
+use super::builder::{CompleteStream, Contents, PlacedStream, Plan, failed};
 use super::unpack::{Budget, FREE_MEMORY, FREE_MEMORY_OF_OTHERS, Unpacker};
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
 use crate::shard::api::info::InfoOptions;
-use crate::shard::api::request::{ApiResult, Request, Served};
+use crate::shard::api::request::{ApiResult, HandlerResult, Request};
 use crate::shard::assets::create::NewStream;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
-use crate::shard::recovery::opened::Opened;
+use crate::shard::recovery::opened::OpenedStores;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
 use crate::shard::timers::Asset;
@@ -54,11 +54,11 @@ const DISCARDED_CHUNK: &[u8] = b"-";
 
 /// The restores of a shard.
 ///
-/// Invariant: a restore is removed only by [`Restoring::close`], which frees its subscription,
+/// Invariant: a restore is removed only by [`ActiveRestore::close`], which frees its subscription,
 /// timer and unpacked files.
 #[derive(Default)]
 pub(crate) struct Restores {
-    running: BTreeMap<RestoreId, Box<Restoring>>,
+    running: BTreeMap<RestoreId, Box<ActiveRestore>>,
     /// The last replies of a cluster's restores, until [`Shard::poll_restore`] takes them.
     replies: BTreeMap<RestoreId, LastReply>,
 }
@@ -74,7 +74,7 @@ impl Restores {
             .any(|it| it.is_placed && it.account == account && it.config.name == name)
     }
 
-    fn of(&self, account: &str) -> impl Iterator<Item = &Restoring> {
+    fn of(&self, account: &str) -> impl Iterator<Item = &ActiveRestore> {
         self.running.values().map(Box::as_ref).filter(move |it| it.account == account)
     }
 
@@ -88,7 +88,7 @@ impl Restores {
 }
 
 /// An archive being unpacked.
-pub(crate) struct Restoring {
+pub(crate) struct ActiveRestore {
     id: RestoreId,
     is_ended: bool,
     /// The reply that the cluster sends, once the stream has a leader.
@@ -121,7 +121,7 @@ pub(crate) struct Restoring {
     started: Timestamp,
 }
 
-impl Restoring {
+impl ActiveRestore {
     fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.config.name)
     }
@@ -273,7 +273,7 @@ impl Restoring {
         cx: &mut ShardContext<'_>,
     ) {
         self.close(cx);
-        let Restoring { account, config, received_bytes, client, started, .. } = &*self;
+        let ActiveRestore { account, config, received_bytes, client, started, .. } = &*self;
         let event = TransferEvent::RestoreComplete(*started, *received_bytes);
         cx.advise_transfer(account, &config.name, event, client);
 
@@ -326,9 +326,9 @@ enum RestoreProgress {
     /// A part was unpacked; `true` if more received data remains.
     Unpacked(Box<Unpacker>, Result<bool, ApiError>),
     /// The whole archive was unpacked.
-    Complete(Result<Box<Complete>, ApiError>),
+    Complete(Result<Box<CompleteStream>, ApiError>),
     /// The stream is in its final directory, and open.
-    Placed(Result<(Box<Placed>, Option<Box<RecentIds>>), ApiError>),
+    Placed(Result<(Box<PlacedStream>, Option<Box<RecentIds>>), ApiError>),
 }
 
 impl Shard {
@@ -339,7 +339,7 @@ impl Shard {
         config: &StreamConfig,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Served {
+    ) -> HandlerResult {
         let (account, name) = (request.account, request.call.stream());
         let planner = self.catalog.planner(account);
         let config = planner.restore(&self.catalog.assignments(), config)?;
@@ -389,7 +389,7 @@ impl Shard {
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
         let deadline = now.saturating_add(CHUNK_WAIT);
-        let restoring = Restoring {
+        let restoring = ActiveRestore {
             id,
             is_ended: false,
             held_reply: None,
@@ -429,7 +429,7 @@ impl Shard {
         id: RestoreId,
         now: Timestamp,
         out: &mut dyn Host,
-        f: impl FnOnce(&mut Restoring, &mut ShardContext<'_>) -> R,
+        f: impl FnOnce(&mut ActiveRestore, &mut ShardContext<'_>) -> R,
     ) -> Option<R> {
         let mut restoring = self.restores.running.remove(&id)?;
         let result = f(&mut restoring, &mut self.context(now, out));
@@ -467,7 +467,7 @@ impl Shard {
     fn place_restored(
         &mut self,
         id: RestoreId,
-        complete: Box<Complete>,
+        complete: Box<CompleteStream>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
@@ -520,12 +520,12 @@ impl Shard {
     fn add_restored_stream(
         &mut self,
         restore: RestoreId,
-        placed: Placed,
+        placed: PlacedStream,
         ids: Option<Box<RecentIds>>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let Placed { store, contents } = placed;
+        let PlacedStream { store, contents } = placed;
         let Contents {
             created,
             kept_through,
@@ -567,7 +567,7 @@ impl Shard {
             entry.suspend(cx);
         });
 
-        let mut opened = Opened::consumers(account, &config, consumers_in_memory);
+        let mut opened = OpenedStores::consumers(account, &config, consumers_in_memory);
         let mut consumers = consumers.into_iter();
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
             let (entry, mut cx) = shard.split(Some(id), now, out);

@@ -12,10 +12,10 @@
 use crate::backup::{BackupWriter, ConsumerBackup, History};
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
+use crate::shard::api::request::{ApiResult, HandlerResult, PendingRequest, Request};
 use crate::shard::catalog::AccountCounters;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::run_queue::{Progress, Runnable, steps};
+use crate::shard::scheduler::run_queue::{Progress, RunnableTask, steps};
 use crate::shard::timers::Asset;
 use crate::shard::{
     Delivery, Host, Level, Shard, ShardContext, SnapshotId, StreamEntry, StreamId, Target, Watcher,
@@ -91,7 +91,7 @@ impl Drop for Allowance {
 }
 
 /// A snapshot that was taken and is still to be sent.
-struct Taken {
+struct TakenSnapshot {
     allowance: Allowance,
     config: StreamConfig,
     /// The directory in which a backup keeps removed messages.
@@ -244,7 +244,7 @@ impl Snapshot {
             && self.archive.is_some()
         {
             self.queued = true;
-            cx.ready.push(Runnable::Snapshot(self.id));
+            cx.ready.push(RunnableTask::Snapshot(self.id));
         }
     }
 
@@ -385,28 +385,34 @@ fn sizes(request: &SnapshotRequest) -> (usize, usize) {
 const MAX_CAPTURED_PER_TURN: usize = 256;
 
 /// Copies of consumers for an archive.
-enum Captured {
+enum CapturedConsumers {
     Tar(Vec<TarEntry>),
     Backup(Vec<StoreResult<ConsumerBackup>>),
 }
 
-impl Captured {
-    fn new(is_tar: bool) -> Captured {
-        if is_tar { Captured::Tar(Vec::new()) } else { Captured::Backup(Vec::new()) }
+impl CapturedConsumers {
+    fn new(is_tar: bool) -> CapturedConsumers {
+        if is_tar {
+            CapturedConsumers::Tar(Vec::new())
+        } else {
+            CapturedConsumers::Backup(Vec::new())
+        }
     }
 
     /// Adds a consumer, unless it serves a mirror or source, which recreates its consumer itself.
     fn add(&mut self, consumer: &Consumer) {
         match self {
             _ if consumer.config().direct => {}
-            Captured::Tar(entries) => entries.extend(TarEntry::of(consumer)),
-            Captured::Backup(backups) => backups.push(consumer.store().state().map(|own| {
-                // A follower has only the state that its group has committed.
-                let state = consumer.committed_state().unwrap_or(own).clone();
-                let name = consumer.name().to_owned();
-                let created = Some(consumer.created());
-                ConsumerBackup { name, created, config: consumer.config().clone(), state }
-            })),
+            CapturedConsumers::Tar(entries) => entries.extend(TarEntry::of(consumer)),
+            CapturedConsumers::Backup(backups) => {
+                backups.push(consumer.store().state().map(|own| {
+                    // A follower has only the state that its group has committed.
+                    let state = consumer.committed_state().unwrap_or(own).clone();
+                    let name = consumer.name().to_owned();
+                    let created = Some(consumer.created());
+                    ConsumerBackup { name, created, config: consumer.config().clone(), state }
+                }))
+            }
         }
     }
 
@@ -414,11 +420,11 @@ impl Captured {
     fn add_remote(&mut self, remote: &[ConsumerBackup]) {
         let names: BTreeSet<&String> = remote.iter().map(|consumer| &consumer.name).collect();
         match self {
-            Captured::Tar(entries) => {
+            CapturedConsumers::Tar(entries) => {
                 entries.retain(|entry| !names.contains(&entry.name));
                 entries.extend(remote.iter().filter_map(TarEntry::of_remote));
             }
-            Captured::Backup(backups) => {
+            CapturedConsumers::Backup(backups) => {
                 backups.retain(|own| !own.as_ref().is_ok_and(|own| names.contains(&own.name)));
                 backups.extend(remote.iter().cloned().map(Ok));
             }
@@ -528,7 +534,7 @@ pub(crate) fn start(
     request: &Request<'_>,
     requested: SnapshotRequest,
     cx: &mut ShardContext<'_>,
-) -> Served {
+) -> HandlerResult {
     let account = cx.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
     let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
     let allowance = Allowance::take(&account.counters).ok_or_else(too_many)?;
@@ -536,7 +542,7 @@ pub(crate) fn start(
     // The format of servers before 2.15 cannot represent a memory stream.
     let in_files = entry.stream.config().storage == StorageType::File;
     let mut captured =
-        Captured::new(cx.settings.tar_backups || (cx.snapshots.has_old_peers && in_files));
+        CapturedConsumers::new(cx.settings.tar_backups || (cx.snapshots.has_old_peers && in_files));
     if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
         if !requested.no_consumers {
             entry.consumers.public().for_each(|it| captured.add(it));
@@ -557,7 +563,7 @@ pub(crate) fn start(
 
     let id = entry.id;
     let pending = PendingRequest::new(request);
-    cx.ready.push(Runnable::Step(steps(step, move |shard, captured, now, out| {
+    cx.ready.push(RunnableTask::Step(steps(step, move |shard, captured, now, out| {
         shard.with_stream(id, now, out, |it, cx| it.queue.resume(cx.ready));
         let (entry, mut cx) = shard.split(Some(id), now, out);
         pending.resume(entry, &mut cx, |entry, request, cx| {
@@ -572,9 +578,9 @@ fn take_archive(
     entry: &mut StreamEntry,
     request: &Request<'_>,
     requested: SnapshotRequest,
-    (allowance, mut consumers): (Allowance, Captured),
+    (allowance, mut consumers): (Allowance, CapturedConsumers),
     cx: &mut ShardContext<'_>,
-) -> Served {
+) -> HandlerResult {
     let now = cx.now;
     if !requested.no_consumers {
         consumers.add_remote(entry.consumers.remote());
@@ -588,12 +594,12 @@ fn take_archive(
     let stream_epochs = entry.stream.export_epochs().own.clone();
 
     let take = move |store: &mut dyn Store| match consumers {
-        Captured::Tar(entries) => {
+        CapturedConsumers::Tar(entries) => {
             let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
             let wanted = jetstream_store::SnapshotRequest { check_messages, consumers, now };
-            Taken { allowance, config, dir: None, archive: store.snapshot(wanted) }
+            TakenSnapshot { allowance, config, dir: None, archive: store.snapshot(wanted) }
         }
-        Captured::Backup(backups) => {
+        CapturedConsumers::Backup(backups) => {
             let archive =
                 backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
                     // On a standalone server, the store has no record of the stream's first epoch.
@@ -613,7 +619,7 @@ fn take_archive(
                     let archive = Box::new(writer.incremental(position, after));
                     Ok(jetstream_store::Snapshot { state, archive })
                 });
-            Taken { allowance, config, dir: Some(dir), archive }
+            TakenSnapshot { allowance, config, dir: Some(dir), archive }
         }
     };
 
@@ -628,10 +634,10 @@ fn add_snapshot(
     entry: &mut StreamEntry,
     request: &Request<'_>,
     requested: SnapshotRequest,
-    taken: Taken,
+    taken: TakenSnapshot,
     cx: &mut ShardContext<'_>,
 ) -> ApiResult<SnapshotStarted> {
-    let Taken { allowance, config, dir, archive: taken } = taken;
+    let TakenSnapshot { allowance, config, dir, archive: taken } = taken;
     let name = request.call.stream();
     let label = format!("'{} > {name}'", request.account);
     cx.out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
@@ -675,7 +681,7 @@ fn add_snapshot(
     };
 
     cx.snapshots.by_id.insert(id, Box::new(snapshot));
-    cx.ready.push(Runnable::Snapshot(id));
+    cx.ready.push(RunnableTask::Snapshot(id));
     Ok(SnapshotStarted { config, state: taken.state })
 }
 

@@ -4,7 +4,7 @@
 //! Invariant: no file of an upload is copied to the disk. The storage and memory that an upload has
 //! used are charged to its [`Budget`] before more of it is decompressed.
 
-use super::builder::{Complete, Plan, StreamBuilder, failed};
+use super::builder::{CompleteStream, Plan, StreamBuilder, failed};
 use crate::backup::{BackupError, BackupItem, EntryReader, MAGIC, TarItem, TarReader};
 use crate::shard::accounts::usage::{self, Claim};
 use jetstream_api::config::StorageType;
@@ -150,7 +150,7 @@ impl Unpacker {
     }
 
     /// Ends the input.
-    pub(super) fn finish(self, now: Timestamp) -> Result<Complete, ApiError> {
+    pub(super) fn finish(self, now: Timestamp) -> Result<CompleteStream, ApiError> {
         let Unpacker { plan, budget, reader, builder, .. } = self;
         let removals = match reader {
             Reader::Unknown(start) if start.is_empty() => return Err(failed("EOF")),

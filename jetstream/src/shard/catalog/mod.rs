@@ -20,7 +20,7 @@ mod get_names;
 mod planner;
 pub(crate) mod validate;
 
-pub(super) use planner::{Existing, Scope, check_replicas};
+pub(super) use planner::{ExistingStream, Scope, check_replicas};
 
 use super::accounts::usage::{Bytes, ServerUsage};
 use crate::shard::{GlobalStreamId, Settings};

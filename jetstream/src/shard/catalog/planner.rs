@@ -9,7 +9,7 @@
 use super::{Assignments, Catalog, check_overlap_with};
 use crate::shard::accounts::usage;
 use crate::shard::accounts::usage::UNTIERED;
-use crate::shard::catalog::validate::{CatalogView, Planned};
+use crate::shard::catalog::validate::{CatalogView, PlannedStream};
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_api::consumer::config::extensions;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -32,7 +32,7 @@ pub(in crate::shard) enum Scope<'a> {
 }
 
 /// The stream that exists under the name in a request, if any.
-pub(in crate::shard) enum Existing<'a> {
+pub(in crate::shard) enum ExistingStream<'a> {
     Nothing,
     Running(&'a StreamConfig),
     /// The stream is offline, or a restored stream is being moved into place.
@@ -48,12 +48,12 @@ pub(in crate::shard) struct Planner<'a> {
 }
 
 /// The streams of one account that a configuration can refer to.
-struct Visible<'a> {
+struct VisibleStreams<'a> {
     scope: Scope<'a>,
     account: &'a str,
 }
 
-impl<'a> Visible<'a> {
+impl<'a> VisibleStreams<'a> {
     fn all(&self) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a> {
         match self.scope {
             Scope::Server(assignments) => Box::new(assignments.configs(self.account)),
@@ -69,7 +69,7 @@ impl<'a> Visible<'a> {
     }
 }
 
-impl StreamLookup for Visible<'_> {
+impl StreamLookup for VisibleStreams<'_> {
     fn config(&self, name: &str) -> Option<&StreamConfig> {
         match self.scope {
             Scope::Server(assignments) => assignments.config(self.account, name),
@@ -89,13 +89,13 @@ impl Planner<'_> {
     /// Plans a create request on a single server, and records the assignment of a new stream.
     pub(crate) fn assign_new(
         &self,
-        existing: Existing<'_>,
+        existing: ExistingStream<'_>,
         requested: &StreamConfig,
         pedantic: bool,
-    ) -> Result<Planned, ApiError> {
+    ) -> Result<PlannedStream, ApiError> {
         let mut assignments = self.catalog.assignments();
         let planned = self.create(Scope::Server(&assignments), existing, requested, pedantic)?;
-        if let Planned::New(config) = &planned {
+        if let PlannedStream::New(config) = &planned {
             assignments.assign(self.account, config);
         }
         Ok(planned)
@@ -123,10 +123,10 @@ impl Planner<'_> {
     pub(crate) fn create(
         &self,
         scope: Scope<'_>,
-        existing: Existing<'_>,
+        existing: ExistingStream<'_>,
         requested: &StreamConfig,
         pedantic: bool,
-    ) -> Result<Planned, ApiError> {
+    ) -> Result<PlannedStream, ApiError> {
         let invalid = |text: &str| Err(ErrorKind::StreamInvalidConfig.with(text));
         if requested.sealed {
             return invalid("stream configuration for create can not be sealed");
@@ -141,7 +141,7 @@ impl Planner<'_> {
 
         let mut requested = with_level(requested);
         // Check the limits before the configuration, as far as possible.
-        if !matches!(existing, Existing::Running(_)) {
+        if !matches!(existing, ExistingStream::Running(_)) {
             let replicas = requested.num_replicas;
             requested.num_replicas = replicas.max(1);
             self.check_limits(scope, &requested, requested.max_bytes.max(0), true)?;
@@ -153,21 +153,21 @@ impl Planner<'_> {
             check_replicas(&config)?;
         }
         match existing {
-            Existing::Nothing => {}
-            Existing::Unavailable => return Err(ErrorKind::StreamNameExist.into()),
-            Existing::Running(stored) => {
+            ExistingStream::Nothing => {}
+            ExistingStream::Unavailable => return Err(ErrorKind::StreamNameExist.into()),
+            ExistingStream::Running(stored) => {
                 level::copy_required(&stored.metadata, &mut config.metadata);
                 if *stored != config {
                     return Err(ErrorKind::StreamNameExist.into());
                 }
-                return Ok(Planned::There(config));
+                return Ok(PlannedStream::There(config));
             }
         }
 
         // Check again: the defaults may have added or removed a limit.
         self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
         self.check_subjects(scope, &config)?;
-        Ok(Planned::New(config))
+        Ok(PlannedStream::New(config))
     }
 
     /// Plans an update of the stream with the configuration `old`, and returns the new
@@ -191,7 +191,7 @@ impl Planner<'_> {
         }
 
         // If a request is handled a second time, its bytes were already reserved the first time.
-        let streams = Visible { scope, account: self.account };
+        let streams = VisibleStreams { scope, account: self.account };
         let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
         let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
         // If its number of replicas changes, a stream may count as new in its tier.
@@ -263,7 +263,7 @@ impl Planner<'_> {
                 return Err(ErrorKind::StreamCreate.with(text));
             }
         }
-        Visible { scope, account: self.account }.check_overlap(config)
+        VisibleStreams { scope, account: self.account }.check_overlap(config)
     }
 
     /// The bytes that an archive for a stream of this configuration may unpack to, beyond the
@@ -288,7 +288,7 @@ impl Planner<'_> {
         pedantic: bool,
         f: impl FnOnce(&ConfigContext<'_>) -> T,
     ) -> T {
-        let streams = Visible { scope, account: self.account };
+        let streams = VisibleStreams { scope, account: self.account };
         let limits = self.tier(requested);
         f(&ConfigContext {
             pedantic,
@@ -320,7 +320,7 @@ impl Planner<'_> {
     ) -> impl Iterator<Item = &'s StreamConfig> {
         let is_tiered = self.is_tiered();
         let replicas = config.num_replicas.max(1);
-        Visible { scope, account: self.account }.all().filter(move |other| {
+        VisibleStreams { scope, account: self.account }.all().filter(move |other| {
             other.name != config.name && (!is_tiered || other.num_replicas.max(1) == replicas)
         })
     }

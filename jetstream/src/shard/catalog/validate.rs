@@ -3,7 +3,7 @@
 //!
 //! Invariant: planning changes no stream and no consumer.
 
-use super::{Existing, Scope};
+use super::{ExistingStream, Scope};
 use crate::shard::ShardContext;
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
 use jetstream_api::consumer::config::{
@@ -31,7 +31,7 @@ pub trait CatalogView {
 
 /// The outcome of planning a stream request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Planned {
+pub enum PlannedStream {
     /// The stream must be created with this configuration.
     New(StreamConfig),
     /// The stream already exists with this configuration.
@@ -99,9 +99,9 @@ impl ShardContext<'_> {
         account: &str,
         requested: &StreamConfig,
         pedantic: bool,
-    ) -> Result<Planned, ApiError> {
+    ) -> Result<PlannedStream, ApiError> {
         let found = view.stream(account, &requested.name);
-        let existing = found.map_or(Existing::Nothing, Existing::Running);
+        let existing = found.map_or(ExistingStream::Nothing, ExistingStream::Running);
         self.catalog.planner(account).create(Scope::Cluster(view), existing, requested, pedantic)
     }
 

@@ -75,7 +75,7 @@ impl SyncState {
 
 /// A directory from which entries were removed. The fields are the directory's account, and the id
 /// of the removal that replies wait for.
-pub(crate) type Vacated = (String, RemovalId);
+pub(crate) type VacatedDirectory = (String, RemovalId);
 
 /// What the next commit has to write.
 ///
@@ -87,7 +87,7 @@ pub(crate) struct GroupCommit {
     /// Consumers whose states are to be written at once, because replies wait for these writes.
     hurried: Vec<ConsumerId>,
     /// Directories from which entries were removed.
-    vacated: BTreeMap<PathBuf, Vacated>,
+    vacated: BTreeMap<PathBuf, VacatedDirectory>,
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
     unsynced: BTreeSet<(Timestamp, StreamId)>,
     /// Streams whose stores take no writes until they are opened again.
@@ -139,7 +139,11 @@ impl GroupCommit {
 
     /// Makes the next commit sync a directory. Returns the removal id that all removals from the
     /// directory share until then.
-    pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> RemovalId {
+    pub(super) fn vacate(
+        &mut self,
+        dir: PathBuf,
+        new: impl FnOnce() -> VacatedDirectory,
+    ) -> RemovalId {
         self.vacated.entry(dir).or_insert_with(new).1
     }
 
@@ -163,7 +167,9 @@ impl GroupCommit {
     }
 
     /// Takes the directories, consumers and streams that a commit must write.
-    pub(crate) fn take(&mut self) -> (BTreeMap<PathBuf, Vacated>, Vec<ConsumerId>, Vec<StreamId>) {
+    pub(crate) fn take(
+        &mut self,
+    ) -> (BTreeMap<PathBuf, VacatedDirectory>, Vec<ConsumerId>, Vec<StreamId>) {
         use std::mem::take;
         (take(&mut self.vacated), take(&mut self.hurried), take(&mut self.dirty))
     }

@@ -3,10 +3,10 @@
 //! The engine does not block until then. The change becomes durable with the next job of its stream
 //! or consumer, together with their other pending writes.
 
-use super::group_commit::Vacated;
+use super::group_commit::VacatedDirectory;
 use crate::shard::api::request::ApiResponse;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::{
     ById, ClientId, ConsumerId, GroupId, Host, Level, ShardContext, ShardEvent, StreamEntry,
 };
@@ -206,7 +206,7 @@ struct FailedRemoval {
 }
 
 /// A reply that is delayed until a given time.
-struct Delayed {
+struct DelayedReply {
     at: Timestamp,
     account: String,
     reply: Bytes,
@@ -230,7 +230,7 @@ pub(crate) struct PendingReplies {
     /// bounds their number.
     failed_removals: VecDeque<FailedRemoval>,
     /// The delayed replies, in the order in which they are due.
-    delayed: VecDeque<Delayed>,
+    delayed: VecDeque<DelayedReply>,
 }
 
 impl PendingReplies {
@@ -271,13 +271,18 @@ impl PendingReplies {
         let has_room = self.delayed.len() < MAX_DELAYED;
         if has_room {
             let (account, reply, json) = (account.to_owned(), reply.clone(), json.to_vec());
-            self.delayed.push_back(Delayed { at: now.saturating_add(DELAY), account, reply, json });
+            self.delayed.push_back(DelayedReply {
+                at: now.saturating_add(DELAY),
+                account,
+                reply,
+                json,
+            });
         }
         has_room
     }
 
     /// The next delayed reply whose time has come.
-    fn pop_due(&mut self, now: Timestamp) -> Option<Delayed> {
+    fn pop_due(&mut self, now: Timestamp) -> Option<DelayedReply> {
         self.delayed.front().filter(|delayed| delayed.at <= now)?;
         self.delayed.pop_front()
     }
@@ -294,7 +299,7 @@ impl PendingReplies {
 
     /// Sends the delayed replies whose time has come.
     pub(crate) fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
-        while let Some(Delayed { account, reply, json, .. }) = self.pop_due(now) {
+        while let Some(DelayedReply { account, reply, json, .. }) = self.pop_due(now) {
             if !reply.is_empty() {
                 out.send(&account, ClientId::API, Outgoing::answer(&reply, &json));
             }
@@ -384,7 +389,7 @@ impl StreamEntry {
             if let Some(entry) = announced {
                 entry.unannounced = false;
                 if !std::mem::replace(&mut entry.queued, true) {
-                    cx.ready.push(Runnable::Consumer(entry.id));
+                    cx.ready.push(RunnableTask::Consumer(entry.id));
                 }
             }
         }
@@ -432,7 +437,7 @@ impl ShardContext<'_> {
     }
 
     /// Queues the sync of a directory from which entries were removed.
-    pub(crate) fn sync_vacated(&mut self, dir: PathBuf, vacated: Vacated) {
+    pub(crate) fn sync_vacated(&mut self, dir: PathBuf, vacated: VacatedDirectory) {
         let mut sync = DiskJob::default();
         sync.sync_dir(self.files.disk().clone(), dir);
         self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), Vec::new());
@@ -444,7 +449,7 @@ impl ShardContext<'_> {
     fn spawn_removal(
         &mut self,
         class: JobClass,
-        (account, id): Vacated,
+        (account, id): VacatedDirectory,
         disk: Arc<DiskJob>,
         hidden: Vec<PathBuf>,
     ) {

@@ -17,28 +17,28 @@ use std::sync::Arc;
 /// Streams and consumers that have left the engine, and whose files are still to be written and
 /// closed.
 #[derive(Default)]
-pub struct Closing {
-    assets: Vec<Mutex<Stopped>>,
+pub struct ClosingAssets {
+    assets: Vec<Mutex<StoppedAsset>>,
 }
 
-enum Stopped {
+enum StoppedAsset {
     Stream(Box<Stream>),
     Consumer(Box<Consumer>),
 }
 
-impl Closing {
+impl ClosingAssets {
     /// Writes and closes everything, and returns warnings for the log. This function blocks on the
     /// disk.
     pub fn run(self, parallel_for: &ParallelFor, now: Timestamp) -> Vec<String> {
-        let stop = |asset: &Mutex<Stopped>| match &mut *asset.lock() {
-            Stopped::Stream(stream) => {
+        let stop = |asset: &Mutex<StoppedAsset>| match &mut *asset.lock() {
+            StoppedAsset::Stream(stream) => {
                 let error = match stream.start_stop(now) {
                     Ok(job) => job?.run().err()?.error().to_string(),
                     Err(error) => error.to_string(),
                 };
                 Some(format!("Could not stop stream '{}': {error}", stream.config().name))
             }
-            Stopped::Consumer(consumer) => {
+            StoppedAsset::Consumer(consumer) => {
                 let error = consumer.stop(now).err()?;
                 Some(format!("Could not stop consumer '{}': {error}", consumer.name()))
             }
@@ -54,7 +54,7 @@ impl Closing {
         self.assets.len() >= MAX_CONSUMERS_PER_TURN
     }
 
-    /// Like [`Closing::run`], under the shard's lock.
+    /// Like [`ClosingAssets::run`], under the shard's lock.
     pub(crate) fn run_now(self, cx: &mut ShardContext<'_>) {
         for warning in self.run(cx.files.parallel_for(), cx.now) {
             cx.out.log(Level::Warn, &warning);
@@ -100,7 +100,7 @@ impl StreamEntry {
     /// itself can be moved next.
     pub(crate) fn unload_consumers(
         &mut self,
-        closing: &mut Closing,
+        closing: &mut ClosingAssets,
         cx: &mut ShardContext<'_>,
     ) -> bool {
         self.queue.suspend(Phase::Ending, cx.backlog);
@@ -108,21 +108,21 @@ impl StreamEntry {
             let Some(id) = self.consumers.first() else { break };
             self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
             if let Some(entry) = self.take_consumer(id, cx) {
-                closing.assets.push(Mutex::new(Stopped::Consumer(Box::new(entry.consumer))));
+                closing.assets.push(Mutex::new(StoppedAsset::Consumer(Box::new(entry.consumer))));
             }
         }
         self.consumers.is_empty() && self.drain_effects(cx)
     }
 
     /// Keeps the unloaded consumers until the stream is unloaded too, or the server stops.
-    pub(crate) fn keep_closing(&mut self, mut closing: Closing) {
+    pub(crate) fn keep_closing(&mut self, mut closing: ClosingAssets) {
         self.closing.assets.append(&mut closing.assets);
     }
 
     /// Moves the stream into `closing`, behind its consumers.
-    pub(crate) fn close(mut self, closing: &mut Closing) {
+    pub(crate) fn close(mut self, closing: &mut ClosingAssets) {
         closing.assets.append(&mut self.closing.assets);
-        closing.assets.push(Mutex::new(Stopped::Stream(Box::new(self.stream))));
+        closing.assets.push(Mutex::new(StoppedAsset::Stream(Box::new(self.stream))));
     }
 
     /// Stops the stream and its consumers with the server, and adds their final writes to `jobs`.

@@ -3,7 +3,7 @@
 //! A leader sends deliveries and confirmations only after the RAFT group has committed the
 //! proposals that precede them.
 //!
-//! Invariant: an effect leaves [`Unsent`] in order, and not before the proposals ahead of it are
+//! Invariant: an effect leaves [`UnsentOutput`] in order, and not before the proposals ahead of it are
 //! committed.
 
 use super::retention::Release;
@@ -68,7 +68,7 @@ impl DecodedState {
 
 /// A consumer leader's proposals, and the effects and answers that wait for their commit.
 #[derive(Default)]
-pub(crate) struct Unsent {
+pub(crate) struct UnsentOutput {
     /// Proposals that the cluster has not taken yet.
     proposals: Vec<ConsumerOp>,
     /// The held effects, each with the number of the proposal that it waits for.
@@ -85,9 +85,9 @@ pub(crate) struct Unsent {
     pub first_info: Option<Box<ConsumerInfo>>,
 }
 
-impl Unsent {
-    fn new(memory: &WorkingMemory) -> Unsent {
-        Unsent { charge: memory.charge(Use::Deliveries), ..Unsent::default() }
+impl UnsentOutput {
+    fn new(memory: &WorkingMemory) -> UnsentOutput {
+        UnsentOutput { charge: memory.charge(Use::Deliveries), ..UnsentOutput::default() }
     }
 
     fn set_bytes(&mut self, bytes: u64) {
@@ -420,7 +420,7 @@ impl StreamEntry {
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
         entry.handover = Handover::None;
-        entry.unsent = leads.then(|| Box::new(Unsent::new(entry.consumer.working_memory())));
+        entry.unsent = leads.then(|| Box::new(UnsentOutput::new(entry.consumer.working_memory())));
         if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
             cx.jobs.spawn_free(&self.account, former);
         }
@@ -599,7 +599,7 @@ impl StreamEntry {
     /// Clients do notice proposals that remove messages from the stream.
     pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
         self.consumers.get(id).is_some_and(|entry| {
-            entry.unsent.as_deref().is_some_and(Unsent::can_wait)
+            entry.unsent.as_deref().is_some_and(UnsentOutput::can_wait)
                 && !self.stream.removes_acknowledged()
         })
     }

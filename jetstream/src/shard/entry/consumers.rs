@@ -10,12 +10,12 @@ use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, matches_existing};
 use crate::shard::recovery::files::has_files;
-use crate::shard::recovery::opened::Opened;
+use crate::shard::recovery::opened::OpenedStores;
 use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::timers::Asset;
 use crate::shard::{
-    ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
-    StreamEntry, Unusable, Watcher,
+    ConsumerEntry, ConsumerId, Delivery, DirectoryError, Handover, Host, Level, ShardContext,
+    ShardEvent, StreamEntry, Watcher,
 };
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
 use jetstream_api::consumer::config::{admission, request};
@@ -190,7 +190,7 @@ impl StreamEntry {
         let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
             Ok(stored) => (stored, false),
             // The assignment contains everything that the lost metadata had.
-            Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => (None, true),
+            Err(DirectoryError::Incomplete(_) | DirectoryError::Damaged(_)) => (None, true),
             Err(error) => return Poll::Ready(Err(ErrorKind::ConsumerCreate.with(error))),
         };
         // The Go server writes no time for some consumers.
@@ -317,9 +317,9 @@ impl StreamEntry {
     pub(crate) fn recover_consumer(
         &mut self,
         StoredConsumer { name, meta, .. }: StoredConsumer,
-        opened: &mut Opened,
+        opened: &mut OpenedStores,
         cx: &mut ShardContext<'_>,
-    ) -> Result<(), Unusable> {
+    ) -> Result<(), DirectoryError> {
         // The Go server writes no creation time for some unnamed consumers.
         let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
         let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
@@ -333,7 +333,7 @@ impl StreamEntry {
             self.add_consumer(consumer, Handover::None, cx);
             Ok(())
         });
-        restored.map_err(|error| Unusable::of_consumer(&name, &error))
+        restored.map_err(|error| DirectoryError::of_consumer(&name, &error))
     }
 
     /// Records the reason why a consumer could not be opened. `None` records that the consumer is
@@ -342,7 +342,7 @@ impl StreamEntry {
     pub fn set_consumer_offline(
         &mut self,
         name: &str,
-        reason: Option<Unusable>,
+        reason: Option<DirectoryError>,
         cx: &mut ShardContext<'_>,
     ) {
         let kept_all = self.stream.keeps_all();

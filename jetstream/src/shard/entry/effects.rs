@@ -6,7 +6,7 @@ use super::notifications::Removal;
 use super::retention::Release;
 use super::slow_read::arm_after_reads;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
 use crate::shard::{
@@ -141,9 +141,9 @@ impl StreamEntry {
                         if c.consumer.is_ready() && !c.queued {
                             c.queued = true;
                             if sequence <= visible {
-                                cx.ready.push(Runnable::Consumer(c.id));
+                                cx.ready.push(RunnableTask::Consumer(c.id));
                             } else {
-                                self.queue.park(Runnable::Consumer(c.id));
+                                self.queue.park(RunnableTask::Consumer(c.id));
                             }
                         }
                     });
@@ -372,7 +372,7 @@ impl StreamEntry {
         let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
-            cx.ready.push(Runnable::Consumer(id));
+            cx.ready.push(RunnableTask::Consumer(id));
         }
         if needs_task && self.consumers.record_uncounted(id) {
             self.queue.lag(cx.backlog, cx.ready);
@@ -413,7 +413,7 @@ impl StreamEntry {
         let has_slow_read = entry.consumer.has_slow_read();
         let is_consistent = self.stream.replica_status().is_consistent;
         let (true, StoreState::Free(_)) = (is_consistent, self.store_state()) else {
-            return self.queue.park(Runnable::Consumer(id));
+            return self.queue.park(RunnableTask::Consumer(id));
         };
         if has_slow_read {
             return self.spawn_lookup(id, cx);
@@ -427,7 +427,7 @@ impl StreamEntry {
             entry.queued
         });
         if waits == Some(true) {
-            self.queue.park(Runnable::Consumer(id));
+            self.queue.park(RunnableTask::Consumer(id));
         }
         arm_after_reads(self, cx);
     }

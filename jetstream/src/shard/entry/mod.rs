@@ -22,14 +22,14 @@ use super::accounts::account::Account;
 use super::api::info::InfoOptions;
 use super::api::overload::Burst;
 use super::assets::subscriptions::Subscriptions;
-use super::assets::update::Updated;
+use super::assets::update::UpdateOutcome;
 use super::commit::group_commit::SyncState;
 use super::commit::pending_replies::PendingReply;
 use super::consumer_set::Parents;
 use super::scheduler::store_queue::{Input, Phase, StoreQueue, StoreState};
 use super::tracing::Tracer;
 use super::{
-    AssetId, ById, Closing, ConsumerId, ConsumerSet, NoRequester, ShardContext, StreamId,
+    AssetId, ById, ClosingAssets, ConsumerId, ConsumerSet, NoRequester, ShardContext, StreamId,
     StreamKey, StreamView, Target, Trace,
 };
 use jetstream_api::config::{RetentionPolicy, StorageType};
@@ -91,7 +91,7 @@ pub struct StreamEntry {
     /// The cluster information for the stream's info, in a cluster.
     cluster: Option<Box<StreamView>>,
     /// The consumers that have been removed from the stream because it is being unloaded.
-    closing: Closing,
+    closing: ClosingAssets,
     pub(super) sync: SyncState,
     /// The stream's creation is not durable yet.
     pub(super) is_new: bool,
@@ -125,7 +125,7 @@ impl StreamEntry {
             used_bytes: 0,
             consumer_directory: None,
             cluster: None,
-            closing: Closing::default(),
+            closing: ClosingAssets::default(),
             sync: SyncState::default(),
             is_new: false,
             responses: ThinVec::new(),
@@ -394,7 +394,7 @@ impl StreamEntry {
     /// configuration, even after an error.
     pub(crate) fn adopt_config(
         &mut self,
-        (config, stored): Updated,
+        (config, stored): UpdateOutcome,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), ApiError> {
         cx.catalog.assignments().assign(&self.account, &config);

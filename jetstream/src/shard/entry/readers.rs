@@ -1,6 +1,6 @@
 //! Decides which reader may lease a stream's store next.
 
-use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
+use crate::shard::scheduler::run_queue::{RunQueue, RunnableTask};
 use crate::shard::scheduler::store_queue::StoreQueue;
 use jetstream_store::Access;
 use jetstream_store::lease::StoreRef;
@@ -62,7 +62,7 @@ impl Readers {
     }
 
     /// Queues a reader that may still need a job.
-    pub(super) fn push(&mut self, reader: Runnable, queue: &StoreQueue, ready: &mut RunQueue) {
+    pub(super) fn push(&mut self, reader: RunnableTask, queue: &StoreQueue, ready: &mut RunQueue) {
         ready.push(reader);
         if !queue.can_lend_to_reader()
             && let Some(until) = &mut self.readers_first_until
@@ -98,7 +98,7 @@ mod tests {
         queue.begin_lease(&Backlog::default());
         queue.end_lease();
         readers.end_lease(Reader::Replica, &mut queue);
-        readers.push(Runnable::Consumer(ConsumerId::new(2)), &queue, &mut ready);
+        readers.push(RunnableTask::Consumer(ConsumerId::new(2)), &queue, &mut ready);
         assert!(queue.pop().is_none());
         assert!(!readers.admits_replica(true, &ready), "the consumer is first");
         assert!(readers.yields_to_replica(&queue) && !readers.yields_to_replica(&queue));

@@ -14,7 +14,7 @@
 
 use super::readers::Reader;
 use super::store_jobs::Cost;
-use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
 use crate::shard::{ConsumerId, ShardContext, StreamEntry};
@@ -134,7 +134,7 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
         let read = if can_lend { entry.consumer.take_slow_read() } else { None };
         let (Some(read), StoreState::Free(store)) = (read, self.store_state()) else {
-            return self.readers.push(Runnable::Consumer(consumer), &self.queue, cx.ready);
+            return self.readers.push(RunnableTask::Consumer(consumer), &self.queue, cx.ready);
         };
 
         let cost = if read.is_long() { Cost::Grows } else { Cost::Waits };
@@ -144,7 +144,7 @@ impl StreamEntry {
             if let Some(entry) = entry.consumers.get_mut(consumer) {
                 entry.consumer.end_slow_read(&read, next);
             }
-            cx.ready.push(Runnable::Consumer(consumer));
+            cx.ready.push(RunnableTask::Consumer(consumer));
         });
     }
 
@@ -188,7 +188,7 @@ impl StreamEntry {
     /// Gives a turn to the gets that have waited longest for their receivers.
     pub(crate) fn retry_gets(&mut self, cx: &mut ShardContext<'_>) {
         for get in self.held_gets.drain(..self.held_gets.len().min(MAX_RETRIED)) {
-            cx.ready.push(Runnable::DirectGet(self.id, Box::new(get)));
+            cx.ready.push(RunnableTask::DirectGet(self.id, Box::new(get)));
         }
         if self.held_gets.is_empty() {
             self.held_gets.shrink_to_fit();
@@ -240,7 +240,7 @@ impl StreamEntry {
         if get.is_done() {
             return;
         }
-        let rest = Runnable::DirectGet(self.id, Box::new(get));
+        let rest = RunnableTask::DirectGet(self.id, Box::new(get));
         self.unfinished_gets += 1;
         match self.store_state() {
             StoreState::Free(_) => self.readers.push(rest, &self.queue, cx.ready),
@@ -281,7 +281,7 @@ impl StreamEntry {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::disk_jobs::{STORED, Watched, add_blocks, cold_stream};
+    use crate::shard::tests::disk_jobs::{STORED, WatchedBench, add_blocks, cold_stream};
     use crate::shard::tests::*;
 
     #[test]
@@ -296,7 +296,7 @@ mod tests {
             (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
         ];
         let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
-        let started = || Watched::restarted(Arc::new(disk.fork(2)));
+        let started = || WatchedBench::restarted(Arc::new(disk.fork(2)));
         for (body, expected) in gets {
             let mut watched = started();
             watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
@@ -392,7 +392,8 @@ mod tests {
         watched.bench.world.listeners.push("answer".to_owned());
         watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
         let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
-        let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
+        let last =
+            |watched: &WatchedBench| watched.bench.engine.stream(id).map(|s| s.last_sequence());
         let (before, mut tasks) = (last(&watched), 0);
         while last(&watched) == before {
             watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);

@@ -7,7 +7,7 @@
 
 use crate::shard::scheduler::job::{Job, JobClass};
 use crate::shard::scheduler::job_queue::JobQueue;
-use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
+use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, RunnableTask};
 use crate::shard::scheduler::store_queue::{Backlog, Phase, StoreState};
 use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
@@ -130,7 +130,7 @@ impl StoreHandle<'_> {
                 entry.take_back(&lease, cx);
                 done(Some(entry), result, cx);
             }
-            cx.ready.push(Runnable::Stream(entry.id));
+            cx.ready.push(RunnableTask::Stream(entry.id));
         })
     }
 
@@ -218,7 +218,7 @@ impl StoreHandle<'_> {
             entry.stream.take_back_store(&lease, cx.now);
             entry.stream.next_step(cx.now);
             entry.take_back(&lease, cx);
-            cx.ready.push(Runnable::Stream(entry.id));
+            cx.ready.push(RunnableTask::Stream(entry.id));
         });
         cx.jobs.push(&self.entry.account, job);
     }

@@ -13,7 +13,7 @@ use super::store_jobs::Cost;
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_queue::StoreState;
-use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
+use crate::shard::{GroupId, RemovalResult, ShardContext, ShardEvent, StreamEntry, StreamId};
 use bytes::Bytes;
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::ApiError;
@@ -312,7 +312,7 @@ impl StreamEntry {
         sequence: StreamSequence,
         erase: bool,
         cx: &mut ShardContext<'_>,
-    ) -> Poll<Removed> {
+    ) -> Poll<RemovalResult> {
         if !erase && self.awaits_prefetch(Access::Remove(sequence), cx) {
             return Poll::Ready(Err(ApplyError::Busy));
         }
@@ -354,7 +354,7 @@ impl StreamEntry {
         &mut self,
         expired: ExpiredRange,
         cx: &mut ShardContext<'_>,
-    ) -> Poll<Removed> {
+    ) -> Poll<RemovalResult> {
         // Earlier entries must be finished before the store is leased.
         self.end_applying(cx);
         if !self.can_apply() {
@@ -448,7 +448,7 @@ impl StreamEntry {
         &mut self,
         request: PurgeRequest,
         cx: &mut ShardContext<'_>,
-    ) -> Poll<Removed> {
+    ) -> Poll<RemovalResult> {
         self.stream.begin_purge(cx.now)?;
         let purge = move |store: &mut dyn Store| (PurgedStore::of(store, &request), request);
         let finish = |stream: &mut Stream, (purged, request), now| {
@@ -527,12 +527,12 @@ impl StreamEntry {
 #[cfg(test)]
 mod tests {
     use crate::shard::StreamEntry;
-    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::disk_jobs::WatchedBench;
     use crate::shard::tests::*;
 
     #[test]
     fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         watched.bench.create("S", r#","max_bytes":100000"#);
         let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
         for id in 0..4 {
@@ -580,7 +580,7 @@ mod tests {
             },
         ];
         for (number, change) in changes.into_iter().enumerate() {
-            let mut watched = Watched::new();
+            let mut watched = WatchedBench::new();
             watched.bench.create("S", r#","max_msgs":3"#);
             (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
             let Bench { engine, world, now, .. } = &mut watched.bench;

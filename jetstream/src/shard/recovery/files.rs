@@ -35,7 +35,7 @@ const CONSUMER_STATE: &str = "o.dat";
 /// The reason why the directory of a stream or consumer cannot be used. The text names the file, in
 /// a form that clients may see.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum DirectoryError {
     /// The metadata is missing, as after an interrupted creation or deletion.
     #[error("{0}")]
     Incomplete(String),
@@ -48,25 +48,28 @@ pub enum Unusable {
     Unreadable(String),
 }
 
-impl Unusable {
+impl DirectoryError {
     /// The error for a failed call of the disk.
-    pub fn unreadable(path: &Path, error: &io::Error) -> Unusable {
-        Unusable::Unreadable(format!("Could not read {}: {error}", shown_path(path).display()))
+    pub fn unreadable(path: &Path, error: &io::Error) -> DirectoryError {
+        DirectoryError::Unreadable(format!(
+            "Could not read {}: {error}",
+            shown_path(path).display()
+        ))
     }
 
     /// The error for a consumer whose store cannot be opened.
-    pub(crate) fn of_consumer(name: &str, error: &StoreError) -> Unusable {
+    pub(crate) fn of_consumer(name: &str, error: &StoreError) -> DirectoryError {
         let text = format!("Error restoring consumer '{name}' state: {error}");
         if *error == StoreError::CorruptState {
-            Unusable::Damaged(text)
+            DirectoryError::Damaged(text)
         } else {
-            Unusable::Unreadable(text)
+            DirectoryError::Unreadable(text)
         }
     }
 }
 
 /// A stored consumer, or the name of its directory and the reason why the directory cannot be used.
-pub(crate) type FoundConsumer = Result<StoredConsumer, (String, Unusable)>;
+pub(crate) type FoundConsumer = Result<StoredConsumer, (String, DirectoryError)>;
 
 /// A shard's store directory, and everything that is needed to open the files in it. Any thread may
 /// use a clone.
@@ -297,17 +300,21 @@ impl Files {
     }
 
     /// Reads a stream's directory, except its consumers.
-    pub(crate) fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, Unusable> {
+    pub(crate) fn find_stream(
+        &self,
+        account: &str,
+        dir: &Path,
+    ) -> Result<FoundStream, DirectoryError> {
         let name = name_of(dir);
         let content = self.read_meta(account, dir, &name, true)?;
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
-            Unusable::Damaged(format!(
+            DirectoryError::Damaged(format!(
                 "Error unmarshalling stream metafile {:?}: {error}",
                 shown_path(&dir.join(META))
             ))
         })?;
         if !jetstream_disk::is_file_name(&meta.config.name) {
-            return Err(Unusable::Damaged(format!(
+            return Err(DirectoryError::Damaged(format!(
                 "Invalid stream name in metafile {:?}",
                 shown_path(&dir.join(META))
             )));
@@ -335,11 +342,11 @@ impl Files {
     ///
     /// # Errors
     /// The key file is unreadable.
-    pub fn has_key_for(&self, account: &str, name: &str) -> Result<Option<bool>, Unusable> {
+    pub fn has_key_for(&self, account: &str, name: &str) -> Result<Option<bool>, DirectoryError> {
         let Some(encryption) = self.settings.encryption(account) else { return Ok(None) };
         let path = self.stream_dir(account, name).join(META_KEY);
         let file =
-            self.disk.read_if_exists(&path).map_err(|it| Unusable::unreadable(&path, &it))?;
+            self.disk.read_if_exists(&path).map_err(|it| DirectoryError::unreadable(&path, &it))?;
         Ok(file.and_then(|file| match encryption.open_key_file(name, &file) {
             Ok(_) => Some(true),
             Err(EncryptionError::BadKeySize) => None,
@@ -358,13 +365,13 @@ impl Files {
         account: &str,
         name: &str,
         dir: &Path,
-    ) -> Result<StreamMeta, Unusable> {
+    ) -> Result<StreamMeta, DirectoryError> {
         let content = self.read_meta(account, dir, name, false)?;
-        serde_json::from_slice(&content).map_err(|error| Unusable::Damaged(error.to_string()))
+        serde_json::from_slice(&content).map_err(|error| DirectoryError::Damaged(error.to_string()))
     }
 
     /// The directories of a stream's consumers.
-    pub(crate) fn consumer_dirs(&self, stream: &Path) -> Result<Vec<PathBuf>, Unusable> {
+    pub(crate) fn consumer_dirs(&self, stream: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
         let dir = paths::consumers(stream);
         let entries = self.list(&dir)?.into_iter();
         let dirs = entries.filter(|entry| entry.may_hold_asset(self.disk.as_ref(), &dir));
@@ -376,11 +383,11 @@ impl Files {
         account: &str,
         stream: &str,
         dir: &Path,
-    ) -> Result<StoredConsumer, Unusable> {
+    ) -> Result<StoredConsumer, DirectoryError> {
         let name = name_of(dir);
         let content = self.read_meta(account, dir, &format!("{stream}.{name}"), false)?;
         let meta: ConsumerMeta = serde_json::from_slice(&content).map_err(|error| {
-            Unusable::Damaged(format!(
+            DirectoryError::Damaged(format!(
                 "Error unmarshalling consumer metafile {:?}: {error}",
                 shown_path(&dir.join(META))
             ))
@@ -390,7 +397,7 @@ impl Files {
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
         // The name determines which directory a deletion removes.
         if !jetstream_disk::is_file_name(&name) {
-            return Err(Unusable::Damaged(format!(
+            return Err(DirectoryError::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
                 shown_path(&dir.join(META))
             )));
@@ -457,20 +464,21 @@ impl Files {
         path: &Path,
         name: &str,
         is_stream: bool,
-    ) -> Result<Vec<u8>, Unusable> {
+    ) -> Result<Vec<u8>, DirectoryError> {
         let kind = if is_stream { "stream" } else { "consumer" };
         if is_stream {
-            self.finish_meta_change(path).map_err(|error| Unusable::unreadable(path, &error))?;
+            self.finish_meta_change(path)
+                .map_err(|error| DirectoryError::unreadable(path, &error))?;
         }
         let read = |path: &Path| {
-            self.disk.read_if_exists(path).map_err(|error| Unusable::unreadable(path, &error))
+            self.disk.read_if_exists(path).map_err(|error| DirectoryError::unreadable(path, &error))
         };
 
         // A new consumer's files are written in place, so a power loss may leave them blank.
         let is_blank = |content: &[u8]| !is_stream && content.iter().all(|byte| *byte == 0);
         let meta_path = path.join(META);
         let Some(content) = read(&meta_path)?.filter(|content| !is_blank(content)) else {
-            return Err(Unusable::Incomplete(format!(
+            return Err(DirectoryError::Incomplete(format!(
                 "Missing {kind} metafile for {:?}",
                 shown_path(&meta_path)
             )));
@@ -481,14 +489,14 @@ impl Files {
             let text = format!("Missing {kind} checksum file {:?}", shown_path(&sum_path));
             let was_complete = is_stream || self.exists(&path.join(CONSUMER_STATE))?;
             return Err(if was_complete {
-                Unusable::Damaged(text)
+                DirectoryError::Damaged(text)
             } else {
-                Unusable::Incomplete(text)
+                DirectoryError::Incomplete(text)
             });
         };
         let expected = expected_sum(path, &content);
         if is_stream && sum != expected.as_bytes() {
-            return Err(Unusable::Damaged(format!(
+            return Err(DirectoryError::Damaged(format!(
                 "Stream metafile {:?}: checksums do not match {:?} vs {expected:?}",
                 shown_path(&meta_path),
                 String::from_utf8_lossy(&sum)
@@ -497,7 +505,7 @@ impl Files {
 
         let Some(key) = read(&path.join(META_KEY))? else { return Ok(content) };
         let Some(encryption) = self.settings.encryption(account) else {
-            return Err(Unusable::Unreadable(format!(
+            return Err(DirectoryError::Unreadable(format!(
                 "{kind} metafile is encrypted, but there is no key for it"
             )));
         };
@@ -505,16 +513,16 @@ impl Files {
         match encryption.open_key_file(name, &key) {
             Ok((key, _)) => key.open(&content).or_else(|error| {
                 self.finish_key_change(path, &key)
-                    .map_err(|error| Unusable::unreadable(path, &error))?
-                    .ok_or_else(|| Unusable::Damaged(text(error)))
+                    .map_err(|error| DirectoryError::unreadable(path, &error))?
+                    .ok_or_else(|| DirectoryError::Damaged(text(error)))
             }),
             // A consumer with an empty checksum was never synced, so its key may be torn.
             Err(error) if is_blank(&key) || sum.is_empty() => {
-                Err(Unusable::Incomplete(text(error)))
+                Err(DirectoryError::Incomplete(text(error)))
             }
-            Err(error @ EncryptionError::BadKeySize) => Err(Unusable::Damaged(text(error))),
+            Err(error @ EncryptionError::BadKeySize) => Err(DirectoryError::Damaged(text(error))),
             // Another of the operator's keys may be able to open the file.
-            Err(error) => Err(Unusable::Unreadable(text(error))),
+            Err(error) => Err(DirectoryError::Unreadable(text(error))),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: all writes go to an overlay, except those of [`StreamFiles::merge_consumer_log`], and
 //! no message expires.
 
-use super::files::{Files, Unusable, name_of, open_consumer, repaired};
+use super::files::{DirectoryError, Files, name_of, open_consumer, repaired};
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::{SavedTail, Settings};
 use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
@@ -85,7 +85,7 @@ impl StreamFiles {
     ///
     /// # Errors
     /// The configuration is missing, damaged or unreadable.
-    pub fn meta(&self) -> Result<(StreamMeta, Option<String>), Unusable> {
+    pub fn meta(&self) -> Result<(StreamMeta, Option<String>), DirectoryError> {
         let found = self.files.find_stream(&self.account, &self.dir)?;
         let meta = StreamMeta { created: found.meta.created, config: repaired(found.meta.config) };
         Ok((meta, found.offline))
@@ -138,7 +138,7 @@ impl StreamFiles {
     ///
     /// # Errors
     /// The consumers' directories cannot be listed.
-    pub fn consumer_names(&self) -> Result<Vec<String>, Unusable> {
+    pub fn consumer_names(&self) -> Result<Vec<String>, DirectoryError> {
         let names = self.files.consumer_dirs(&self.dir)?.into_iter().map(|dir| name_of(&dir));
         Ok(names.filter(|name| !name.starts_with('.')).collect())
     }
@@ -147,7 +147,7 @@ impl StreamFiles {
     ///
     /// # Errors
     /// The configuration is missing, damaged or unreadable.
-    pub fn consumer_meta(&self, name: &str) -> Result<Option<ConsumerMeta>, Unusable> {
+    pub fn consumer_meta(&self, name: &str) -> Result<Option<ConsumerMeta>, DirectoryError> {
         self.files.stored_consumer(&self.account, &self.name, name)
     }
 

@@ -5,7 +5,7 @@
 
 use super::files::{expected_sum, name_of};
 use super::paths::{self, StorePaths};
-use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
+use crate::shard::{DirectoryError, Files, Host, Level, ShardContext, StreamKey};
 use jetstream_api::config::ConsumerMeta;
 use jetstream_disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
 use jetstream_disk::{remove_dir_if_exists, staging_path};
@@ -60,27 +60,27 @@ impl Files {
     ///
     /// # Errors
     /// The disk cannot determine whether the path exists.
-    pub fn exists(&self, path: &Path) -> Result<bool, Unusable> {
-        self.disk().try_exists(path).map_err(|error| Unusable::unreadable(path, &error))
+    pub fn exists(&self, path: &Path) -> Result<bool, DirectoryError> {
+        self.disk().try_exists(path).map_err(|error| DirectoryError::unreadable(path, &error))
     }
 
     /// The entries of a directory; none if it does not exist.
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub fn list(&self, dir: &Path) -> Result<Vec<DirEntry>, Unusable> {
-        self.disk().list_if_exists(dir).map_err(|error| Unusable::unreadable(dir, &error))
+    pub fn list(&self, dir: &Path) -> Result<Vec<DirEntry>, DirectoryError> {
+        self.disk().list_if_exists(dir).map_err(|error| DirectoryError::unreadable(dir, &error))
     }
 
     /// The names of the streams or consumers in `dir`.
-    pub(crate) fn subdirectories(&self, dir: &Path) -> Result<Vec<String>, Unusable> {
+    pub(crate) fn subdirectories(&self, dir: &Path) -> Result<Vec<String>, DirectoryError> {
         let entries = self.list(dir)?.into_iter();
         let dirs = entries.filter(|entry| is_asset(entry, self.disk().as_ref(), dir));
         Ok(dirs.map(|entry| entry.name).collect())
     }
 
     /// The entries of the store that may be directories of accounts, or links to such directories.
-    fn account_entries(&self) -> Result<Vec<DirEntry>, Unusable> {
+    fn account_entries(&self) -> Result<Vec<DirEntry>, DirectoryError> {
         let mut entries = self.list(&self.settings().store_dir)?;
         entries.retain(|entry| may_be_account(&entry.name));
         Ok(entries)
@@ -92,7 +92,7 @@ impl Files {
     ///
     /// # Errors
     /// The store cannot be listed.
-    pub fn stored_accounts(&self, known: &[String]) -> Result<Vec<String>, Unusable> {
+    pub fn stored_accounts(&self, known: &[String]) -> Result<Vec<String>, DirectoryError> {
         let mut entries = self.account_entries()?;
         entries.retain(|it| it.is_dir || is_account_key(&it.name) || known.contains(&it.name));
         let nested = known.iter().filter(|name| name.contains('/')).cloned();
@@ -104,7 +104,7 @@ impl Files {
     ///
     /// # Errors
     /// A directory cannot be read.
-    pub fn account_with_meta_log(&self) -> Result<Option<String>, Unusable> {
+    pub fn account_with_meta_log(&self) -> Result<Option<String>, DirectoryError> {
         for account in self.account_entries()? {
             if self.exists(&self.settings().paths().meta_log(&account.name))? {
                 return Ok(Some(account.name));
@@ -118,7 +118,7 @@ impl Files {
     ///
     /// # Errors
     /// A directory cannot be listed.
-    pub fn stored_stream_names(&self, known: &[String]) -> Result<Vec<StreamKey>, Unusable> {
+    pub fn stored_stream_names(&self, known: &[String]) -> Result<Vec<StreamKey>, DirectoryError> {
         let mut all = Vec::new();
         for account in self.stored_accounts(known)? {
             let streams = self.subdirectories(&self.settings().paths().streams(&account))?;
@@ -136,7 +136,7 @@ impl Files {
 
     /// Whether a stream's directory has only what a creation writes before the first message or
     /// consumer. Anything unknown counts as data.
-    pub(crate) fn holds_no_data(&self, dir: &Path) -> Result<bool, Unusable> {
+    pub(crate) fn holds_no_data(&self, dir: &Path) -> Result<bool, DirectoryError> {
         let is_of_creation = |entry: &DirEntry| {
             let name = entry.name.trim_end_matches(".tmp");
             matches!(
@@ -153,8 +153,10 @@ impl Files {
         let blocks = dir.join("msgs");
         for entry in self.list(&blocks)? {
             let path = blocks.join(&entry.name);
-            let found =
-                self.disk().metadata(&path).map_err(|error| Unusable::unreadable(&path, &error))?;
+            let found = self
+                .disk()
+                .metadata(&path)
+                .map_err(|error| DirectoryError::unreadable(&path, &error))?;
             let is_key = entry.name.trim_end_matches(".tmp").ends_with(".key");
             if found.is_dir || (found.len > 0 && !is_key) {
                 return Ok(false);
@@ -267,7 +269,7 @@ impl Files {
         account: &str,
         stream: &str,
         name: &str,
-    ) -> Result<Option<ConsumerMeta>, Unusable> {
+    ) -> Result<Option<ConsumerMeta>, DirectoryError> {
         let dir = self.consumer_dir(account, stream, name);
         if !self.exists(&dir)? {
             return Ok(None);
@@ -325,7 +327,7 @@ fn without_aliases(
     store: &Path,
     names: Vec<String>,
     known: &[String],
-) -> Result<Vec<String>, Unusable> {
+) -> Result<Vec<String>, DirectoryError> {
     let known: BTreeSet<&str> = known.iter().map(String::as_str).collect();
     let is_account = |name: &str| is_account_key(name) || known.contains(name);
     if names.iter().all(|name| is_account(name)) {
@@ -334,7 +336,7 @@ fn without_aliases(
 
     let id_of = |name: &str| {
         let dir = StorePaths::new(store).account(name);
-        disk.file_id(&dir).map_err(|error| Unusable::unreadable(&dir, &error))
+        disk.file_id(&dir).map_err(|error| DirectoryError::unreadable(&dir, &error))
     };
     let mut owned: BTreeSet<(u64, u64)> = BTreeSet::new();
     for name in names.iter().filter(|name| is_account(name)) {
@@ -363,7 +365,7 @@ fn label_of(hidden: &str) -> Option<&str> {
     number.parse::<u16>().is_ok().then_some(label)
 }
 
-fn report_leftovers(error: &Unusable, out: &mut dyn Host) {
+fn report_leftovers(error: &DirectoryError, out: &mut dyn Host) {
     out.log(Level::Warn, &format!("The remains of deletions stay until the next start: {error}"));
 }
 

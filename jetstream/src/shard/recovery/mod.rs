@@ -15,7 +15,7 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::shard::assets::create::NewStream;
 use crate::shard::{ShardContext, StreamId, StreamKey};
-use files::{FoundConsumer, FoundStream, Unusable, name_of, repaired};
+use files::{DirectoryError, FoundConsumer, FoundStream, name_of, repaired};
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
 use jetstream_consumer::store::files::was_never_synced;
 use jetstream_store::Store;
@@ -23,7 +23,7 @@ use jetstream_store::error::StoreResult;
 use jetstream_util::text;
 use jetstream_util::time::Timestamp;
 use open::{OpenedAccount, OpeningClaim};
-use opened::Opened;
+use opened::OpenedStores;
 use std::path::PathBuf;
 
 /// The number of streams whose files are opened together, before the engine takes them over.
@@ -38,28 +38,28 @@ const NEEDS_CLUSTER: &str = "it is a replica, and this server is in no cluster: 
 pub(crate) struct Recovery {
     /// The streams' directories with their contents. The next stream to recover is the last
     /// element.
-    streams: Vec<(PathBuf, Result<FoundStream, Unusable>)>,
-    opened: Opened,
+    streams: Vec<(PathBuf, Result<FoundStream, DirectoryError>)>,
+    opened: OpenedStores,
     /// The stream whose consumers are being recovered.
-    starting: Option<Starting>,
+    starting: Option<StartingStream>,
     /// The number of streams whose recovery has begun, and the account's total on this shard.
     done: usize,
     total: usize,
     _claim: Option<OpeningClaim>,
 }
 
-struct Starting {
+struct StartingStream {
     id: StreamId,
     consumers: std::vec::IntoIter<FoundConsumer>,
     messages: u64,
 }
 
-impl Starting {
+impl StartingStream {
     /// Recovers a bounded number of consumers, and then starts the stream. Returns whether it runs.
     fn step(
         &mut self,
         entry: &mut StreamEntry,
-        opened: &mut Opened,
+        opened: &mut OpenedStores,
         cx: &mut ShardContext<'_>,
     ) -> bool {
         if !entry.change_subjects(cx) {
@@ -96,7 +96,7 @@ impl Starting {
 fn give_up_consumer(
     entry: &mut StreamEntry,
     name: &str,
-    error: Unusable,
+    error: DirectoryError,
     cx: &mut ShardContext<'_>,
 ) {
     let label = format!("Consumer '{} > {} > {name}'", entry.account, entry.name);
@@ -108,9 +108,9 @@ fn give_up_consumer(
     }
 
     let stays = match error {
-        Unusable::Incomplete(_) => cx.files.may_be_elsewhere(&dir),
-        Unusable::Damaged(_) => is_interest && !is_torn,
-        Unusable::Unreadable(_) => true,
+        DirectoryError::Incomplete(_) => cx.files.may_be_elsewhere(&dir),
+        DirectoryError::Damaged(_) => is_interest && !is_torn,
+        DirectoryError::Unreadable(_) => true,
     };
     if !stays && let Ok(to) = cx.files.set_consumer_aside(&entry.account, &entry.name, name) {
         let text = format!("    {label} is set aside in {}: {error}", to.display());
@@ -170,7 +170,7 @@ impl Shard {
         }
 
         for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
-            let (found, opened) = Opened::together(&self.files, account, paths, now);
+            let (found, opened) = OpenedStores::together(&self.files, account, paths, now);
             let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
             while self.recover_step(account, &mut recovery, now, out) {}
         }
@@ -273,12 +273,12 @@ impl Shard {
         &mut self,
         account: &str,
         dir: PathBuf,
-        error: &Unusable,
+        error: &DirectoryError,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
         let name = name_of(&dir);
-        if matches!(error, Unusable::Incomplete(_))
+        if matches!(error, DirectoryError::Incomplete(_))
             && self.files.holds_no_data(&dir) == Ok(true)
             && !self.files.may_be_elsewhere(&dir)
         {
@@ -290,7 +290,7 @@ impl Shard {
 
         let config = StreamConfig { name, ..StreamConfig::default() };
         let mut stream = OfflineStream::failed(config, dir, error.to_string());
-        stream.lacks_metadata = !matches!(error, Unusable::Unreadable(_));
+        stream.lacks_metadata = !matches!(error, DirectoryError::Unreadable(_));
         self.keep_offline(account, stream, out);
     }
 
@@ -310,10 +310,10 @@ impl Shard {
         account: &str,
         path: PathBuf,
         found: FoundStream,
-        opened: &mut Opened,
+        opened: &mut OpenedStores,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<Starting> {
+    ) -> Option<StartingStream> {
         let FoundStream { meta, offline, consumers } = found;
         if !self.shard.holds(account, &meta.config.name) {
             let name = &meta.config.name;
@@ -385,7 +385,7 @@ impl Shard {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
-        Some(Starting { id, consumers: consumers.into_iter(), messages })
+        Some(StartingStream { id, consumers: consumers.into_iter(), messages })
     }
 }
 

@@ -11,8 +11,8 @@
 //! In a cluster, streams are opened one by one as they are assigned: see
 //! [`Shard::host_stream`](crate::shard::Shard::host_stream).
 
-use super::files::{Files, FoundStream, Unusable};
-use super::opened::Opened;
+use super::files::{DirectoryError, Files, FoundStream};
+use super::opened::OpenedStores;
 use crate::shard::catalog::Catalog;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::job_queue::JobQueue;
@@ -33,8 +33,8 @@ pub struct AccountOpener {
 pub struct OpenedAccount {
     pub(crate) dirs: StreamDirs,
     /// What each of the directories holds.
-    pub(crate) found: Vec<Result<FoundStream, Unusable>>,
-    pub(crate) opened: Opened,
+    pub(crate) found: Vec<Result<FoundStream, DirectoryError>>,
+    pub(crate) opened: OpenedStores,
     pub(crate) claim: OpeningClaim,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct StreamDirs {
     pub paths: Vec<PathBuf>,
     pub warnings: Vec<String>,
     /// The reason why the directories could not be listed.
-    pub error: Option<Unusable>,
+    pub error: Option<DirectoryError>,
 }
 
 impl Files {
@@ -100,7 +100,7 @@ impl AccountOpener {
         let (claim, files) = (self.claim, self.files);
         claim.catalog.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);
-        let (found, opened) = Opened::together(&files, &claim.account, &dirs.paths, now);
+        let (found, opened) = OpenedStores::together(&files, &claim.account, &dirs.paths, now);
         OpenedAccount { dirs, found, opened, claim }
     }
 
@@ -125,7 +125,7 @@ impl AccountOpener {
 #[derive(Default)]
 pub struct Openings {
     /// `None` while the job runs.
-    stores: BTreeMap<StreamKey, Option<Opened>>,
+    stores: BTreeMap<StreamKey, Option<OpenedStores>>,
     /// The new streams. Their directories must not be read, because the metadata files get their
     /// final names only at the first sync.
     created: BTreeMap<StreamKey, StreamMeta>,
@@ -138,7 +138,7 @@ impl Openings {
         key: StreamKey,
         new: Option<StreamMeta>,
         jobs: &mut JobQueue,
-        open: impl FnOnce() -> Opened + Send + 'static,
+        open: impl FnOnce() -> OpenedStores + Send + 'static,
     ) {
         let class = if new.is_some() { JobClass::Short } else { JobClass::Long };
         if let Some(meta) = new {
@@ -185,7 +185,7 @@ impl Openings {
     }
 
     /// Takes what a job has opened.
-    pub(crate) fn take(&mut self, key: &StreamKey) -> Option<Opened> {
+    pub(crate) fn take(&mut self, key: &StreamKey) -> Option<OpenedStores> {
         // Nothing is taken while the job runs.
         self.stores.get(key)?.as_ref()?;
         self.created.remove(key);
@@ -204,10 +204,10 @@ mod tests {
             created: jetstream_util::time::DateTime::ZERO,
             config: Default::default(),
         };
-        openings.open(key.clone(), Some(meta), &mut JobQueue::default(), Opened::default);
+        openings.open(key.clone(), Some(meta), &mut JobQueue::default(), OpenedStores::default);
         assert!(openings.take(&key).is_none());
         assert!(openings.is_opening("A", "S") && openings.is_created_ahead("A", "S"));
-        openings.stores.insert(key.clone(), Some(Opened::default()));
+        openings.stores.insert(key.clone(), Some(OpenedStores::default()));
         assert!(!openings.is_opening("A", "S") && openings.take(&key).is_some());
         assert!(!openings.contains(&key) && !openings.is_created_ahead("A", "S"));
     }

@@ -3,7 +3,7 @@
 //! Invariant: each store is handed out once, and only for the account and the configuration with
 //! which it was opened.
 
-use super::files::{Files, FoundStream, Unusable, name_of, open_consumer, repaired};
+use super::files::{DirectoryError, Files, FoundStream, name_of, open_consumer, repaired};
 use jetstream_api::config::{ConsumerConfig, ConsumerMeta, StreamConfig};
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_store::Store;
@@ -28,9 +28,9 @@ struct OpenedStream {
 /// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was
 /// opened with a different configuration, is opened when it is needed.
 #[derive(Default)]
-pub(crate) struct Opened(BTreeMap<String, OpenedStream>);
+pub(crate) struct OpenedStores(BTreeMap<String, OpenedStream>);
 
-impl Opened {
+impl OpenedStores {
     /// Reads these stream directories of an account, and opens the streams that can run as they
     /// are, each with its consumers. The caller opens any other stream itself, and gets the error
     /// then.
@@ -39,7 +39,7 @@ impl Opened {
         account: &str,
         dirs: &[PathBuf],
         now: Timestamp,
-    ) -> (Vec<Result<FoundStream, Unusable>>, Opened) {
+    ) -> (Vec<Result<FoundStream, DirectoryError>>, OpenedStores) {
         let mut found = all_of(files.parallel_for(), dirs, |dir| files.find_stream(account, dir));
         let listed = all_of(files.parallel_for(), dirs, |dir| files.consumer_dirs(dir));
         let mut places: Vec<(usize, PathBuf)> = Vec::new();
@@ -101,7 +101,7 @@ impl Opened {
                 stream.consumers.insert(meta.name.clone(), store);
             }
         }
-        (found, Opened(opened))
+        (found, OpenedStores(opened))
     }
 
     /// Consumers of one stream.
@@ -109,7 +109,7 @@ impl Opened {
         account: &str,
         config: &StreamConfig,
         stores: Vec<ConsumerStore>,
-    ) -> Opened {
+    ) -> OpenedStores {
         let by_name = stores.into_iter().map(|store| (store.config().name.clone(), store));
         let stream = OpenedStream {
             account: account.to_owned(),
@@ -118,7 +118,7 @@ impl Opened {
             ids: None,
             consumers: by_name.collect(),
         };
-        Opened(BTreeMap::from([(config.name.clone(), stream)]))
+        OpenedStores(BTreeMap::from([(config.name.clone(), stream)]))
     }
 
     /// The store of one stream.
@@ -127,13 +127,13 @@ impl Opened {
         config: StreamConfig,
         mut store: StoreResult<Box<dyn Store>>,
         now: Timestamp,
-    ) -> Opened {
+    ) -> OpenedStores {
         let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
         let name = config.name.clone();
         let account = account.to_owned();
         let stream =
             OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
-        Opened(BTreeMap::from([(name, stream)]))
+        OpenedStores(BTreeMap::from([(name, stream)]))
     }
 
     fn of(&mut self, account: &str, stream: &str) -> Option<&mut OpenedStream> {
@@ -177,7 +177,7 @@ mod tests {
     fn a_store_is_handed_out_once_and_only_as_it_was_opened() {
         let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
         let mut opened =
-            Opened::stream("A", config.clone(), Err(StoreError::Closed), Timestamp::ZERO);
+            OpenedStores::stream("A", config.clone(), Err(StoreError::Closed), Timestamp::ZERO);
         assert!(opened.take_stream("B", &config).is_none());
         assert!(opened.take_stream("A", &StreamConfig { max_msgs: 7, ..config.clone() }).is_none());
         assert!(opened.take_stream("A", &config).is_some());

@@ -5,8 +5,8 @@
 //! creation and deletion.
 
 use super::job::Continuation;
-use super::run_queue::{Progress, Runnable};
-use super::store_queue::{Input, Phase, StoreState, Waiting};
+use super::run_queue::{Progress, RunnableTask};
+use super::store_queue::{Input, Phase, StoreState, WaitingInput};
 use crate::shard::api::request::RequesterInfo;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::scheduler::job::Rest;
@@ -66,7 +66,7 @@ impl Shard {
         } else if !self.dispatch_queued(id, now, out) {
             return;
         }
-        self.ready.push(Runnable::Stream(id));
+        self.ready.push(RunnableTask::Stream(id));
     }
 
     /// Dispatches a bounded number of a stream's inputs. Returns whether it needs another turn.
@@ -96,7 +96,7 @@ impl Shard {
         true
     }
 
-    fn dispatch(&mut self, waiting: Waiting, now: Timestamp, out: &mut dyn Host) {
+    fn dispatch(&mut self, waiting: WaitingInput, now: Timestamp, out: &mut dyn Host) {
         match waiting.into_input() {
             Input::Message { target, account, message, requester } => {
                 self.receive(target, &account, message, &RequesterInfo(requester), now, out);
@@ -158,8 +158,8 @@ impl Shard {
             Progress::AwaitsStore(stream) => Some(stream),
         };
         match awaited.and_then(|stream| self.streams.get_mut(stream)) {
-            Some(entry) => entry.queue.park(Runnable::Step(next)),
-            None => self.ready.push(Runnable::Step(next)),
+            Some(entry) => entry.queue.park(RunnableTask::Step(next)),
+            None => self.ready.push(RunnableTask::Step(next)),
         }
     }
 }

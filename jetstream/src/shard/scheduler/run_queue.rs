@@ -24,7 +24,7 @@ pub(crate) type NextStep =
     Box<dyn FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<()> + Send>;
 
 /// Work for one turn. An id may outlive its asset, in which case the work is skipped.
-pub(crate) enum Runnable {
+pub(crate) enum RunnableTask {
     /// A consumer has something to deliver.
     Consumer(ConsumerId),
     /// A stream has unfinished work, or input that waits.
@@ -42,21 +42,21 @@ pub(crate) enum Runnable {
 /// [`RunQueue::served`] has reached the current value of [`RunQueue::queued`].
 #[derive(Default)]
 pub(crate) struct RunQueue {
-    ready: VecDeque<Runnable>,
+    ready: VecDeque<RunnableTask>,
     served: u64,
 }
 
 impl RunQueue {
-    pub(crate) fn push(&mut self, runnable: Runnable) {
+    pub(crate) fn push(&mut self, runnable: RunnableTask) {
         self.ready.push_back(runnable);
     }
 
     /// Moves the work that was waiting for a stream into this queue.
-    pub(crate) fn wake(&mut self, parked: &mut Vec<Runnable>) {
+    pub(crate) fn wake(&mut self, parked: &mut Vec<RunnableTask>) {
         self.ready.extend(parked.drain(..));
     }
 
-    pub(crate) fn pop(&mut self) -> Option<Runnable> {
+    pub(crate) fn pop(&mut self) -> Option<RunnableTask> {
         let next = self.ready.pop_front()?;
         self.served += 1;
         Some(next)
@@ -86,7 +86,7 @@ impl RunQueue {
         step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
     ) {
         let call = steps(|_, _, _| Progress::Done(()), |shard, (), now, out| step(shard, now, out));
-        self.push(Runnable::Step(call));
+        self.push(RunnableTask::Step(call));
     }
 }
 
@@ -115,13 +115,13 @@ mod tests {
     #[test]
     fn woken_work_goes_last_and_every_turn_is_counted() {
         let (mut queue, mut parked) =
-            (RunQueue::default(), vec![Runnable::Consumer(ConsumerId::new(2))]);
-        queue.push(Runnable::Stream(StreamId::new(1)));
+            (RunQueue::default(), vec![RunnableTask::Consumer(ConsumerId::new(2))]);
+        queue.push(RunnableTask::Stream(StreamId::new(1)));
         queue.wake(&mut parked);
         assert!(parked.is_empty());
-        assert!(matches!(queue.pop(), Some(Runnable::Stream(_))));
+        assert!(matches!(queue.pop(), Some(RunnableTask::Stream(_))));
         assert_eq!((queue.served(), queue.queued()), (1, 2));
-        assert!(matches!(queue.pop(), Some(Runnable::Consumer(_))));
+        assert!(matches!(queue.pop(), Some(RunnableTask::Consumer(_))));
         assert!(queue.pop().is_none());
         assert_eq!((queue.served(), queue.queued()), (2, 2));
     }

@@ -2,7 +2,7 @@
 //! work, or it is suspended.
 
 use super::job::Continuation;
-use super::run_queue::{RunQueue, Runnable};
+use super::run_queue::{RunQueue, RunnableTask};
 use crate::shard::entry::retention::{FailedReleases, Release};
 use crate::shard::exchange::stream_of_request;
 use crate::shard::{AssetId, ConsumerId, StreamId, StreamKey, Target, Trace};
@@ -42,12 +42,12 @@ pub(crate) enum Input {
 }
 
 /// An [`Input`] that counts towards its shard's [`Backlog`] until it is dropped.
-pub(crate) struct Waiting {
+pub(crate) struct WaitingInput {
     input: Input,
     _charge: Charge,
 }
 
-impl Waiting {
+impl WaitingInput {
     pub(crate) fn into_input(self) -> Input {
         self.input
     }
@@ -64,7 +64,7 @@ pub(crate) struct Backlog {
     queues: Meter,
     /// The requests about a stream that is being created, or that were waiting for a stream that
     /// has since been deleted. They are keyed by account and name.
-    by_name: BTreeMap<StreamKey, VecDeque<Waiting>>,
+    by_name: BTreeMap<StreamKey, VecDeque<WaitingInput>>,
 }
 
 impl Backlog {
@@ -73,12 +73,12 @@ impl Backlog {
         self.bytes.charge(bytes as u64)
     }
 
-    pub(crate) fn admit(&self, input: Input) -> Waiting {
+    pub(crate) fn admit(&self, input: Input) -> WaitingInput {
         let bytes = match &input {
             Input::Message { message, .. } | Input::Publish { message, .. } => size(message),
             Input::Resume(_) => 0,
         };
-        Waiting { input, _charge: self.charge(bytes) }
+        WaitingInput { input, _charge: self.charge(bytes) }
     }
 
     /// The number of streams that have a queue.
@@ -102,14 +102,14 @@ impl Backlog {
 
     /// Makes requests about a stream name wait from now on. New requests are queued behind `first`
     /// and behind the requests that are already waiting.
-    pub(crate) fn block_name(&mut self, name: StreamKey, mut first: VecDeque<Waiting>) {
+    pub(crate) fn block_name(&mut self, name: StreamKey, mut first: VecDeque<WaitingInput>) {
         let queue = self.by_name.entry(name).or_default();
         first.append(queue);
         *queue = first;
     }
 
     /// Queues a request behind the others that wait for a name.
-    pub(crate) fn push_by_name(&mut self, name: StreamKey, waiting: Waiting) {
+    pub(crate) fn push_by_name(&mut self, name: StreamKey, waiting: WaitingInput) {
         self.by_name.entry(name).or_default().push_back(waiting);
     }
 
@@ -126,7 +126,7 @@ impl Backlog {
     }
 
     /// Ends the wait for a name, and returns the requests.
-    pub(crate) fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
+    pub(crate) fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<WaitingInput> {
         self.by_name.remove(name).unwrap_or_default()
     }
 
@@ -172,20 +172,20 @@ pub(crate) enum StoreState<H> {
 pub(crate) struct StoreQueue {
     stream: StreamId,
     /// Kept until the stream has caught up. Boxed, because most streams need none.
-    open: Option<Box<Open>>,
+    open: Option<Box<QueueState>>,
     /// Consumers and other work that are waiting, because the next message is not durable yet, or a
     /// job has the store.
-    parked: Vec<Runnable>,
+    parked: Vec<RunnableTask>,
     /// No input waits for these releases, so they do not keep the queue open.
     pub(crate) failed_releases: Option<Box<FailedReleases>>,
 }
 
-struct Open {
+struct QueueState {
     phase: Phase,
     is_leased: bool,
     /// The stream has unfinished work, or its consumers have not been notified of all changes.
     lags: bool,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<WaitingInput>,
     /// The number of turns that must pass before the next reader may lease the store: one for each
     /// input that was waiting, plus one.
     owed: usize,
@@ -198,7 +198,7 @@ struct Open {
     _count: Charge,
 }
 
-impl Open {
+impl QueueState {
     fn is_busy(&self) -> bool {
         self.is_leased || self.lags
     }
@@ -209,9 +209,9 @@ impl StoreQueue {
         StoreQueue { stream, open: None, parked: Vec::new(), failed_releases: None }
     }
 
-    fn open(&mut self, backlog: &Backlog) -> &mut Open {
+    fn open(&mut self, backlog: &Backlog) -> &mut QueueState {
         self.open.get_or_insert_with(|| {
-            Box::new(Open {
+            Box::new(QueueState {
                 phase: Phase::Running,
                 is_leased: false,
                 lags: false,
@@ -225,7 +225,7 @@ impl StoreQueue {
         })
     }
 
-    fn busy(&mut self) -> Option<&mut Open> {
+    fn busy(&mut self) -> Option<&mut QueueState> {
         self.open.as_deref_mut().filter(|open| open.is_busy())
     }
 
@@ -251,7 +251,7 @@ impl StoreQueue {
     /// Makes input wait until the stream's next turn, at least.
     pub(crate) fn hold_input(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
         self.open(backlog);
-        ready.push(Runnable::Stream(self.stream));
+        ready.push(RunnableTask::Stream(self.stream));
     }
 
     /// Suspends the stream while consumers are added or removed.
@@ -265,7 +265,7 @@ impl StoreQueue {
     pub(crate) fn resume(&mut self, ready: &mut RunQueue) {
         if let Some(open) = self.open.as_mut().filter(|open| open.phase == Phase::Starting) {
             open.phase = Phase::Running;
-            ready.push(Runnable::Stream(self.stream));
+            ready.push(RunnableTask::Stream(self.stream));
         }
     }
 
@@ -286,7 +286,7 @@ impl StoreQueue {
     /// turn.
     pub(crate) fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
         if self.busy().is_none() {
-            ready.push(Runnable::Stream(self.stream));
+            ready.push(RunnableTask::Stream(self.stream));
         }
         self.keep_lagging(backlog);
     }
@@ -334,7 +334,7 @@ impl StoreQueue {
     }
 
     /// Queues `first` ahead of all waiting input.
-    pub(crate) fn prepend(&mut self, mut first: VecDeque<Waiting>, backlog: &Backlog) {
+    pub(crate) fn prepend(&mut self, mut first: VecDeque<WaitingInput>, backlog: &Backlog) {
         let waiting = &mut self.open(backlog).waiting;
         first.append(waiting);
         *waiting = first;
@@ -346,7 +346,7 @@ impl StoreQueue {
     }
 
     /// The next input. The queue closes when there is none.
-    pub(crate) fn pop(&mut self) -> Option<Waiting> {
+    pub(crate) fn pop(&mut self) -> Option<WaitingInput> {
         debug_assert!(!self.has_work());
         let open = self.open.as_mut()?;
         open.owed = open.owed.saturating_sub(1);
@@ -357,7 +357,7 @@ impl StoreQueue {
         next
     }
 
-    fn take_all(&mut self) -> VecDeque<Waiting> {
+    fn take_all(&mut self) -> VecDeque<WaitingInput> {
         self.open.as_mut().map(|open| std::mem::take(&mut open.waiting)).unwrap_or_default()
     }
 
@@ -367,7 +367,7 @@ impl StoreQueue {
         self.open = None;
     }
 
-    pub(crate) fn park(&mut self, work: Runnable) {
+    pub(crate) fn park(&mut self, work: RunnableTask) {
         self.parked.push(work);
     }
 
@@ -396,7 +396,7 @@ impl StoreQueue {
         ready: &mut RunQueue,
     ) {
         if !self.is_open() {
-            ready.push(Runnable::Stream(self.stream));
+            ready.push(RunnableTask::Stream(self.stream));
         }
         self.open(backlog).releases.push_back(release);
     }
@@ -425,8 +425,8 @@ mod tests {
         (queue, backlog, ready)
     }
 
-    fn payloads(all: impl IntoIterator<Item = Waiting>) -> Vec<bytes::Bytes> {
-        let payload = |waiting: Waiting| match waiting.into_input() {
+    fn payloads(all: impl IntoIterator<Item = WaitingInput>) -> Vec<bytes::Bytes> {
+        let payload = |waiting: WaitingInput| match waiting.into_input() {
             Input::Message { message, .. } => message.payload,
             _ => panic!("only messages were queued"),
         };

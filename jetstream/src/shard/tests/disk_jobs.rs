@@ -17,21 +17,21 @@ pub(crate) struct DiskWork {
 }
 
 /// An engine that counts the disk work done outside its jobs.
-pub(crate) struct Watched {
+pub(crate) struct WatchedBench {
     pub(crate) bench: Bench,
     pub(crate) disk: Arc<SimDisk>,
     in_jobs: DiskWork,
 }
 
-impl Watched {
-    pub(crate) fn new() -> Watched {
-        Watched::with(settings())
+impl WatchedBench {
+    pub(crate) fn new() -> WatchedBench {
+        WatchedBench::with(settings())
     }
 
-    pub(crate) fn with(settings: Settings) -> Watched {
+    pub(crate) fn with(settings: Settings) -> WatchedBench {
         let disk = Arc::new(SimDisk::new(1));
         let bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
-        Watched { bench, disk, in_jobs: DiskWork::default() }
+        WatchedBench { bench, disk, in_jobs: DiskWork::default() }
     }
 
     fn total(&self) -> DiskWork {
@@ -63,7 +63,7 @@ impl Watched {
     }
 
     /// Returns the disk work that `action` and all its consequences do outside jobs.
-    pub(crate) fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
+    pub(crate) fn under_lock(&mut self, action: impl FnOnce(&mut WatchedBench)) -> DiskWork {
         let before = self.total();
         self.in_jobs = DiskWork::default();
         action(self);
@@ -94,7 +94,7 @@ impl Watched {
 #[test]
 fn a_stream_has_one_sync_job_although_its_interval_ends() {
     for is_periodic_first in [true, false] {
-        let mut watched = Watched::with(lazy_settings(Duration::from_secs(1)));
+        let mut watched = WatchedBench::with(lazy_settings(Duration::from_secs(1)));
         watched.bench.create("S", "");
         watched.bench.request("S", "x");
         let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
@@ -129,7 +129,7 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
 
 #[test]
 fn a_job_unlinks_the_files_of_dropped_blocks() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     // The low limit gives the stream its smallest blocks, which grow once the first is dropped.
     watched.bench.create("S", r#","max_bytes":100000"#);
     let payload = "x".repeat(20_000);
@@ -147,7 +147,7 @@ fn a_job_unlinks_the_files_of_dropped_blocks() {
 fn a_confirmed_purge_survives_a_crash_although_the_stream_has_a_sync_interval() {
     let requests = [("", 0), (r#"{"seq":4}"#, 4), (r#"{"seq":20}"#, 0), (r#"{"keep":1}"#, 1)];
     for (request, left) in requests {
-        let mut watched = Watched::with(lazy_settings(Duration::from_secs(120)));
+        let mut watched = WatchedBench::with(lazy_settings(Duration::from_secs(120)));
         // Three messages fill a block.
         watched.bench.create("S", r#","max_bytes":120000"#);
         for _ in 0..7 {
@@ -168,7 +168,7 @@ fn a_confirmed_purge_survives_a_crash_although_the_stream_has_a_sync_interval() 
         });
         assert!(is_confirmed, "{request}");
 
-        let Watched { bench, disk, .. } = watched;
+        let WatchedBench { bench, disk, .. } = watched;
         drop((bench, jobs));
         let state = &Bench::on(disk).api("STREAM.INFO.S", "")["state"];
         assert_eq!(state["messages"], left, "{request}");
@@ -186,7 +186,7 @@ fn requests_for_a_small_stream_sync_only_in_jobs() {
         (&[("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"to"}"#)], 3),
     ];
     for (calls, left) in requests {
-        let mut watched = Watched::with(Settings { tar_backups: true, ..settings() });
+        let mut watched = WatchedBench::with(Settings { tar_backups: true, ..settings() });
         watched.bench.create("S", r#","max_msgs":3"#);
         let work = watched.under_lock(|watched| {
             (0..5).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x"));
@@ -202,7 +202,7 @@ fn requests_for_a_small_stream_sync_only_in_jobs() {
 
 #[test]
 fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", "");
     watched.bench.request("S", "x");
     (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
@@ -216,7 +216,7 @@ fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
 
 #[test]
 fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","retention":"interest""#);
     watched.bench.consumer("S", "c", "");
     watched.bench.request("S", "x");
@@ -229,7 +229,7 @@ fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
 /// Regression test: the first removal after a limit had displaced a message synced twice.
 #[test]
 fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","retention":"workqueue","max_msgs":3"#);
     watched.bench.consumer("S", "c", "");
     (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
@@ -249,7 +249,7 @@ fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
 
 #[test]
 fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
-    type Action = fn(&mut Watched);
+    type Action = fn(&mut WatchedBench);
     let actions: [(Action, u64); 3] = [
         (|watched| watched.ask("STREAM.MSG.DELETE.S", r#"{"seq":4,"no_erase":true}"#), 1),
         (
@@ -263,7 +263,7 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
         (|watched| watched.tick_after(61), 1),
     ];
     for (number, (action, left)) in actions.into_iter().enumerate() {
-        let mut watched = Watched::new();
+        let mut watched = WatchedBench::new();
         let limits = r#","max_msgs_per_subject":2,"max_age":60000000000,"allow_rollup_hdrs":true"#;
         watched.bench.create("S", &format!(r#"{limits},"subject_delete_marker_ttl":60000000000"#));
         (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
@@ -278,7 +278,7 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
 #[test]
 #[ignore = "long"]
 fn a_consumer_searches_a_few_blocks_in_each_turn() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","subjects":["S.*"],"max_bytes":16000000,"max_msg_size":600000"#);
     let payload = "x".repeat(500_000);
     watched.bench.request("S.rare", "first");
@@ -377,8 +377,8 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
 pub(crate) const STORED: usize = 100;
 
 /// A stream whose blocks are not loaded or marked, as after a startup.
-pub(crate) fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
-    let Watched { mut bench, disk, .. } = Watched::new();
+pub(crate) fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> WatchedBench {
+    let WatchedBench { mut bench, disk, .. } = WatchedBench::new();
     bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
     prepare(&mut bench);
     for number in 0..STORED {
@@ -388,7 +388,7 @@ pub(crate) fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Wat
     }
     bench.engine.stop(bench.now, &mut bench.world);
     drop(bench);
-    Watched::restarted(disk)
+    WatchedBench::restarted(disk)
 }
 
 /// Messages of 100 KB that fill a block of 4 MiB.
@@ -399,13 +399,13 @@ pub(crate) fn add_blocks(bench: &mut Bench, count: u64) {
     (0..count * IN_BLOCK).for_each(|_| drop(bench.request("S.0", &"x".repeat(100_000))));
 }
 
-impl Watched {
+impl WatchedBench {
     /// Starts after the duplicate window has passed, so that no message is read for its id.
-    pub(crate) fn restarted(disk: Arc<SimDisk>) -> Watched {
+    pub(crate) fn restarted(disk: Arc<SimDisk>) -> WatchedBench {
         let (accounts, later) = ([("$G", tiers(AccountLimits::UNLIMITED))], 1_700_010_000);
         let bench =
             Bench::started(disk.clone(), settings(), &accounts, Timestamp::from_seconds(later));
-        Watched { bench, disk, in_jobs: DiskWork::default() }
+        WatchedBench { bench, disk, in_jobs: DiskWork::default() }
     }
 
     /// Removes the indexes of the first `count` blocks, so that a search must load those blocks.
@@ -417,7 +417,11 @@ impl Watched {
     }
 
     /// Checks that `action` makes a job load a block, and reads no more than a few windows itself.
-    pub(crate) fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
+    pub(crate) fn check_loads_in_jobs(
+        &mut self,
+        what: &str,
+        action: impl FnOnce(&mut WatchedBench),
+    ) {
         let work = self.under_lock(action);
         assert!(work.bytes_read < 1 << 20, "{what}: {work:?}");
         assert!(self.in_jobs.bytes_read > 1 << 20, "{what} needed no block");
@@ -504,7 +508,7 @@ fn a_dead_letter_loads_its_block_in_a_job() {
     let sent = watched.bench.world.sent.iter().map(|(_, reply, ..)| reply);
     let ack = sent.filter(|reply| reply.starts_with("$JS.ACK.")).nth(29).cloned();
     watched.bench.engine.stop(watched.bench.now, &mut watched.bench.world);
-    let mut watched = Watched::restarted(watched.disk);
+    let mut watched = WatchedBench::restarted(watched.disk);
     watched.bench.world.listeners.push("D".to_owned());
     watched.check_loads_in_jobs("TERM", |watched| {
         watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+TERM");
@@ -654,7 +658,7 @@ fn refused_replica_gets_the_store_before_the_next_reader() {
     assert!(engine.can_apply(id), "a reader has the store again");
 }
 
-impl Watched {
+impl WatchedBench {
     /// Publishes a traced message to `S`. The receiver gets the error text of its trace.
     fn trace(
         &mut self,
@@ -703,7 +707,7 @@ fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
 
 #[test]
 fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","subjects":["S.*"]"#);
     (0..1_000).for_each(|n| watched.bench.publish_in("$G", &format!("S.{n}"), "", "", "x"));
     watched.settle();
@@ -718,7 +722,7 @@ fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
 
 #[test]
 fn trace_is_reported_when_its_stream_is_deleted_first() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", "");
     watched.ask("STREAM.PURGE.S", "");
     watched.ask("STREAM.DELETE.S", "");
@@ -735,7 +739,7 @@ fn encrypted() -> Settings {
 #[test]
 fn a_traced_batch_of_an_encrypted_stream_syncs_only_in_jobs() {
     for (last, error, messages) in [("A: b", "", 2), ("Nats-Expected-Stream: T", "not match", 0)] {
-        let mut watched = Watched::with(encrypted());
+        let mut watched = WatchedBench::with(encrypted());
         watched.bench.create("S", r#","allow_atomic":true"#);
         let mut traces = Vec::new();
         let work = watched.under_lock(|watched| {
@@ -753,7 +757,7 @@ fn a_traced_batch_of_an_encrypted_stream_syncs_only_in_jobs() {
 
 #[test]
 fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
-    let mut watched = Watched::with(encrypted());
+    let mut watched = WatchedBench::with(encrypted());
     // The low limit gives the stream its smallest blocks, and each message fills one.
     watched.bench.create("S", r#","max_bytes":100000"#);
     let work = watched.under_lock(|watched| {
@@ -766,7 +770,7 @@ fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
 /// acknowledged message in place.
 #[test]
 fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
-    let mut watched = Watched::new();
+    let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","retention":"workqueue","max_bytes":100000"#);
     watched.bench.consumer("S", "c", r#","mem_storage":true"#);
     let body = "x".repeat(9_000);

@@ -153,7 +153,7 @@ fn failed_sync_is_reported_to_publishers() {
     let told = bench.got("a").concat();
     assert!(told.contains("10077") && told.contains("simulated input/output error"), "{told}");
     let broken = bench.engine.check_health("", "", "").expect_err("the stream is broken");
-    assert!(matches!(broken.as_slice(), [Unhealthy { missing: false, .. }]), "{broken:?}");
+    assert!(matches!(broken.as_slice(), [HealthProblem { missing: false, .. }]), "{broken:?}");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn streams_opened_by_several_threads_are_recovered() {
         bench.request(&name, &name);
     }
     bench.engine.stop(bench.now, &mut bench.world);
-    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+    let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
     let mut engine = Shard::new(settings(), disk, secrets, 7);
     engine.set_parallel_for(Arc::new(|count, call: &(dyn Fn(usize) + Sync)| {
         std::thread::scope(|scope| {

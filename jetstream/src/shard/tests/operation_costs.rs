@@ -29,7 +29,7 @@ const SLACK_STEPS: u64 = 6_000;
 
 /// The quantity with which the cost of an operation may grow.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Follows {
+enum CostFactor {
     /// The result, which has the same size in both streams.
     Result,
     /// The subjects that match, which are in memory. The bytes read must not grow.
@@ -40,10 +40,10 @@ enum Follows {
     Bytes,
 }
 
-type Operation = (&'static str, Follows, fn(&mut Large));
+type Operation = (&'static str, CostFactor, fn(&mut LargeStream));
 
 /// A server with the stream `S`, whose message `n + 1` has the subject `s.{n % subjects}.e`.
-struct Large {
+struct LargeStream {
     server: TestServer,
     subjects: u64,
     began: Timestamp,
@@ -54,9 +54,9 @@ fn subject(number: u64) -> String {
     format!("s.{number}.e")
 }
 
-impl Large {
+impl LargeStream {
     /// Creates the stream with these `fields`, then the `consumers`, and then the messages.
-    fn new(subjects: u64, fields: &Value, consumers: &[Value]) -> Large {
+    fn new(subjects: u64, fields: &Value, consumers: &[Value]) -> LargeStream {
         let memory = MemoryBudget::new(4 << 20);
         let settings = Settings { memory_budget: memory.clone(), ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
@@ -85,7 +85,7 @@ impl Large {
         // The acknowledgement shows that all messages are durable.
         server.publish("other.last", "x");
         server.seconds(130);
-        Large { server, subjects, began, memory }
+        LargeStream { server, subjects, began, memory }
     }
 
     /// The sequence of a subject's message. The oldest message is version 0.
@@ -188,134 +188,138 @@ impl Large {
 
 /// Each operation has subjects of its own.
 const READS: &[Operation] = &[
-    ("stream info", Follows::Result, |it| assert_eq!(it.state("num_subjects"), it.subjects + 1)),
-    ("stream list", Follows::Result, |it| assert_eq!(it.server.api("STREAM.LIST", "")["total"], 1)),
-    ("account info", Follows::Result, |it| assert_eq!(it.server.api("INFO", "")["streams"], 1)),
-    ("stream info, some subjects", Follows::Result, |it| {
+    ("stream info", CostFactor::Result, |it| assert_eq!(it.state("num_subjects"), it.subjects + 1)),
+    ("stream list", CostFactor::Result, |it| {
+        assert_eq!(it.server.api("STREAM.LIST", "")["total"], 1)
+    }),
+    ("account info", CostFactor::Result, |it| assert_eq!(it.server.api("INFO", "")["streams"], 1)),
+    ("stream info, some subjects", CostFactor::Result, |it| {
         let info = it.server.api("STREAM.INFO.S", json!({"subjects_filter": "s.100.*"}));
         assert_eq!(info["state"]["subjects"], json!({"s.100.e": 4}));
     }),
-    ("stream info, all subjects", Follows::Subjects, |it| {
+    ("stream info, all subjects", CostFactor::Subjects, |it| {
         let info = it.server.api("STREAM.INFO.S", json!({"subjects_filter": "s.>"}));
         assert_eq!(info["total"], it.subjects);
     }),
-    ("get by sequence", Follows::Result, |it| {
+    ("get by sequence", CostFactor::Result, |it| {
         it.get(json!({"seq": it.version(101, 2)}), it.version(101, 2));
     }),
-    ("get by time", Follows::Result, |it| {
+    ("get by time", CostFactor::Result, |it| {
         it.get(json!({"start_time": it.middle_time()}), it.version(0, 2));
     }),
-    ("get last", Follows::Result, |it| {
+    ("get last", CostFactor::Result, |it| {
         it.get(json!({"last_by_subj": "s.102.e"}), it.version(102, 3));
     }),
-    ("get last, wildcard", Follows::Result, |it| {
+    ("get last, wildcard", CostFactor::Result, |it| {
         it.get(json!({"last_by_subj": "*.103.*"}), it.version(103, 3));
     }),
-    ("get last, wide wildcard", Follows::Result, |it| {
+    ("get last, wide wildcard", CostFactor::Result, |it| {
         it.get(json!({"last_by_subj": "s.>"}), it.subjects * VERSIONS);
     }),
-    ("get last, no such subject", Follows::Result, |it| {
+    ("get last, no such subject", CostFactor::Result, |it| {
         it.direct(json!({"last_by_subj": "s.none.*"}), &[]);
     }),
-    ("get next", Follows::Result, |it| {
+    ("get next", CostFactor::Result, |it| {
         it.get(json!({"next_by_subj": "s.104.e", "seq": it.version(105, 1)}), it.version(104, 2));
     }),
-    ("get next, wide wildcard", Follows::Result, |it| {
+    ("get next, wide wildcard", CostFactor::Result, |it| {
         it.get(json!({"next_by_subj": "s.*.e", "seq": it.version(105, 1)}), it.version(105, 1));
     }),
-    ("get next after a time", Follows::Result, |it| {
+    ("get next after a time", CostFactor::Result, |it| {
         let request = json!({"next_by_subj": "s.106.*", "start_time": it.middle_time()});
         it.get(request, it.version(106, 2));
     }),
-    ("direct get of a key", Follows::Result, |it| {
+    ("direct get of a key", CostFactor::Result, |it| {
         let reply = it.server.request("$JS.API.DIRECT.GET.S.s.107.e", "");
         assert_eq!(reply.field("Nats-Sequence"), it.version(107, 3).to_string());
     }),
-    ("direct batch", Follows::Result, |it| {
+    ("direct batch", CostFactor::Result, |it| {
         let first = it.version(108, 1);
         it.direct(json!({"seq": first, "batch": 3}), &[first, first + 1, first + 2]);
     }),
-    ("direct batch of a subject", Follows::Result, |it| {
+    ("direct batch of a subject", CostFactor::Result, |it| {
         let request = json!({"next_by_subj": "s.109.e", "seq": it.version(0, 1), "batch": 9});
         it.direct(request, &it.versions(109)[1..]);
     }),
-    ("multi_last", Follows::Result, |it| {
+    ("multi_last", CostFactor::Result, |it| {
         let expected = [it.version(110, 3), it.version(610, 3)];
         it.direct(json!({"multi_last": ["s.110.e", "s.610.*"]}), &expected);
     }),
-    ("multi_last up to a sequence", Follows::Result, |it| {
+    ("multi_last up to a sequence", CostFactor::Result, |it| {
         let request = json!({"multi_last": ["s.111.e", "s.611.*"], "up_to_seq": it.version(0, 2)});
         it.direct(request, &[it.version(111, 1), it.version(611, 1)]);
     }),
-    ("multi_last up to a time", Follows::Result, |it| {
+    ("multi_last up to a time", CostFactor::Result, |it| {
         let request = json!({"multi_last": ["s.112.e"], "up_to_time": it.middle_time()});
         it.direct(request, &[it.version(112, 1)]);
     }),
-    ("multi_last, too many", Follows::Result, |it| it.direct(json!({"multi_last": ["s.>"]}), &[])),
-    ("consumer: all", Follows::Result, |it| it.consume_first(json!({}), 1)),
-    ("consumer: all of a key (history)", Follows::Result, |it| {
+    ("multi_last, too many", CostFactor::Result, |it| {
+        it.direct(json!({"multi_last": ["s.>"]}), &[])
+    }),
+    ("consumer: all", CostFactor::Result, |it| it.consume_first(json!({}), 1)),
+    ("consumer: all of a key (history)", CostFactor::Result, |it| {
         it.consume(json!({"filter_subject": "s.113.e"}), &it.versions(113));
     }),
-    ("consumer: all of a wildcard", Follows::Result, |it| {
+    ("consumer: all of a wildcard", CostFactor::Result, |it| {
         it.consume(json!({"filter_subject": "*.114.*"}), &it.versions(114));
     }),
-    ("consumer: all of two filters", Follows::Result, |it| {
+    ("consumer: all of two filters", CostFactor::Result, |it| {
         let both = (0..VERSIONS).flat_map(|n| [it.version(115, n), it.version(615, n)]);
         let expected = Vec::from_iter(both);
         it.consume(json!({"filter_subjects": ["s.115.e", "s.615.*"]}), &expected);
     }),
-    ("consumer: all of nothing", Follows::Result, |it| {
+    ("consumer: all of nothing", CostFactor::Result, |it| {
         it.consume(json!({"filter_subject": "s.none.>"}), &[]);
     }),
-    ("consumer: all of a wide wildcard", Follows::Subjects, |it| {
+    ("consumer: all of a wide wildcard", CostFactor::Subjects, |it| {
         it.consume_first(json!({"filter_subject": "s.>"}), 1);
     }),
-    ("consumer: new (watch of updates)", Follows::Result, |it| {
+    ("consumer: new (watch of updates)", CostFactor::Result, |it| {
         it.consume(json!({"deliver_policy": "new", "filter_subject": "s.>"}), &[]);
     }),
-    ("consumer: last", Follows::Result, |it| {
+    ("consumer: last", CostFactor::Result, |it| {
         it.consume(json!({"deliver_policy": "last"}), &[it.subjects * VERSIONS + 1]);
     }),
-    ("consumer: last of a wildcard", Follows::Result, |it| {
+    ("consumer: last of a wildcard", CostFactor::Result, |it| {
         let config = json!({"deliver_policy": "last", "filter_subject": "s.116.*"});
         it.consume(config, &[it.version(116, 3)]);
     }),
-    ("consumer: last of a wide wildcard", Follows::Subjects, |it| {
+    ("consumer: last of a wide wildcard", CostFactor::Subjects, |it| {
         let config = json!({"deliver_policy": "last", "filter_subject": "s.>"});
         it.consume(config, &[it.subjects * VERSIONS]);
     }),
-    ("consumer: last per subject (watch)", Follows::Result, |it| {
+    ("consumer: last per subject (watch)", CostFactor::Result, |it| {
         let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "s.117.*"});
         it.consume(config, &[it.version(117, 3)]);
     }),
-    ("consumer: last per subject (keys)", Follows::Subjects, |it| {
+    ("consumer: last per subject (keys)", CostFactor::Subjects, |it| {
         let config = json!({
             "deliver_policy": "last_per_subject", "filter_subject": "s.>", "headers_only": true,
         });
         it.consume_first(config, it.version(0, 3));
     }),
-    ("consumer: from a sequence", Follows::Result, |it| {
+    ("consumer: from a sequence", CostFactor::Result, |it| {
         let first = it.version(118, 2);
         it.consume_first(from_sequence(first, ""), first);
     }),
-    ("consumer: a subject from a sequence", Follows::Result, |it| {
+    ("consumer: a subject from a sequence", CostFactor::Result, |it| {
         it.consume(from_sequence(it.version(0, 2), "s.119.*"), &it.versions(119)[2..]);
     }),
-    ("consumer: wide wildcard near the end", Follows::Result, |it| {
+    ("consumer: wide wildcard near the end", CostFactor::Result, |it| {
         let last = it.subjects * VERSIONS;
         it.consume(from_sequence(last - 1, "s.>"), &[last - 1, last]);
     }),
     // The pending count covers half of the stream, so the indexes of those blocks are read.
-    ("consumer: wide wildcard from the middle", Follows::Messages, |it| {
+    ("consumer: wide wildcard from the middle", CostFactor::Messages, |it| {
         it.consume_first(from_sequence(it.version(0, 2), "s.>"), it.version(0, 2));
     }),
-    ("consumer: from a time", Follows::Result, |it| {
+    ("consumer: from a time", CostFactor::Result, |it| {
         it.consume_first(from_time(it.middle_time(), ""), it.version(0, 2));
     }),
-    ("consumer: a subject from a time", Follows::Result, |it| {
+    ("consumer: a subject from a time", CostFactor::Result, |it| {
         it.consume(from_time(it.middle_time(), "s.120.e"), &it.versions(120)[2..]);
     }),
-    ("consumer: info, update, reset, pause", Follows::Result, |it| {
+    ("consumer: info, update, reset, pause", CostFactor::Result, |it| {
         assert_eq!(it.create(json!({"filter_subject": "s.121.e"})), 4);
         assert_eq!(it.pull("c", 2), it.versions(121)[..2]);
         assert_eq!(it.server.consumer_info("S", "c")["num_pending"], 2);
@@ -327,26 +331,26 @@ const READS: &[Operation] = &[
         assert_eq!(it.server.api("CONSUMER.LIST.S", "")["total"], 1);
         it.server.delete_consumer("S", "c");
     }),
-    ("consumer: redelivery", Follows::Result, |it| {
+    ("consumer: redelivery", CostFactor::Result, |it| {
         it.create(from_sequence(it.version(0, 1), "s.123.e"));
         let message = it.server.pull_one("S", "c");
         it.server.reply(&message, "-NAK");
         assert_eq!(it.pull("c", 1), [it.version(123, 1)]);
         it.server.delete_consumer("S", "c");
     }),
-    ("mirror of a subject", Follows::Result, |it| {
+    ("mirror of a subject", CostFactor::Result, |it| {
         it.copy(json!({"mirror": {"name": "S", "filter_subject": "s.124.*"}}), 4);
     }),
-    ("source from a sequence", Follows::Result, |it| {
+    ("source from a sequence", CostFactor::Result, |it| {
         let first = it.subjects * VERSIONS;
         it.copy(json!({"sources": [{"name": "S", "opt_start_seq": first}]}), 2);
     }),
-    ("source of a subject from a time", Follows::Result, |it| {
+    ("source of a subject from a time", CostFactor::Result, |it| {
         let time = it.middle_time();
         let source = json!({"name": "S", "filter_subject": "s.125.e", "opt_start_time": time});
         it.copy(json!({"sources": [source]}), 2);
     }),
-    ("snapshot", Follows::Bytes, |it| {
+    ("snapshot", CostFactor::Bytes, |it| {
         let inbox = it.server.subscribe("backup");
         let started = it.server.api("STREAM.SNAPSHOT.S", json!({"deliver_subject": "backup"}));
         assert_eq!(started["state"]["messages"], it.subjects * VERSIONS + 1);
@@ -373,13 +377,13 @@ fn from_time(time: String, filter: &str) -> Value {
 
 /// Each operation has subjects of its own. The operations that remove the oldest messages run late.
 const CHANGES: &[Operation] = &[
-    ("publish with an id", Follows::Result, |it| it.publish("other.a", &[("Nats-Msg-Id", "1")])),
-    ("put at the limit of a key", Follows::Result, |it| it.publish("s.130.e", &[])),
-    ("put with the expected revision", Follows::Result, |it| {
+    ("publish with an id", CostFactor::Result, |it| it.publish("other.a", &[("Nats-Msg-Id", "1")])),
+    ("put at the limit of a key", CostFactor::Result, |it| it.publish("s.130.e", &[])),
+    ("put with the expected revision", CostFactor::Result, |it| {
         let revision = it.version(131, 3).to_string();
         it.publish("s.131.e", &[("Nats-Expected-Last-Subject-Sequence", &revision)]);
     }),
-    ("put with the revision of a wildcard", Follows::Result, |it| {
+    ("put with the revision of a wildcard", CostFactor::Result, |it| {
         let revision = it.version(132, 3).to_string();
         let fields = [
             ("Nats-Expected-Last-Subject-Sequence", &revision[..]),
@@ -387,158 +391,160 @@ const CHANGES: &[Operation] = &[
         ];
         it.publish("s.132.f", &fields);
     }),
-    ("atomic batch", Follows::Result, |it| {
+    ("atomic batch", CostFactor::Result, |it| {
         let fields =
             [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
         it.publish("s.133.e", &fields);
     }),
-    ("rollup (purge of a key)", Follows::Result, |it| {
+    ("rollup (purge of a key)", CostFactor::Result, |it| {
         let before = it.state("messages");
         it.publish("s.134.e", &[("Nats-Rollup", "sub")]);
         assert_eq!(it.state("messages"), before - 3);
     }),
-    ("rollup beside a wide consumer", Follows::Result, |it| {
+    ("rollup beside a wide consumer", CostFactor::Result, |it| {
         let last = it.state("last_seq");
         assert_eq!(it.create(from_sequence(last, "s.>")), 1);
         it.publish("s.135.e", &[("Nats-Rollup", "sub")]);
         assert_eq!(it.server.consumer_info("S", "c")["num_pending"], 2);
         it.server.delete_consumer("S", "c");
     }),
-    ("delete a message", Follows::Result, |it| it.server.delete_message("S", it.version(136, 3))),
-    ("get last after a delete", Follows::Result, |it| {
+    ("delete a message", CostFactor::Result, |it| {
+        it.server.delete_message("S", it.version(136, 3))
+    }),
+    ("get last after a delete", CostFactor::Result, |it| {
         it.get(json!({"last_by_subj": "s.136.e"}), it.version(136, 2));
     }),
-    ("erase a message", Follows::Result, |it| {
+    ("erase a message", CostFactor::Result, |it| {
         let request = json!({"seq": it.version(137, 2)});
         assert_eq!(it.server.api("STREAM.MSG.DELETE.S", request)["success"], true);
     }),
-    ("stream info, deleted messages", Follows::Result, |it| {
+    ("stream info, deleted messages", CostFactor::Result, |it| {
         let info = it.server.api("STREAM.INFO.S", json!({"deleted_details": true}));
         let deleted = info["state"]["deleted"].as_array().expect("a list");
         assert!(deleted.contains(&it.version(137, 2).into()));
     }),
-    ("purge a subject (object delete)", Follows::Result, |it| {
+    ("purge a subject (object delete)", CostFactor::Result, |it| {
         it.purge(json!({"filter": "s.138.e"}), 4);
     }),
-    ("purge a wildcard", Follows::Result, |it| it.purge(json!({"filter": "*.139.*"}), 4)),
-    ("purge a subject, keep one", Follows::Result, |it| {
+    ("purge a wildcard", CostFactor::Result, |it| it.purge(json!({"filter": "*.139.*"}), 4)),
+    ("purge a subject, keep one", CostFactor::Result, |it| {
         it.purge(json!({"filter": "s.140.e", "keep": 1}), 3);
     }),
-    ("purge a subject below a sequence", Follows::Result, |it| {
+    ("purge a subject below a sequence", CostFactor::Result, |it| {
         it.purge(json!({"filter": "s.141.*", "seq": it.version(0, 2)}), 2);
     }),
-    ("purge nothing", Follows::Result, |it| it.purge(json!({"filter": "s.none.>"}), 0)),
-    ("purge a wide wildcard below a sequence", Follows::Subjects, |it| {
+    ("purge nothing", CostFactor::Result, |it| it.purge(json!({"filter": "s.none.>"}), 0)),
+    ("purge a wide wildcard below a sequence", CostFactor::Subjects, |it| {
         it.purge(json!({"filter": "s.>", "seq": 11}), 10);
     }),
-    ("update the description", Follows::Result, |it| {
+    ("update the description", CostFactor::Result, |it| {
         it.server.change("S", &json!({"description": "large"}));
     }),
-    ("allow TTLs and schedules", Follows::Result, |it| {
+    ("allow TTLs and schedules", CostFactor::Result, |it| {
         it.server.change("S", &json!({"allow_msg_ttl": true, "allow_msg_schedules": true}));
     }),
-    ("a TTL ends", Follows::Result, |it| {
+    ("a TTL ends", CostFactor::Result, |it| {
         let before = it.state("messages");
         it.publish("other.b", &[("Nats-TTL", "1s")]);
         it.server.seconds(2);
         assert_eq!(it.state("messages"), before);
     }),
-    ("raise the limit per subject", Follows::Result, |it| {
+    ("raise the limit per subject", CostFactor::Result, |it| {
         it.server.change("S", &json!({"max_msgs_per_subject": 5}));
     }),
-    ("purge below a sequence", Follows::Result, |it| {
+    ("purge below a sequence", CostFactor::Result, |it| {
         assert!(it.server.purge("S", json!({"seq": 121})) > 100);
     }),
-    ("purge, keep most", Follows::Result, |it| {
+    ("purge, keep most", CostFactor::Result, |it| {
         let keep = it.state("messages") - 120;
         it.purge(json!({"keep": keep}), 120);
     }),
-    ("lower max_msgs", Follows::Result, |it| {
+    ("lower max_msgs", CostFactor::Result, |it| {
         let max = it.state("messages") - 120;
         it.lower("max_msgs", max as i64, -1);
     }),
-    ("lower max_bytes", Follows::Result, |it| {
+    ("lower max_bytes", CostFactor::Result, |it| {
         let max = it.state("bytes") - 40_000;
         it.lower("max_bytes", max as i64, -1);
     }),
-    ("lower max_age", Follows::Result, |it| {
+    ("lower max_age", CostFactor::Result, |it| {
         let last_expired = it.state("first_seq") + 100;
         let age = it.server.now.nanos() - it.time_of(last_expired).nanos();
         it.lower("max_age", age, 0);
     }),
-    ("publish at max_msgs", Follows::Result, |it| {
+    ("publish at max_msgs", CostFactor::Result, |it| {
         let held = it.state("messages");
         it.server.change("S", &json!({"max_msgs": held}));
         it.publish("other.c", &[]);
         assert_eq!(it.state("messages"), held);
         it.server.change("S", &json!({"max_msgs": -1}));
     }),
-    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
-    ("restart after a crash", Follows::Messages, |it| {
+    ("restart", CostFactor::Messages, |it| it.restart(TestServer::restart)),
+    ("restart after a crash", CostFactor::Messages, |it| {
         // Summaries are not synced. A real system has written them back by now.
         it.server.disk().sync_all();
         it.publish("other.d", &[]);
         it.restart(TestServer::crash);
     }),
     // The result is about half of the stream.
-    ("lower the limit per subject", Follows::Messages, |it| {
+    ("lower the limit per subject", CostFactor::Messages, |it| {
         let before = it.state("messages");
         it.server.change("S", &json!({"max_msgs_per_subject": 2}));
         assert!(it.state("messages") < before - it.subjects / 2);
     }),
-    ("purge all", Follows::Result, |it| assert!(it.server.purge("S", "") > it.subjects)),
+    ("purge all", CostFactor::Result, |it| assert!(it.server.purge("S", "") > it.subjects)),
 ];
 
 /// Sources cannot be combined with schedules. The last operations end the stream.
 const SOURCES: &[Operation] = &[
     // The stream searches for earlier messages from the source.
-    ("add a source", Follows::Messages, |it| {
+    ("add a source", CostFactor::Messages, |it| {
         it.server.stream(json!({"name": "O"}));
         it.server.publish("O", "x");
         it.server.change("S", &json!({"sources": [{"name": "O"}]}));
         it.server.seconds(1);
         assert_eq!(it.state("messages"), it.subjects * VERSIONS + 2);
     }),
-    ("add a source without messages", Follows::Messages, |it| {
+    ("add a source without messages", CostFactor::Messages, |it| {
         it.server.stream(json!({"name": "P"}));
         it.server.change("S", &json!({"sources": [{"name": "O"}, {"name": "P"}]}));
         it.server.seconds(1);
     }),
-    ("restart with sources", Follows::Messages, |it| it.restart(TestServer::restart)),
-    ("remove the sources", Follows::Result, |it| it.server.change("S", &json!({"sources": []}))),
-    ("compress", Follows::Result, |it| it.server.change("S", &json!({"compression": "s2"}))),
-    ("seal", Follows::Result, |it| it.server.change("S", &json!({"sealed": true}))),
-    ("delete the stream", Follows::Result, |it| {
+    ("restart with sources", CostFactor::Messages, |it| it.restart(TestServer::restart)),
+    ("remove the sources", CostFactor::Result, |it| it.server.change("S", &json!({"sources": []}))),
+    ("compress", CostFactor::Result, |it| it.server.change("S", &json!({"compression": "s2"}))),
+    ("seal", CostFactor::Result, |it| it.server.change("S", &json!({"sealed": true}))),
+    ("delete the stream", CostFactor::Result, |it| {
         assert_eq!(it.server.api("STREAM.DELETE.S", "")["success"], true);
     }),
 ];
 
 const WORK_QUEUE: &[Operation] = &[
-    ("take the jobs of a subject", Follows::Result, |it| {
+    ("take the jobs of a subject", CostFactor::Result, |it| {
         it.consume(json!({"filter_subject": "s.150.*"}), &it.versions(150));
         assert_eq!(it.state("messages"), it.subjects * VERSIONS - 3);
     }),
-    ("take the first job", Follows::Result, |it| {
+    ("take the first job", CostFactor::Result, |it| {
         it.consume_first(json!({}), 1);
         assert_eq!(it.state("first_seq"), 2);
     }),
-    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
+    ("restart", CostFactor::Messages, |it| it.restart(TestServer::restart)),
 ];
 
 /// The consumer `all` holds every message.
 const INTEREST: &[Operation] = &[
-    ("acknowledge the first messages", Follows::Result, |it| {
+    ("acknowledge the first messages", CostFactor::Result, |it| {
         assert_eq!(it.pull("all", 3), [1, 2, 3]);
         assert_eq!(it.state("first_seq"), 4);
     }),
-    ("consume a subject", Follows::Result, |it| {
+    ("consume a subject", CostFactor::Result, |it| {
         assert_eq!(it.create(json!({"filter_subject": "s.160.*"})), 4);
         assert_eq!(it.pull("c", 2), it.versions(160)[..2]);
     }),
     // The stream checks each message after the consumer's floor, whatever its subject.
-    ("delete a consumer", Follows::Messages, |it| it.server.delete_consumer("S", "c")),
-    ("restart", Follows::Messages, |it| it.restart(TestServer::restart)),
-    ("delete the last consumer", Follows::Result, |it| {
+    ("delete a consumer", CostFactor::Messages, |it| it.server.delete_consumer("S", "c")),
+    ("restart", CostFactor::Messages, |it| it.restart(TestServer::restart)),
+    ("delete the last consumer", CostFactor::Result, |it| {
         it.server.delete_consumer("S", "all");
         assert_eq!(it.state("messages"), 0);
     }),
@@ -551,7 +557,7 @@ struct Cost {
 }
 
 fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
-    let mut streams = [SUBJECTS, 10 * SUBJECTS].map(|it| Large::new(it, fields, consumers));
+    let mut streams = [SUBJECTS, 10 * SUBJECTS].map(|it| LargeStream::new(it, fields, consumers));
     let stored = streams[1].state("bytes");
     let mut failures = Vec::new();
     for (name, follows, operation) in tables.iter().copied().flatten() {
@@ -574,10 +580,10 @@ fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
         // Quadratic work would grow a hundredfold.
         let is_linear = large.steps <= 30 * small.steps + SLACK_STEPS;
         let holds = match follows {
-            Follows::Result => reads_alike && large.steps <= small.steps + SLACK_STEPS,
-            Follows::Subjects => reads_alike && is_linear,
-            Follows::Messages => large.bytes <= stored / 8 && is_linear,
-            Follows::Bytes => large.bytes <= stored + stored / 8 && is_linear,
+            CostFactor::Result => reads_alike && large.steps <= small.steps + SLACK_STEPS,
+            CostFactor::Subjects => reads_alike && is_linear,
+            CostFactor::Messages => large.bytes <= stored / 8 && is_linear,
+            CostFactor::Bytes => large.bytes <= stored + stored / 8 && is_linear,
         };
         if !holds {
             failures.push(line);
@@ -604,8 +610,8 @@ fn cost_of_changes_depends_on_the_amount_changed() {
 #[test]
 #[ignore = "long"]
 fn cost_of_a_purge_with_a_lagging_consumer_depends_on_the_messages_removed() {
-    fn purge(large: &mut Large, request: Value, purged: u64, undelivered: u64) {
-        let pending = |it: &mut Large| {
+    fn purge(large: &mut LargeStream, request: Value, purged: u64, undelivered: u64) {
+        let pending = |it: &mut LargeStream| {
             it.server.consumer_info("S", "c")["num_pending"].as_u64().expect("a number")
         };
         let before = pending(large);
@@ -613,15 +619,15 @@ fn cost_of_a_purge_with_a_lagging_consumer_depends_on_the_messages_removed() {
         assert_eq!(before - pending(large), undelivered);
     }
     const PURGES: &[Operation] = &[
-        ("create and pull", Follows::Messages, |it| {
+        ("create and pull", CostFactor::Messages, |it| {
             it.create(json!({"filter_subject": "s.*.e"}));
             assert_eq!(it.pull("c", 3), [1, 2, 3]);
         }),
-        ("a subject", Follows::Result, |it| purge(it, json!({"filter": "s.138.e"}), 4, 4)),
-        ("partly delivered", Follows::Result, |it| purge(it, json!({"filter": "s.1.*"}), 4, 3)),
-        ("one", Follows::Result, |it| purge(it, json!({"filter": "s.139.*", "keep": 3}), 1, 1)),
-        ("nothing", Follows::Result, |it| purge(it, json!({"filter": "s.none.e"}), 0, 0)),
-        ("unrelated", Follows::Result, |it| purge(it, json!({"filter": "other.last"}), 1, 0)),
+        ("a subject", CostFactor::Result, |it| purge(it, json!({"filter": "s.138.e"}), 4, 4)),
+        ("partly delivered", CostFactor::Result, |it| purge(it, json!({"filter": "s.1.*"}), 4, 3)),
+        ("one", CostFactor::Result, |it| purge(it, json!({"filter": "s.139.*", "keep": 3}), 1, 1)),
+        ("nothing", CostFactor::Result, |it| purge(it, json!({"filter": "s.none.e"}), 0, 0)),
+        ("unrelated", CostFactor::Result, |it| purge(it, json!({"filter": "other.last"}), 1, 0)),
     ];
     check_costs(&json!({}), &[], &[PURGES]);
 }

@@ -54,7 +54,7 @@ impl Server {
         settings: &Settings,
         limits: AccountLimits,
     ) -> Server {
-        let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+        let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
         let engines = Shard::shards(count, settings, &disk, &secrets, 7).into_iter();
         let mut server = Server {
             shards: engines.map(|engine| (engine, World::default())).collect(),

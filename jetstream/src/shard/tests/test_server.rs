@@ -63,7 +63,7 @@ impl Message {
 pub(crate) struct Inbox(usize);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum To {
+enum Subscriber {
     Engine(Target),
     Client(usize),
 }
@@ -72,11 +72,11 @@ struct Subscription {
     account: String,
     subject: String,
     queue: Option<String>,
-    to: To,
+    to: Subscriber,
 }
 
 /// The deliver subject of a consumer, and whether the consumer knows of a subscriber.
-struct Watched {
+struct WatchedSubject {
     account: String,
     subject: String,
     queue: Option<String>,
@@ -90,7 +90,7 @@ struct Router {
     /// Each entry has the account, the subject by which the message is routed, and the message.
     queue: VecDeque<(String, String, Message)>,
     /// The deliver subjects that consumers watch.
-    watched: BTreeMap<Watcher, Watched>,
+    watched: BTreeMap<Watcher, WatchedSubject>,
     arrived: Vec<VecDeque<Message>>,
     turn: usize,
 }
@@ -103,7 +103,7 @@ impl Router {
     }
 
     /// Whether a watched deliver subject has a subscriber, in the deliver group if there is one.
-    fn is_wanted(&self, watched: &Watched) -> bool {
+    fn is_wanted(&self, watched: &WatchedSubject) -> bool {
         self.subscriptions.iter().any(|s| {
             s.account == watched.account
                 && (watched.queue.is_none() || s.queue == watched.queue)
@@ -113,10 +113,10 @@ impl Router {
 
     /// Returns the receivers of a message: all plain subscriptions, and one member of each queue
     /// group.
-    fn receivers(&mut self, account: &str, subject: &str) -> Vec<To> {
+    fn receivers(&mut self, account: &str, subject: &str) -> Vec<Subscriber> {
         self.turn += 1;
         let mut plain = Vec::new();
-        let mut groups: BTreeMap<&str, Vec<To>> = BTreeMap::new();
+        let mut groups: BTreeMap<&str, Vec<Subscriber>> = BTreeMap::new();
         for s in &self.subscriptions {
             if s.account != account || !match_literal(subject.as_bytes(), s.subject.as_bytes()) {
                 continue;
@@ -183,23 +183,24 @@ impl Host for Router {
             account: account.to_owned(),
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
-            to: To::Engine(target),
+            to: Subscriber::Engine(target),
         });
     }
 
     fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
-        self.subscriptions
-            .retain(|s| s.account != account || s.subject != subject || s.to != To::Engine(target));
+        self.subscriptions.retain(|s| {
+            s.account != account || s.subject != subject || s.to != Subscriber::Engine(target)
+        });
     }
 
     fn unsubscribe_all(&mut self, target: Target) {
-        self.subscriptions.retain(|s| s.to != To::Engine(target));
+        self.subscriptions.retain(|s| s.to != Subscriber::Engine(target));
     }
 
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: Watcher) -> bool {
         self.watched.remove(&consumer);
         let Some(Delivery { subject, queue }) = delivery else { return false };
-        let mut watched = Watched {
+        let mut watched = WatchedSubject {
             account: account.to_owned(),
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
@@ -282,7 +283,7 @@ impl TestServer {
     }
 
     fn revive(&mut self) {
-        self.router.subscriptions.retain(|s| matches!(s.to, To::Client(_)));
+        self.router.subscriptions.retain(|s| matches!(s.to, Subscriber::Client(_)));
         self.router.watched.clear();
         self.router.queue.clear();
         self.engine = engine(&self.settings, &self.disk, self.seed);
@@ -389,8 +390,10 @@ impl TestServer {
             while let Some((account, to, message)) = self.router.queue.pop_front() {
                 for receiver in self.router.receivers(&account, &to) {
                     match receiver {
-                        To::Client(inbox) => self.router.arrived[inbox].push_back(message.clone()),
-                        To::Engine(target) => {
+                        Subscriber::Client(inbox) => {
+                            self.router.arrived[inbox].push_back(message.clone())
+                        }
+                        Subscriber::Engine(target) => {
                             let incoming = Incoming {
                                 subject: message.subject.clone().into_bytes().into(),
                                 reply: message.reply.clone().into_bytes().into(),
@@ -473,14 +476,14 @@ impl TestServer {
             account: account.to_owned(),
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
-            to: To::Client(inbox),
+            to: Subscriber::Client(inbox),
         });
         self.run();
         Inbox(inbox)
     }
 
     pub(crate) fn unsubscribe(&mut self, inbox: Inbox) {
-        self.router.subscriptions.retain(|s| s.to != To::Client(inbox.0));
+        self.router.subscriptions.retain(|s| s.to != Subscriber::Client(inbox.0));
         self.run();
     }
 
@@ -713,7 +716,7 @@ impl TestServer {
 }
 
 fn engine(settings: &Settings, disk: &Arc<SimDisk>, seed: u64) -> Shard {
-    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+    let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
     Shard::new(settings.clone(), disk.clone(), secrets, seed)
 }
 

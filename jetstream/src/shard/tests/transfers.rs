@@ -9,12 +9,12 @@ const BACKUP: &str = "backup";
 /// The received part of a snapshot: the chunks with their reply subjects, and the header of the
 /// final message.
 #[derive(Default, Debug)]
-struct Arrived {
+struct ReceivedChunks {
     chunks: Vec<(String, Vec<u8>)>,
     end: Option<String>,
 }
 
-impl Arrived {
+impl ReceivedChunks {
     pub(crate) fn archive(&self) -> Vec<u8> {
         self.chunks.iter().flat_map(|(_, chunk)| chunk.iter().copied()).collect()
     }
@@ -27,8 +27,8 @@ impl Bench {
         Bench::with(disk, settings, &[("$G", tiers(AccountLimits::UNLIMITED))])
     }
 
-    fn arrived(&self) -> Arrived {
-        let mut arrived = Arrived::default();
+    fn arrived(&self) -> ReceivedChunks {
+        let mut arrived = ReceivedChunks::default();
         for (_, reply, header, payload) in self.world.sent.iter().filter(|(to, ..)| to == BACKUP) {
             assert!(arrived.end.is_none(), "nothing follows the end");
             if payload.is_empty() {

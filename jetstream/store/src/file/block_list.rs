@@ -88,7 +88,7 @@ impl BlockList {
         None
     }
 
-    /// Returns the position of the last block that is kept when the store is truncated after `seq`.
+    /// Returns the position of the block that is cut when the store is truncated after `seq`.
     pub(super) fn position_of_cut(&self, seq: u64) -> usize {
         let position = self.position_at_or_after(seq);
         if self.get(position).is_some_and(|block| !block.is_empty() && block.first.seq <= seq) {

@@ -322,8 +322,8 @@ impl FileStore {
     }
 
     /// Syncs the newest messages of a stream at its limits, before a large purge that keeps those
-    /// messages. A dependent tombstone must be in the same block as its message, and a large purge
-    /// has too many tombstones for one block.
+    /// messages. A dependent tombstone must be in the same block as the message that replaces
+    /// the removed message, and a large purge has too many tombstones for one block.
     fn sync_displacing(&mut self) {
         if self.syncs.has_unsynced_displacement() {
             // The store remembers any error. Continue, because the purge may free the missing
@@ -631,7 +631,7 @@ impl FileStore {
         let absent = self.blocks.position_of(seq).is_none();
 
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
-        // Tombstones for sequences below the cut are kept permanently. Tombstones for sequences
+        // Tombstones for sequences below the cut survive the truncation. Tombstones for sequences
         // above the cut are kept only until their messages are removed from the files.
         let (mut kept, above) =
             self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));

@@ -67,9 +67,12 @@ impl Trace {
 
 /// Converts the result of a publish on `subject` into the outcome for its trace.
 pub(super) fn outcome(subject: Bytes, published: PublishOutcome) -> TraceOutcome {
-    let told = |error: String| TraceOutcome { subject: subject.clone(), error, ..TraceOutcome::default() };
+    let told =
+        |error: String| TraceOutcome { subject: subject.clone(), error, ..TraceOutcome::default() };
     match published {
-        PublishOutcome::NoInterest(_) => TraceOutcome { subject, no_interest: true, ..TraceOutcome::default() },
+        PublishOutcome::NoInterest(_) => {
+            TraceOutcome { subject, no_interest: true, ..TraceOutcome::default() }
+        }
         PublishOutcome::Stored(_) | PublishOutcome::Staged | PublishOutcome::Handled => {
             told(String::new())
         }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Running, SERVERS, Server, SimEvent, World};
+use super::{RunningMember, SERVERS, Server, SimEvent, World};
 use crate::Effects;
-use crate::sim::coverage::Seen;
+use crate::sim::coverage::CoverageEvent;
 use crate::sim::disk::DiskDamage;
 use crate::sim::faults::{Fault, Faults};
 use crate::types::Index;
@@ -83,7 +83,7 @@ impl World {
                 let preferred = self.servers[other].id;
                 let mut effects = Effects::default();
                 self.running(at).raft.step_down(preferred, now, &mut effects);
-                self.coverage.count(Seen::Transfers);
+                self.coverage.count(CoverageEvent::Transfers);
                 return self.carry_out(at, effects);
             }
             _ => {}
@@ -93,7 +93,7 @@ impl World {
 
     fn crash(&mut self, at: usize, power: bool, longest: u64) {
         if self.servers[at].running.is_some() {
-            self.coverage.count(Seen::PowerLosses);
+            self.coverage.count(CoverageEvent::PowerLosses);
             self.stop(at, power);
             let delay = Duration::from_millis(1 + self.random.below(longest));
             self.after(delay, SimEvent::Start(at));
@@ -151,17 +151,17 @@ impl World {
         if server.disk.harm(harm, self.now, &mut self.random) {
             server.harmed = true;
             self.coverage.count(match harm {
-                DiskDamage::Tail => Seen::TailsLost,
-                DiskDamage::Votes => Seen::VotesLost,
-                DiskDamage::Snapshot => Seen::SnapshotsLost,
-                DiskDamage::Everything => Seen::DisksWiped,
+                DiskDamage::Tail => CoverageEvent::TailsLost,
+                DiskDamage::Votes => CoverageEvent::VotesLost,
+                DiskDamage::Snapshot => CoverageEvent::SnapshotsLost,
+                DiskDamage::Everything => CoverageEvent::DisksWiped,
             });
         }
     }
 
     /// Damages a member, as long as a majority has sound files.
     pub(super) fn damage(&mut self, pattern: DamagePattern) {
-        let changes = |it: &Running| it.raft.membership_change_in_progress();
+        let changes = |it: &RunningMember| it.raft.membership_change_in_progress();
         if !self.may_damage() || self.servers.iter().flat_map(|it| &it.running).any(changes) {
             return;
         }

@@ -9,7 +9,7 @@ use super::*;
 use crate::types::Damage;
 
 /// A group with snapshot, entries, vote and mark.
-fn grown(disk: &SimDisk) -> Recovered {
+fn grown(disk: &SimDisk) -> RecoveredState {
     let (mut log, _) = GroupLog::open(options(disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(8), at(0)));
     assert!(write(&mut log, &[LogWrite::Compact(snapshot(Position::new(1, 5)))], at(0)));
@@ -31,12 +31,12 @@ fn files(disk: &SimDisk) -> Vec<PathBuf> {
     files
 }
 
-fn is_sound(found: &Recovered) -> bool {
+fn is_sound(found: &RecoveredState) -> bool {
     found.condition == Condition::Sound
 }
 
 /// Without its snapshot, a log may still begin with the first entry.
-fn lacks_something(found: &Recovered, whole: &Recovered) -> bool {
+fn lacks_something(found: &RecoveredState, whole: &RecoveredState) -> bool {
     found.log.last() != whole.log.last()
 }
 

@@ -16,7 +16,7 @@ fn start(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<StoredLogs> {
     Ok(server)
 }
 
-fn open(server: &StoredLogs, group: &str) -> StoreResult<(GroupLog, Recovered)> {
+fn open(server: &StoredLogs, group: &str) -> StoreResult<(GroupLog, RecoveredState)> {
     let (disk, keys) = (server.disk.clone(), server.keys.clone());
     GroupLog::open(LogOptions { disk, keys, ..options(&SimDisk::new(0), group) }, at(0))
 }
@@ -325,7 +325,7 @@ fn recent_entries(keys: &Option<Keys>, in_journal: bool) -> SimDisk {
     disk
 }
 
-fn recover(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<Recovered> {
+fn recover(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<RecoveredState> {
     Ok(open(&start(disk, keys)?, GROUP)?.1)
 }
 

@@ -55,7 +55,7 @@ fn workload() -> Vec<Vec<LogWrite>> {
 
 /// Checks that the recovered state matches some prefix of the writes that includes all durable
 /// writes.
-fn check(found: &Recovered, states: &[Model], durable: usize, context: &str) {
+fn check(found: &RecoveredState, states: &[Model], durable: usize, context: &str) {
     let synced = &states[durable];
     let explains = |state: &Model| {
         // The start and the runs of terms determine every position.

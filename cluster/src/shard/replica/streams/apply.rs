@@ -12,7 +12,7 @@ use super::StreamReplica;
 use super::absences::Absences;
 use super::catchup::CatchUp;
 use super::state::{Fault, Installation, Lead, Phase};
-use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
+use crate::entries::stream::{ClientRequest, Deletion, Marker, Purge, StreamOp};
 use crate::shard::replica::digests::ReplicaDigest;
 use crate::shard::replica::write_back;
 use crate::shard::requests::request::audit_logged;
@@ -376,7 +376,7 @@ impl StreamReplica {
         // on the store ends.
         if role == Role::Follower
             && let Ok(
-                StreamOp::Delete(Delete { requested, .. })
+                StreamOp::Delete(Deletion { requested, .. })
                 | StreamOp::Purge(Purge { requested, .. }),
             ) = &mut op
         {

@@ -17,9 +17,9 @@
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
-use super::repair::{self, Repair, Unfetched};
+use super::repair::{self, Repair, UnfetchedRange};
 use super::state::Phase;
-use super::unserved::Unserved;
+use super::unserved::UnservedCatchUp;
 use crate::entries::stream::StreamOp;
 use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
@@ -95,7 +95,7 @@ pub(crate) struct CatchUp {
     /// if the group has no leader.
     pub(super) damaged_peer: Option<PeerId>,
     /// Set while all peers are reachable, and none of them serves as the leader.
-    pub(super) unserved: Option<Unserved>,
+    pub(super) unserved: Option<UnservedCatchUp>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
@@ -447,7 +447,7 @@ impl StreamReplica {
                 }
             }
             if !catch_up.is_repair()
-                && let Some(unfetched) = Unfetched::decode(&message.payload, now)
+                && let Some(unfetched) = UnfetchedRange::decode(&message.payload, now)
             {
                 if let Some(unserved) = &mut catch_up.unserved {
                     unserved.declined(unfetched);

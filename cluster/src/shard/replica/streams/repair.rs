@@ -96,7 +96,7 @@ pub(crate) struct Repair {
 }
 
 /// A peer's latest [`UNFETCHED`] reply.
-pub(super) struct Unfetched {
+pub(super) struct UnfetchedRange {
     first: u64,
     last: u64,
     /// Whether the peer has started without its files.
@@ -104,16 +104,16 @@ pub(super) struct Unfetched {
     expires: Time,
 }
 
-impl Unfetched {
+impl UnfetchedRange {
     fn encode(first: u64, last: u64, misses_files: bool) -> Bytes {
         let misses_files = [u8::from(misses_files)];
         [&[UNFETCHED][..], &first.to_le_bytes(), &last.to_le_bytes(), &misses_files].concat().into()
     }
 
-    pub(super) fn decode(payload: &[u8], now: Time) -> Option<Unfetched> {
+    pub(super) fn decode(payload: &[u8], now: Time) -> Option<UnfetchedRange> {
         let [UNFETCHED, range @ .., misses_files] = payload else { return None };
         let (first, last) = range.split_first_chunk::<8>()?;
-        Some(Unfetched {
+        Some(UnfetchedRange {
             first: u64::from_le_bytes(*first),
             last: u64::from_le_bytes(last.try_into().ok()?),
             misses_files: *misses_files != 0,
@@ -124,10 +124,10 @@ impl Unfetched {
 
 /// The range that each peer last reported as not fetched yet.
 #[derive(Default)]
-pub(super) struct UnfetchedByPeer(BTreeMap<PeerId, Unfetched>);
+pub(super) struct UnfetchedByPeer(BTreeMap<PeerId, UnfetchedRange>);
 
 impl UnfetchedByPeer {
-    pub(super) fn insert(&mut self, peer: PeerId, unfetched: Unfetched) {
+    pub(super) fn insert(&mut self, peer: PeerId, unfetched: UnfetchedRange) {
         self.0.insert(peer, unfetched);
     }
 
@@ -213,7 +213,7 @@ impl Repair {
         let mut messages = Vec::new();
         let mut gone = Vec::new();
         for payload in sent {
-            if let Some((peer, unfetched)) = sender.zip(Unfetched::decode(payload, now)) {
+            if let Some((peer, unfetched)) = sender.zip(UnfetchedRange::decode(payload, now)) {
                 self.unfetched.insert(peer, unfetched);
                 continue;
             }
@@ -324,7 +324,7 @@ impl StreamReplica {
                 catch_up.damaged_peer = peer_of(&request.peer);
             }
             let first = stream.last_sequence().next().get();
-            vec![Unfetched::encode(first, catch_up.last.get(), self.misses_files)]
+            vec![UnfetchedRange::encode(first, catch_up.last.get(), self.misses_files)]
         };
         replies.push(Bytes::new());
         for reply in replies {
@@ -445,7 +445,7 @@ impl StreamReplica {
 
 #[cfg(test)]
 mod tests {
-    use super::{Repair, Unfetched};
+    use super::{Repair, UnfetchedRange};
     use crate::meta::nodes::peer_id;
     use crate::shard::Settings;
     use crate::shard::tests::membership::dismiss;
@@ -611,7 +611,7 @@ mod tests {
         let mut repair = Repair::default();
         repair.unfetched.insert(
             fetching,
-            Unfetched { first: 1, last: 9, misses_files: false, expires: Time::MAX },
+            UnfetchedRange { first: 1, last: 9, misses_files: false, expires: Time::MAX },
         );
         repair.ask(Some(other));
         assert!(repair.lacks(fetching, 5));

@@ -15,7 +15,7 @@
 //! accepted the loss.
 
 use super::catchup::SyncRequest;
-use super::repair::{self, Unfetched, UnfetchedByPeer};
+use super::repair::{self, UnfetchedByPeer, UnfetchedRange};
 use super::{StreamReplica, has_new_files};
 use crate::entries::stream::StreamOp;
 use crate::shard::ClusterContext;
@@ -38,7 +38,7 @@ const ASK_PEERS_AFTER: Time = Time::from_secs(10);
 
 /// The state of a catch-up that has no leader, and that asks the other peers instead.
 #[derive(Default)]
-pub(super) struct Unserved {
+pub(super) struct UnservedCatchUp {
     /// When the replica begins to ask its peers.
     asks_from: Time,
     peers: Vec<PeerId>,
@@ -67,7 +67,7 @@ enum Consent {
     Given,
 }
 
-impl Unserved {
+impl UnservedCatchUp {
     /// Chooses the peer for the next request: `preferred`, or else the next peer in turn. Returns
     /// `None` if no peer is to be asked now. A replica that is waiting for the operator sends no
     /// requests, so that other streams can use the shard's limited number of requests.
@@ -81,7 +81,7 @@ impl Unserved {
     }
 
     /// Records the reply of the peer that was asked.
-    pub(super) fn declined(&mut self, unfetched: Unfetched) {
+    pub(super) fn declined(&mut self, unfetched: UnfetchedRange) {
         if let Some(peer) = self.asked {
             self.unfetched.insert(peer, unfetched);
         }
@@ -177,8 +177,9 @@ impl StreamReplica {
         };
 
         let asks_from = cx.time + ASK_PEERS_AFTER;
-        let unserved =
-            catch_up.unserved.get_or_insert_with(|| Unserved { asks_from, ..Unserved::default() });
+        let unserved = catch_up
+            .unserved
+            .get_or_insert_with(|| UnservedCatchUp { asks_from, ..UnservedCatchUp::default() });
         unserved.peers = peers;
         unserved.unfetched.expire(cx.time);
 
