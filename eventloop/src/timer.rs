@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_due_at_their_tick_and_not_before() {
+    fn timers_expire_at_their_tick_and_not_before() {
         let mut w = TimerWheel::new();
         for t in [1, 5, 63, 64, 65, 4095, 4096, 5000, 300_000, 20_000_000] {
             w.arm(t, t);
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn matches_a_sorted_list_under_random_operations() {
+    fn the_timer_wheel_matches_a_sorted_list_under_random_operations() {
         // A multiplicative generator: the run is the same every time.
         let mut x = 0x9e37_79b9_7f4a_7c15u64;
         let mut rnd = |n: u64| {

@@ -77,7 +77,7 @@ fn fill(egress: &Egress, now: u64) -> usize {
 }
 
 #[test]
-fn an_idle_queue_writes_at_once_and_gives_the_buffer_back() {
+fn an_idle_queue_writes_immediately_and_recycles_the_buffer() {
     let (egress, mut peer) = egress(LIMITS);
     let mut staged: Staged =
         [Chunk::Owned(b"one ".to_vec()), Chunk::Shared("two".into())].into_iter().collect();
@@ -113,7 +113,7 @@ fn output_that_does_not_fit_the_socket_is_written_by_the_owner_in_order() {
 }
 
 #[test]
-fn threads_that_hand_over_at_once_do_not_mix_or_reorder() {
+fn output_of_concurrent_threads_is_neither_corrupted_nor_reordered() {
     let (egress, mut peer) = egress(LIMITS);
     const THREADS: u8 = 4;
     const EACH: usize = 3_000;
@@ -173,7 +173,7 @@ fn exceeding_the_pending_limit_reports_a_slow_consumer_exactly_once() {
 }
 
 #[test]
-fn the_gate_closes_above_three_quarters_of_the_limit_and_opens_when_drained() {
+fn backpressure_starts_at_three_quarters_of_max_pending_and_ends_when_drained() {
     let limits = Limits { max_pending_bytes: 4_000_000, ..LIMITS };
     let (egress, mut peer) = egress(limits);
     let mut sent = fill(&egress, 0);
@@ -196,7 +196,7 @@ fn the_gate_closes_above_three_quarters_of_the_limit_and_opens_when_drained() {
 }
 
 #[test]
-fn the_write_deadline_covers_a_batch_and_starts_anew_with_the_next() {
+fn the_write_deadline_is_renewed_when_writing_makes_progress() {
     let (egress, mut peer) = egress(LIMITS);
     const BATCH: usize = 40_000_000;
     let HandOver::Pending(pending) = give(&egress, vec![0; BATCH], 1_000) else {
@@ -277,7 +277,7 @@ fn only_the_owner_writes_in_owner_mode() {
 }
 
 #[test]
-fn waiting_for_a_drain_is_refused_when_the_wait_would_be_pointless() {
+fn waiting_for_a_drain_is_refused_if_the_queue_is_empty_lagging_or_closed() {
     let (egress, _peer) = egress(LIMITS);
     let mailbox = egress.owner().clone();
     let token = Token { key: 9, generation: 9 };

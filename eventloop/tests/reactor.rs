@@ -318,7 +318,7 @@ const SIZES: [usize; 9] = [1, 5, 4_096, 65_531, 65_532, 65_533, 100_001, 1 << 20
 
 #[test]
 #[ignore = "long"]
-fn frames_of_any_size_come_back_whole() {
+fn frames_of_any_size_are_echoed_intact() {
     let server = run(None, true);
     let mut s = connect(server.address);
     expect(&mut s, b"hello");
@@ -347,7 +347,7 @@ fn frames_may_be_split_across_reads_at_any_byte() {
 
 #[test]
 #[ignore = "long"]
-fn frames_of_any_size_come_back_whole_over_tls() {
+fn frames_of_any_size_are_echoed_intact_over_tls() {
     let (config, client) = tls();
     let server = run(Some(config), true);
     let mut s = secured(server.address, client);
@@ -389,7 +389,7 @@ fn a_peer_that_breaks_the_tls_protocol_is_closed_without_affecting_others() {
 }
 
 #[test]
-fn the_end_of_a_peer_is_reported() {
+fn eof_from_a_peer_is_reported() {
     let server = run(None, true);
     let s = connect(server.address);
     s.shutdown(Shutdown::Write).unwrap();
@@ -397,7 +397,7 @@ fn the_end_of_a_peer_is_reported() {
 }
 
 #[test]
-fn a_publisher_is_held_back_to_the_pace_of_a_steady_reader() {
+fn a_publisher_is_throttled_to_the_pace_of_a_steady_reader() {
     let server = run(None, true);
     let mut sink = connect(server.address);
     expect(&mut sink, b"hello");
@@ -485,7 +485,7 @@ fn input_that_a_paused_peer_sent_before_closing_is_processed() {
 }
 
 #[test]
-fn the_end_of_a_paused_peer_is_seen_when_it_resumes() {
+fn a_disconnect_of_a_paused_peer_is_detected_on_resume() {
     let server = run(None, true);
     let mut s = connect(server.address);
     s.write_all(&frame(PAUSE)).unwrap();
@@ -496,7 +496,7 @@ fn the_end_of_a_paused_peer_is_seen_when_it_resumes() {
 }
 
 #[test]
-fn handshakes_may_be_made_on_other_threads() {
+fn tls_handshakes_can_run_on_other_threads() {
     let (config, client) = tls();
     let server = run_with(Some(config.clone()), true, Steps::Elsewhere);
     for size in [1, 5_000, 300_000] {
@@ -541,7 +541,7 @@ fn a_connection_whose_handshake_is_on_another_thread_writes_nothing_and_can_be_c
 /// Regression test: one full queue held back every connection that had staged for any queue in the
 /// same pass, such as the publishers of another shard, or a route with RAFT traffic.
 #[test]
-fn a_full_queue_holds_only_the_connections_that_filled_it() {
+fn a_full_queue_stalls_only_the_connections_that_filled_it() {
     let running = run(None, true);
     let [mut filler, mut other] = [&b"full"[..], b"roomy"].map(|queue| {
         let mut stream = connect(running.address);

@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn delivery_without_headers_echoes_the_digits() {
+    fn a_msg_line_keeps_the_size_digits_as_published() {
         assert_eq!(built(|out| msg_line(out, b"foo", b"1", b"", b"005")), "MSG foo 1 005\r\n");
         let line = built(|out| msg_line(out, b"foo", b"a1", b"_INBOX.2", b"005"));
         assert_eq!(line, "MSG foo a1 _INBOX.2 005\r\n");
     }
 
     #[test]
-    fn delivery_with_headers_echoes_both_sizes() {
+    fn an_hmsg_line_keeps_the_digits_of_both_sizes_as_published() {
         let line = built(|out| hmsg_line(out, b"foo", b"1", b"bar", b"012", b"0017"));
         assert_eq!(line, "HMSG foo 1 bar 012 0017\r\n");
         let line = built(|out| hmsg_line(out, b"foo", b"1", b"", b"012", b"0017"));

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_survives_a_key_that_repeats_itself() {
+    fn lookup_finds_a_key_after_a_longer_key_that_ends_with_the_same_text() {
         // A candidate directly after a failed candidate must not end the search.
         assert_eq!(get(b"NATS/1.0\r\nAA: 1\r\nA: 2\r\n\r\n", b"A"), Some(&b"2"[..]));
     }

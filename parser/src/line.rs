@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn link_limit_is_sixteen_times_the_configured_one() {
+    fn links_get_sixteen_times_the_configured_control_line_limit() {
         assert_eq!(link_control_line_limit(4096), 65_536);
         assert_eq!(link_control_line_limit(u32::MAX), 68_719_476_720);
         let arg = [b'x'; 65_537];
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_searched_from_where_the_last_search_ended() {
+    fn a_line_scan_resumes_where_the_previous_scan_ended() {
         let line = Line::Complete { arg: b"ab", end: 6 };
         assert_eq!(scan_line(b"--ab\r\n", 2, 0, 10), scan_line(b"--ab\r\n", 2, 2, 10));
         assert_eq!(scan_line(b"--ab\n\n", 2, 3, 10), Ok(Line::Complete { arg: b"ab\n", end: 6 }));

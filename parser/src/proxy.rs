@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn v1_gives_the_addresses() {
+    fn a_v1_header_yields_the_source_and_destination_addresses() {
         for (line, ends) in [
             ("TCP4 203.0.113.77 10.8.3.6 40961 4222", "203.0.113.77:40961 10.8.3.6:4222"),
             ("TCP6 2001:db8::c 2001:db8::f 50002 4222", "[2001:db8::c]:50002 [2001:db8::f]:4222"),
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_gives_the_addresses() {
+    fn a_v2_header_yields_the_source_and_destination_addresses() {
         let ipv4 = v2(0x21, 0x11, &ipv4_body());
         assert_eq!(source_of(&ipv4), "203.0.113.77:40961 10.8.3.6:4222");
         let ipv6 = v2(0x21, 0x21, &ipv6_body("2001:db8::c", "2001:db8::f"));

@@ -227,7 +227,7 @@ fn commands_are_recognised_in_every_notation() {
 }
 
 #[test]
-fn commands_follow_each_other() {
+fn consecutive_commands_are_parsed_in_order() {
     let input = b"CONNECT {}\r\nPING\r\nSUB foo 1\r\nPUB foo 2\r\nok\r\nHPUB foo 1 2\r\nok\r\n\
         UNSUB 1\r\nPONG\r\n+OK\r\nHMSG x\r\n\r\nPUB x 0\r\n\r\n";
     let expected = [
@@ -282,7 +282,7 @@ fn pub_arguments_are_split_on_any_run_of_blanks() {
 }
 
 #[test]
-fn unexpected_bytes_fail_at_once_with_their_state() {
+fn an_unexpected_byte_fails_immediately_and_reports_the_parser_state() {
     for (input, state, at) in [
         ("???", 0, 0),
         ("\tSUB", 0, 0),
@@ -392,7 +392,7 @@ fn argument_errors_close_without_an_error_line() {
 }
 
 #[test]
-fn the_first_byte_of_an_argument_belongs_to_it_even_if_it_is_a_line_end() {
+fn a_cr_or_lf_as_the_first_byte_of_an_argument_is_part_of_the_argument() {
     // As the first byte of an argument, an LF does not end the line, and a CR is not dropped.
     assert_eq!(error_log(b"PUB \n\n"), r#"processPub Parse Error: "\n""#);
     assert_eq!(ops(b"PUB \nfoo 1\r\nx\r\n"), ["PUB \\nfoo size=1 [x]"]);
@@ -403,7 +403,7 @@ fn the_first_byte_of_an_argument_belongs_to_it_even_if_it_is_a_line_end() {
 }
 
 #[test]
-fn any_cr_in_an_argument_drops_its_last_byte() {
+fn a_cr_anywhere_in_an_argument_drops_the_last_byte_before_the_lf() {
     assert_eq!(ops(b"SUB a\rb 12\n"), ["SUB a queue=b sid=1"]);
     assert_eq!(ops(b"SUB a\rb 12\r\n"), ["SUB a queue=b sid=12"]);
     assert_eq!(ops(b"PUB a\rb 12\nx\r\n"), ["PUB a\\rb size=1 [x]"]);
@@ -460,7 +460,7 @@ fn control_line_limit_does_not_count_discarded_bytes_and_blanks() {
 }
 
 #[test]
-fn endless_blanks_and_discarded_bytes_are_not_carried() {
+fn endless_blanks_and_ignored_bytes_are_not_buffered_between_reads() {
     for start in ["PING", "PONG ", "+OK", "PUB ", "SUB\t", "CONNECT", "UNSUB "] {
         let mut parser = Parser::new();
         let mut carry = start.as_bytes().to_vec();
@@ -497,7 +497,7 @@ fn payload_limit_is_checked_as_soon_as_the_line_is_complete() {
 }
 
 #[test]
-fn payload_limit_error_tells_where_the_headers_are() {
+fn a_max_payload_error_reports_the_position_of_the_headers() {
     let limits = Limits { max_payload: 10, ..LIMITS };
     let input = b"PING\r\nHPUB foo 12 17\r\nNATS/1.0\r\n\r\nhello\r\n";
     let mut parser = Parser::new();
@@ -512,7 +512,7 @@ fn payload_limit_error_tells_where_the_headers_are() {
 }
 
 #[test]
-fn line_errors_come_in_the_order_of_the_go_server() {
+fn control_line_errors_have_the_same_precedence_as_in_the_go_server() {
     // The checks run in this order: the control line limit, support for headers, the arguments, and
     // the payload limit.
     let strict = Limits { max_control_line: 8, max_payload: 1, headers: false, ..LIMITS };
@@ -574,7 +574,7 @@ fn connect_in_the_same_read_can_change_the_limits() {
 }
 
 #[test]
-fn publication_is_announced_when_its_payload_is_not_complete() {
+fn a_pub_line_is_reported_early_if_its_payload_is_incomplete() {
     let limits = Limits { announce: true, ..LIMITS };
     let input = b"PUB foo. 5\r\nhello\r\n";
     for cut in 0..input.len() {
@@ -595,7 +595,7 @@ fn publication_is_announced_when_its_payload_is_not_complete() {
 }
 
 #[test]
-fn publication_is_announced_before_its_terminator_fails() {
+fn a_pub_line_is_reported_before_the_error_for_a_bad_payload_terminator() {
     let limits = Limits { announce: true, ..LIMITS };
     let input = b"PUB foo. 1\r\nx.\r\n";
     let mut parser = Parser::new();
@@ -607,7 +607,7 @@ fn publication_is_announced_before_its_terminator_fails() {
 }
 
 #[test]
-fn an_announced_publication_has_the_announced_flag_set() {
+fn a_publish_is_flagged_as_announced_if_its_line_was_reported_early() {
     let limits = Limits { announce: true, ..LIMITS };
     let mut parser = Parser::new();
     let mut pos = 0;
@@ -627,7 +627,7 @@ fn an_announced_publication_has_the_announced_flag_set() {
 }
 
 #[test]
-fn error_index_and_snippet_are_those_of_the_current_read() {
+fn error_index_and_snippet_refer_to_the_current_read() {
     let mut parser = Parser::new();
     let mut pos = 0;
     assert_eq!(parser.next(b"PING\r\nPU", &mut pos, &LIMITS), Ok(Some(Op::Ping)));
@@ -645,7 +645,7 @@ fn error_index_and_snippet_are_those_of_the_current_read() {
 }
 
 #[test]
-fn snippet_shows_32_bytes_and_leaves_out_the_last() {
+fn an_error_snippet_shows_up_to_32_bytes_and_omits_the_last_byte_of_shorter_input() {
     let sample = b"the-ferry-leaves-at-nine-and-returns-by-dusk";
     for start in 0..47 {
         let stop = if start + 32 > sample.len() { sample.len() - 1 } else { start + 32 };
@@ -661,7 +661,7 @@ fn snippet_shows_32_bytes_and_leaves_out_the_last() {
 }
 
 #[test]
-fn raw_arguments_are_given_for_traces() {
+fn commands_keep_their_raw_arguments_for_tracing() {
     let arg_of = |input: &[u8]| {
         let mut pos = 0;
         match Parser::new().next(input, &mut pos, &LIMITS) {
@@ -696,7 +696,7 @@ fn payload_offset_points_into_the_buffer() {
 }
 
 #[test]
-fn carry_is_bounded_by_line_and_payload() {
+fn bytes_buffered_between_reads_are_bounded_by_the_line_and_payload_limits() {
     let limits = Limits { max_control_line: 64, max_payload: 32, ..LIMITS };
     let bound = MAX_VERB_LEN + 64 + 2 + 32 + 2;
     let inputs: [&[u8]; 4] = [

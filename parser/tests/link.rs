@@ -92,7 +92,7 @@ fn rules(kind: LinkKind) -> Rules {
 }
 
 #[test]
-fn a_message_from_a_leaf_cluster_names_its_account_unless_the_route_is_for_one() {
+fn lmsg_has_an_account_field_unless_the_route_is_pinned_to_one_account() {
     for (one_account, account) in [(true, ""), (false, "A")] {
         for (words, reply, queues) in [
             ("", "", "[]"),
@@ -350,7 +350,7 @@ fn only_command<'a>(bytes: &'a [u8], rules: &Rules) -> Op<'a> {
 }
 
 #[test]
-fn a_tail_is_written_only_if_it_is_the_rest_of_the_checked_line() {
+fn the_raw_tail_of_a_message_is_reused_only_if_it_matches_the_validated_line() {
     for (reply, header_len, tail, is_written) in [
         ("", 0, "2", true),
         ("r", 0, "r 2", true),
@@ -403,7 +403,7 @@ proptest! {
     }
 
     #[test]
-    fn encoded_interest_is_one_command_with_the_same_fields_or_nothing(
+    fn an_interest_line_round_trips_if_valid_and_is_not_written_otherwise(
         [origin, account] in prop::array::uniform2(prop_oneof![Just(Vec::new()), field()]),
         subject in field(),
         queue in prop::option::of(field()),

@@ -11,7 +11,7 @@ macro_rules! contract {
             use $set as set;
 
             #[test]
-            fn reserving_and_reading_ahead_leave_the_file_as_it_is() {
+            fn preallocation_and_read_ahead_do_not_change_file_content() {
                 let mut file = tempfile::NamedTempFile::new().unwrap();
                 file.write_all(b"abc").unwrap();
                 set::reserve(file.as_file(), 3, 1 << 16).unwrap();
@@ -30,7 +30,7 @@ macro_rules! contract {
             }
 
             #[test]
-            fn the_machine_has_memory_and_its_time_does_not_go_back() {
+            fn total_memory_is_reported_and_uptime_is_monotonic() {
                 assert!(set::memory_bytes().unwrap() > 1 << 20);
                 let before = set::uptime().unwrap();
                 assert!(!before.is_zero() && before <= set::uptime().unwrap());
@@ -51,7 +51,7 @@ macro_rules! contract {
             }
 
             #[test]
-            fn a_path_is_the_address_of_its_socket() {
+            fn a_unix_socket_address_binds_to_the_given_path() {
                 let dir = tempfile::tempdir().unwrap();
                 let path = dir.path().join("socket");
                 let address = set::socket_address(path.to_str().unwrap()).unwrap();
@@ -95,7 +95,7 @@ fn the_fallback_syncs_every_file_and_directory_and_follows_no_link() {
 
 #[test]
 #[expect(unsafe_code, reason = "the function has the signature of Linux")]
-fn the_fallbacks_say_what_they_lack() {
+fn portable_fallbacks_report_unsupported_features() {
     assert_eq!(portable::socket_address("@name").unwrap_err().kind(), ErrorKind::Unsupported);
     assert_eq!(portable::thread_id(), None);
     assert_eq!(portable::thread_name(1), None);
@@ -112,7 +112,7 @@ fn the_fallback_finds_the_memory_that_linux_reports() {
 }
 
 #[test]
-fn the_fallback_passes_over_files_that_are_removed_meanwhile() {
+fn the_fallback_skips_files_that_are_removed_during_the_walk() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("1.blk");
     fs::write(&file, "x").unwrap();

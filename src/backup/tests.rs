@@ -196,7 +196,7 @@ fn two_chains() -> World {
 }
 
 #[test]
-fn every_point_equals_the_stream_whatever_was_removed_or_rewound() {
+fn every_backup_point_matches_the_stream_despite_deletions_and_reused_sequences() {
     for seed in 0..3 {
         let (world, mut random) = (World::default(), Random::new(seed));
         for round in 0..20 {
@@ -224,7 +224,7 @@ fn every_point_equals_the_stream_whatever_was_removed_or_rewound() {
 }
 
 #[test]
-fn only_new_messages_are_written_and_the_point_stays_small() {
+fn an_incremental_backup_writes_only_new_messages() {
     let world = World::with_messages(100);
     world.save(INCREMENTAL);
     let objects = world.0.borrow().objects.len();
@@ -239,7 +239,7 @@ fn only_new_messages_are_written_and_the_point_stays_small() {
 }
 
 #[test]
-fn a_snapshot_that_omits_messages_is_repeated_and_then_marked() {
+fn a_snapshot_that_omits_messages_is_retried_and_then_marked_incomplete() {
     let world = World::with_messages(70);
     world.0.borrow_mut().removed_meanwhile = vec![3, 5];
     let saved = world.save(INCREMENTAL);
@@ -256,7 +256,7 @@ fn a_snapshot_that_omits_messages_is_repeated_and_then_marked() {
 }
 
 #[test]
-fn earlier_points_supply_what_a_stream_at_its_limit_drops_during_every_snapshot() {
+fn a_backup_is_complete_if_earlier_points_have_the_messages_dropped_meanwhile() {
     let world = World::with_messages(50);
     world.0.borrow_mut().removed_meanwhile = (1..40).rev().collect();
     assert_eq!(world.save(INCREMENTAL).name.kind, Kind::Complete);
@@ -274,7 +274,7 @@ fn a_snapshot_that_omits_a_consumer_is_incomplete() {
 
 #[test]
 #[ignore = "long"]
-fn a_run_that_ends_at_any_access_damages_no_point() {
+fn a_backup_killed_at_any_storage_access_corrupts_no_backup_point() {
     for chains_since in [INCREMENTAL, FULL] {
         for end in 0.. {
             let world = two_chains();
@@ -296,7 +296,7 @@ fn a_run_that_ends_at_any_access_damages_no_point() {
 
 #[test]
 #[ignore = "long"]
-fn a_second_run_at_any_access_damages_no_point() {
+fn a_concurrent_backup_at_any_storage_access_corrupts_no_backup_point() {
     for (first, second) in
         [INCREMENTAL, FULL].into_iter().flat_map(|it| [(it, INCREMENTAL), (it, FULL)])
     {
@@ -319,7 +319,7 @@ fn a_second_run_at_any_access_damages_no_point() {
 }
 
 #[test]
-fn a_point_that_is_added_while_its_chain_is_pruned_keeps_its_segments() {
+fn a_backup_point_added_during_pruning_keeps_its_segments() {
     for at in 0..30 {
         let world = World::with_messages(2);
         let old = world.save(FULL).name;
@@ -346,7 +346,7 @@ fn a_point_that_is_added_while_its_chain_is_pruned_keeps_its_segments() {
 }
 
 #[test]
-fn after_a_run_the_latest_point_is_the_stream_even_if_an_older_chain_had_the_latest_point() {
+fn a_backup_writes_a_new_point_if_the_newest_point_belongs_to_an_older_chain() {
     for kind in Kind::ALL {
         let world = World::with_messages(2);
         let old = world.save(FULL).name;
@@ -378,7 +378,7 @@ fn pruning_deletes_only_its_own_objects() {
 }
 
 #[test]
-fn pruning_keeps_what_a_restore_within_the_period_needs() {
+fn pruning_keeps_the_chains_needed_to_restore_within_the_retention_period() {
     let seconds =
         |world: &World| world.points().iter().map(|it| it.time.seconds()).collect::<Vec<_>>();
     for (keep, left) in [(9, &[4, 3, 2, 1][..]), (2, &[4, 3, 2, 1]), (1, &[4, 3]), (0, &[4, 3])] {
@@ -421,7 +421,7 @@ fn pruning_keeps_the_last_good_point() {
 }
 
 #[test]
-fn a_corrupt_missing_or_exchanged_object_is_named() {
+fn a_restore_error_names_the_corrupt_missing_or_swapped_object() {
     for secret in [None, Some([7; 32])] {
         let world = World::with_messages(14);
         let key = secret.and_then(|secret| Key::derive(&secret));
@@ -449,7 +449,7 @@ fn a_corrupt_missing_or_exchanged_object_is_named() {
 }
 
 #[test]
-fn damage_begins_a_new_chain_but_a_wrong_key_fails() {
+fn a_backup_starts_a_new_chain_after_corruption_but_fails_with_a_wrong_key() {
     let world = World::with_messages(3);
     for suffix in ["complete", "fingerprints"] {
         world.save(INCREMENTAL);
@@ -473,7 +473,7 @@ fn damage_begins_a_new_chain_but_a_wrong_key_fails() {
 }
 
 #[test]
-fn a_forged_point_is_refused_and_named() {
+fn a_forged_backup_point_is_refused_with_its_object_name() {
     let world = World::with_messages(3);
     let (saved, repository) = (world.save(FULL).name, world.repository());
     let genuine = serde_json::to_value(repository.read_point(&saved).expect("read")).expect("JSON");

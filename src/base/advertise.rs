@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn host_ports_parse_by_the_table() {
+    fn host_and_port_are_parsed_with_a_default_port() {
         let table = [
             ("hub.test:80", "hub.test", 80),
             ("  hub.test :  80 ", "hub.test", 80),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_particular_host_is_advertised_as_it_is() {
+    fn a_non_wildcard_host_is_advertised_unchanged() {
         let interfaces = ips(&["10.0.0.7"]);
         for (host, expected) in [
             ("127.0.0.1", "127.0.0.1:4222"),

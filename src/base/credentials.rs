@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_found_between_their_titles() {
+    fn the_jwt_and_seed_are_read_between_their_begin_and_end_markers() {
         let file = "-----BEGIN NATS USER JWT-----\r\neyJ0.a.b\r\n------END NATS USER JWT------\r\n\r\n\
                     *** IMPORTANT ***\n\n-----BEGIN USER NKEY SEED-----\nSUAX\n\
                     ------END USER NKEY SEED------\n";

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_an_error_that_names_it() {
+    fn listen_errors_name_the_address_and_the_cause() {
         let (_listener, address) = listen("127.0.0.1", Port::RANDOM).unwrap();
         let e = listen("127.0.0.1", Port::from(address.port())).unwrap_err();
         let at = format!("127.0.0.1:{}", address.port());

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_not_a_missing_name() {
+    fn a_dns_timeout_is_not_reported_as_name_not_found() {
         let error =
             |text| io::Error::other(format!("failed to lookup address information: {text}"));
         assert!(is_not_found(&error("Name does not resolve")));

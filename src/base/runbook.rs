@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_stay_as_they_are_and_text_is_marked_up() {
+    fn markdown_is_rendered_as_html_and_code_blocks_are_only_escaped() {
         assert_eq!(
             html("**Do** [`a`](#a), [b](other):\n\n```sh\nx '*' <y\n```\n"),
             "<p><b>Do</b> <a href=\"#a\"><code>a</code></a>, b <small>(docs/other)</small>:\n</p>\n\

@@ -206,7 +206,7 @@ fn a_route_exchanges_interest_and_messages_and_routed_messages_are_not_forwarded
 
 /// Each unauthenticated peer used to get a thread of its own, which waited for its turn to hash.
 #[test]
-fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
+fn closing_a_route_removes_its_password_check_from_the_hash_pool() {
     let hash = "$2a$04$cgtUiPBTHBAgzQgQ.mq6GuW0K0WDjvCtmzNd8bCqkO/wdQ7QmnSwK";
     let mut rig = Rig::new(&format!(
         "cluster {{ name: C, port: 1, authorization {{ user: u, password: \"{hash}\" }} }}"
@@ -335,7 +335,7 @@ fn a_response_cannot_reach_the_jetstream_api_through_any_subject() {
 }
 
 #[test]
-fn an_import_with_a_single_token_wildcard_does_not_carry_a_full_wildcard() {
+fn an_import_of_a_single_token_wildcard_does_not_forward_a_published_full_wildcard() {
     let mut rig = Rig::new(
         r#"accounts {
             V { users: [{ user: v, password: p }], exports: [{ service: "one.*" }, { service: "all.>" }] }
@@ -476,7 +476,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn a_routed_reply_from_a_spoke_adds_a_destination_without_diverting_messages() {
+    fn a_gateway_reply_prefix_from_a_leafnode_does_not_divert_messages_from_subscribers() {
         let mut rig = Rig::new("leafnodes { port: 1 }");
         let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\n");
         let client = rig.client("SUB ok.> 1\r\n");
@@ -492,7 +492,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn a_routing_prefix_is_not_forwarded_from_a_spoke_or_into_another_account() {
+    fn a_gateway_reply_prefix_is_not_forwarded_from_a_leafnode_or_to_another_account() {
         let mut rig = Rig::new(CONFIG);
         let route = rig.route("R", "RS+ A news\r\n");
         let [own, importer] = ["a", "v"].map(|user| leaf(&mut rig, user));
@@ -508,7 +508,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn the_routing_prefix_of_a_delivery_is_forwarded_only_to_a_leafnode_that_supports_it() {
+    fn the_gateway_prefix_of_an_ack_subject_reaches_only_leafnodes_that_support_it() {
         for (takes, prefix) in [(false, ""), (true, PREFIX)] {
             let mut rig = Rig::new(CONFIG);
             let route = rig.route("R", "");
@@ -526,7 +526,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn a_leafnode_may_respond_with_or_without_the_prefix() {
+    fn a_leafnode_may_respond_with_or_without_the_gateway_reply_prefix() {
         let mut rig = Rig::new(CONFIG);
         let route = rig.route("R", "");
         let responder = leaf(&mut rig, "r");
@@ -564,7 +564,7 @@ mod matching {
 
     #[test]
     #[ignore = "long"]
-    fn long_subjects_fill_neither_match_cache() {
+    fn long_subjects_do_not_fill_the_local_or_the_shared_match_cache() {
         let rig = Rig::new("");
         let account = rig.server.core().global_account();
         let mut fanout = Fanout::new(1, false);
@@ -608,7 +608,7 @@ mod shards {
     /// A pull consumer checks for a listener before each delivery. Previously, only a local
     /// client's wildcard inbox could be checked without a lock.
     #[test]
-    fn a_requester_is_known_to_listen_from_its_first_reply_until_it_unsubscribes() {
+    fn interest_in_a_reply_subject_is_cached_until_the_requester_unsubscribes() {
         let mut rig = Rig::new("cluster { name: C, port: 1 }");
         let (route, client) = (rig.route("R", ""), rig.client(""));
         let shard = rig.internal_client(&Inbox::new());
@@ -739,7 +739,7 @@ mod full_inboxes {
     }
 
     #[test]
-    fn messages_queued_by_clients_do_not_lock_out_a_route() {
+    fn an_inbox_filled_by_clients_still_accepts_messages_from_a_route() {
         let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
         let (route, client) = (rig.route("R", ""), delivery::Origin::client(0, true));
         let queued = fill_as(&client, &rig, "orders", INBOX_REFUSE_LINKS_BYTES);

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_keep_their_numbers_across_chunks() {
+    fn items_keep_their_indexes_when_the_arena_grows() {
         let mut arena = Arena::new();
         assert!(arena.is_empty());
         for number in 0..10_000_u32 {

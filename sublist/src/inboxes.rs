@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_subjects_with_a_last_token_have_an_inbox() {
+    fn the_inbox_prefix_is_the_subject_without_its_last_token() {
         assert_eq!(inbox_of(b"_INBOX.a.1"), Some(&b"_INBOX.a"[..]));
         assert_eq!(inbox_of(b"custom.1"), Some(&b"custom"[..]));
         for subject in ["", "_INBOX", "_INBOX.a."] {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_applies_to_a_whole_inbox_unless_a_subscription_names_a_last_token() {
+    fn a_match_is_valid_for_a_whole_inbox_unless_a_subscription_has_a_literal_last_token() {
         let list = Sublist::with_cache();
         list.insert(plain("_I.a.*")).expect("valid");
         let matched = || {

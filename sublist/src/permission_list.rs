@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_finds_what_a_scan_finds() {
+    fn indexed_and_unindexed_lists_give_the_same_results() {
         let subjects = ["a", "b", "*", ">", "a.b", "a.*", "*.b", "a.>", "a.b.c", "*.*.>", "*z"];
         let padding = List::new(&texts(MAX_SCANNED, |n| format!("padding q{n}")));
         for entry in subjects {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lists_that_an_index_does_not_help_are_refused() {
+    fn long_lists_are_refused_only_if_they_cannot_be_indexed_efficiently() {
         assert_eq!(check(&texts(30_000, |n| format!("site.{n}.*.>"))), Ok(()));
         assert_eq!(check(&texts(500, |n| format!("work.{n} workers-{n}"))), Ok(()));
 

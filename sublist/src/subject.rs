@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn literal_matching_table() {
+    fn literal_subjects_match_filters_token_by_token() {
         let table = [
             ("hall", "hall", true),
             ("hall", "*", true),
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn subset_matching_table() {
+    fn a_subject_is_a_subset_of_a_filter_only_if_the_filter_covers_it() {
         let table = [
             ("hall", "hall.>", false),
             ("hall", "hall.fan", false),
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn collision_table() {
+    fn subjects_collide_if_they_are_equal_or_can_match_the_same_subject() {
         let table = [
             ("*.fan", "hall.*", true),
             ("*.fan", "hall.fan", true),
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn overlap_is_exact_about_wildcard_bytes_inside_tokens() {
+    fn overlap_treats_wildcard_characters_inside_tokens_as_literals() {
         let table = [
             ("*.fan.>", "hall.*.7.>", true),
             ("foo.*", "*.foo", true),
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tokenized_subject_compares_like_its_text() {
+    fn tokenized_and_plain_subjects_give_the_same_comparison_results() {
         let all = ["", "a", "*", ">", "a.b", "a.*", "*.b", "a.>", "a..b", "*.*b", "a.b.c"];
         for a in all.map(str::as_bytes) {
             let tokenized = Tokenized::new(a);

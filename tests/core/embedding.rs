@@ -60,7 +60,7 @@ fn request(wire: &mut Wire, subject: &str, body: &str) -> serde_json::Value {
 }
 
 #[test]
-fn a_server_without_a_port_serves_logs_reloads_and_stops() {
+fn an_embedded_server_without_a_port_can_serve_clients_log_reload_and_stop() {
     let (sink, log) = mpsc::channel();
     let builder = Builder::new(Options::default()).without_client_port();
     let server =
@@ -81,7 +81,7 @@ fn a_server_without_a_port_serves_logs_reloads_and_stops() {
 }
 
 #[test]
-fn a_file_and_a_text_are_read_and_validated_alike() {
+fn a_config_file_and_a_config_string_are_parsed_and_validated_identically() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let read = |text: &str| {
         std::fs::write(&file, text).unwrap();
@@ -110,7 +110,7 @@ fn a_file_and_a_text_are_read_and_validated_alike() {
 }
 
 #[test]
-fn in_process_is_a_connection_type_of_its_own() {
+fn allowed_connection_types_distinguishes_in_process_from_standard() {
     let tenant = Tenant::new("A");
     let with_operator = builder(&Realm::new().memory(&[&tenant])).start().unwrap();
     for kind in ["IN_PROCESS", "STANDARD"] {
@@ -131,7 +131,7 @@ fn in_process_is_a_connection_type_of_its_own() {
 }
 
 #[test]
-fn tls_is_optional_in_the_process() {
+fn tls_is_optional_for_in_process_connections() {
     let authority = Authority::new();
     for first in [false, true] {
         let tls = format!(
@@ -154,7 +154,7 @@ fn tls_is_optional_in_the_process() {
 }
 
 #[test]
-fn a_custom_authenticator_decides_before_and_after_a_reload() {
+fn a_custom_authenticator_is_used_before_and_after_a_reload() {
     let leafnodes = reserved_address();
     let text = format!(
         "accounts {{ A {{ users: [{{ user: configured, password: p }}] }} }}\n\

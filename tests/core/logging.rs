@@ -86,7 +86,7 @@ fn every_level_reaches_the_destination_with_its_label() {
 }
 
 #[test]
-fn debug_and_trace_are_silent_without_their_switch() {
+fn debug_and_trace_lines_are_written_only_if_enabled() {
     let (logger, out) = captured();
     log_debug!(logger, "hidden");
     log_trace!(logger, "hidden");
@@ -104,7 +104,7 @@ fn debug_and_trace_are_silent_without_their_switch() {
 }
 
 #[test]
-fn switches_follow_the_options() {
+fn debug_and_trace_options_set_the_log_levels() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut options = to_file(&dir.path().join("nats.log"));
     let logger = configured(&options);
@@ -213,7 +213,7 @@ fn a_file_without_limit_is_never_rotated() {
 }
 
 #[test]
-fn a_limit_below_the_present_size_rotates_at_once() {
+fn a_log_file_already_above_the_size_limit_is_rotated_immediately() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
     fs::write(&path, "x".repeat(1001)).expect("written");
@@ -262,7 +262,7 @@ fn reopening_follows_a_file_that_was_moved() {
 }
 
 #[test]
-fn limit_count_and_switches_survive_reopening() {
+fn reopening_the_log_keeps_the_size_limit_file_count_and_log_levels() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
     let options = LogOptions {
@@ -355,7 +355,7 @@ fn remote_syslog_gets_every_level_with_its_priority() {
 }
 
 #[test]
-fn remote_syslog_gets_nothing_that_is_switched_off() {
+fn remote_syslog_gets_no_lines_of_disabled_levels() {
     let (daemon, logger) = with_remote_syslog(false, false);
     assert!(!logger.debug_enabled() && !logger.trace_enabled());
     log_debug!(logger, "foo");
@@ -387,7 +387,7 @@ fn a_bad_remote_syslog_is_refused_and_the_log_stays_as_it_was() {
 }
 
 #[test]
-fn no_log_drops_everything() {
+fn the_no_log_option_discards_all_lines() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("nats.log");
     let logger = configured(&LogOptions { no_log: true, ..to_file(&path) });
@@ -397,7 +397,7 @@ fn no_log_drops_everything() {
 }
 
 #[test]
-fn repeated_statements_are_held_back_until_the_tick() {
+fn repeated_log_lines_are_suppressed_for_one_interval() {
     let (logger, out) = captured();
     let start = Instant::now();
     let mut label = ConnectionLabel::new(
@@ -451,7 +451,7 @@ fn lines_of_many_threads_never_mix() {
 }
 
 #[test]
-fn a_line_rendered_before_a_reconfiguration_obeys_the_new_switches() {
+fn a_line_formatted_during_a_reconfiguration_obeys_the_new_log_levels() {
     struct Replacing<'a>(&'a Logger, &'a LogOptions);
     impl std::fmt::Display for Replacing<'_> {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -492,7 +492,7 @@ fn a_message_that_logs_while_it_is_rendered_does_not_block() {
 
 /// Regression test: a NAK of one megabyte produced a log line of four megabytes.
 #[test]
-fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
+fn long_log_lines_are_truncated_and_newlines_cannot_forge_a_line() {
     let (logger, out) = captured();
     log_warn!(logger, "{}", "x".repeat(10_000));
     assert_eq!(out.take(), format!("[WRN] {}... (1808 more bytes)\n", "x".repeat(8_192)));

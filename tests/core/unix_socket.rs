@@ -35,7 +35,7 @@ fn the_socket_replaces_a_stale_one_accepts_logins_and_is_removed_on_shutdown() {
 }
 
 #[test]
-fn a_file_or_a_socket_in_use_is_left_alone() {
+fn startup_fails_if_the_socket_path_is_a_file_or_a_socket_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let [file, socket] = ["file", "socket"].map(|name| directory.path().join(name));
     std::fs::write(&file, "data").unwrap();

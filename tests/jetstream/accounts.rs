@@ -41,7 +41,7 @@ fn messages(wire: &mut Wire, stream: &str) -> Value {
 }
 
 #[test]
-fn an_import_of_a_deliver_subject_is_not_interest_until_it_has_a_subscriber() {
+fn a_push_consumer_waits_until_an_imported_deliver_subject_has_a_subscriber() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = tenants(json!({
         "depot": {"jetstream": true, "exports": [{"stream": "outbox"}]},
@@ -125,7 +125,7 @@ fn bucket_is_shared_through_imports() {
 }
 
 #[test]
-fn removed_import_no_longer_fills_a_stream() {
+fn a_stream_gets_no_messages_from_a_removed_import() {
     let store = tempfile::tempdir().expect("a directory");
     let config = |accounts| crate::config(store.path(), "", &tenants(accounts));
     let server = support::Server::start(&config(json!({
@@ -147,7 +147,7 @@ fn removed_import_no_longer_fills_a_stream() {
 }
 
 #[test]
-fn permissions_on_create_subjects_limit_what_a_consumer_gets() {
+fn permissions_on_the_consumer_create_subject_restrict_name_and_filter() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = with_guest(&json!({"allow": "$JS.API.CONSUMER.CREATE.ROOMS.panel.room.12.*"}));
     let server = start(store.path(), "", &accounts);
@@ -259,7 +259,7 @@ fn mirrors_follow_streams_of_another_account_with_filters_and_transforms() {
 
 #[test]
 #[ignore = "long"]
-fn flow_control_of_sources_in_two_accounts_is_answered_to_each() {
+fn same_named_sources_in_two_accounts_each_get_their_flow_control_replies() {
     let store = tempfile::tempdir().expect("a directory");
     let sites = ["north", "south"];
     let site = json!({"jetstream": true, "exports": [

@@ -4,7 +4,7 @@ use crate::{api, client, create, request, start};
 use support::Server;
 
 #[test]
-fn limits_not_given_are_taken_from_the_machine() {
+fn unset_limits_default_to_a_share_of_system_memory_and_disk() {
     let dynamic = nats_base::process::limits::usable_memory_bytes() / 4 * 3;
     let gib = 1_u64 << 30;
     for (limits, memory, store) in [
@@ -37,7 +37,7 @@ fn a_domain_alone_does_not_enable_jetstream() {
 }
 
 #[test]
-fn limits_of_accounts_are_shown_to_them() {
+fn account_info_shows_the_configured_jetstream_limits() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(
         store.path(),

@@ -3,7 +3,7 @@
 use crate::{api, client, consumer, create, request, start};
 
 #[test]
-fn a_work_queue_holds_what_is_not_acknowledged() {
+fn a_work_queue_keeps_a_message_until_it_is_acknowledged() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -19,7 +19,7 @@ fn a_work_queue_holds_what_is_not_acknowledged() {
 }
 
 #[test]
-fn push_consumers_go_on_after_a_restart() {
+fn push_consumers_resume_after_a_restart() {
     let store = tempfile::tempdir().expect("a directory");
     let mut server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -38,7 +38,7 @@ fn push_consumers_go_on_after_a_restart() {
 
 #[test]
 #[ignore = "long"]
-fn a_subscriber_that_leaves_during_heavy_delivery_blocks_nobody() {
+fn unsubscribing_during_heavy_push_delivery_does_not_block_the_stream() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -79,7 +79,7 @@ fn waiting_pull_requests_are_notified_of_shutdown() {
 /// A stream never acknowledges, so these consumers deliver as fast as they can read.
 #[test]
 #[ignore = "long"]
-fn consumers_that_deliver_into_a_stream_wait_for_it() {
+fn consumers_that_deliver_into_a_stream_use_bounded_memory() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "shards: 1", "");
     let mut wire = client(&server, "");
@@ -104,7 +104,7 @@ fn consumers_that_deliver_into_a_stream_wait_for_it() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_waits_for_a_link_instead_of_closing_it() {
+fn a_push_consumer_pauses_instead_of_overflowing_a_slow_leafnode_connection() {
     let store = tempfile::tempdir().expect("a directory");
     let server =
         start(store.path(), "", "write_deadline: \"1m\"\nleafnodes { listen: \"127.0.0.1:-1\" }");
@@ -130,7 +130,7 @@ fn a_consumer_waits_for_a_link_instead_of_closing_it() {
 }
 
 #[test]
-fn a_delivery_through_a_service_import_forges_no_subject_and_no_acknowledgement() {
+fn a_delivery_through_a_service_import_cannot_forge_a_subject_or_an_ack_subject() {
     let accounts = r#"accounts {
         A { jetstream: true, users: [{ user: a, password: p }], exports: [{ service: "$JS.ACK.>" }]
             imports: [{ service: { account: V, subject: in.A } }] }

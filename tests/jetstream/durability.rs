@@ -36,7 +36,7 @@ fn acknowledged_messages_survive_a_kill_under_load() {
 }
 
 #[test]
-fn streams_and_consumers_come_back_after_a_shutdown() {
+fn streams_and_consumers_are_recovered_after_a_shutdown() {
     let store = tempfile::tempdir().expect("a directory");
     let mut server = start(store.path(), "", "");
     let mut wire = client(&server, "");

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use support::Server;
 
 #[test]
-fn an_unwritable_stream_stops_alone_and_fails_the_health_check() {
+fn a_write_error_affects_only_its_own_stream_and_fails_the_health_check() {
     let store = tempfile::tempdir().expect("a directory");
     let settings = config(store.path(), "", "");
     let mut server = Server::start_with_file_size(256 * 1024, &settings);
@@ -54,7 +54,7 @@ fn an_unwritable_stream_stops_alone_and_fails_the_health_check() {
 /// Regression test: unauthenticated connections used up all descriptors. A stream that needed a new
 /// file then accepted no messages until the server was restarted.
 #[test]
-fn connections_leave_descriptors_to_streams() {
+fn idle_connections_cannot_use_up_the_file_descriptors_that_streams_need() {
     let store = tempfile::tempdir().expect("a directory");
     let settings = config(store.path(), "", "");
     let server = Server::start_with_open_files(128, &settings);

@@ -54,7 +54,7 @@ fn mirrors_and_sources_follow_streams_of_another_account() {
 }
 
 #[test]
-fn batches_are_published_fast_through_an_import() {
+fn fast_batch_publishing_works_through_a_service_import() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = tenants(json!({
         "depot": {"jetstream": true, "exports": [{"service": "scans"}]},
@@ -114,7 +114,7 @@ fn an_account_publishes_to_and_consumes_another_accounts_stream_through_imports(
 }
 
 #[test]
-fn requests_through_imports_are_served_and_end_with_the_requesters_interest() {
+fn imported_pull_requests_are_served_and_end_when_the_requester_unsubscribes() {
     let store = tempfile::tempdir().expect("a directory");
     let next = "$JS.API.CONSUMER.MSG.NEXT.jobs.*";
     let exports = json!([{"service": next, "response": "stream"}]);
@@ -156,7 +156,7 @@ fn requests_through_imports_are_served_and_end_with_the_requesters_interest() {
 }
 
 #[test]
-fn messages_keep_their_subjects_when_they_are_delivered_to_an_imported_one() {
+fn push_deliveries_through_a_stream_import_keep_their_original_subjects() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = tenants(json!({
         "depot": {"jetstream": true, "exports": [{"stream": "out.>"}]},

@@ -30,7 +30,7 @@ fn names_that_are_invalid_as_file_names_do_not_reach_the_disk() {
 }
 
 #[test]
-fn a_failing_stream_shows_no_path_stops_no_other_and_fails_liveness() {
+fn a_failing_stream_shows_no_path_in_errors_spares_other_streams_and_fails_liveness() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");

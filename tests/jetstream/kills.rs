@@ -118,6 +118,6 @@ fn kill_under_load(jetstream: &str) {
 }
 
 #[test]
-fn a_kill_loses_nothing_acknowledged_and_repeats_nothing_confirmed() {
+fn a_kill_loses_no_acknowledged_publish_and_redelivers_no_confirmed_ack() {
     kill_under_load("");
 }

@@ -39,7 +39,7 @@ fn write_stream(store: &std::path::Path, name: &str, rest: &str) {
 }
 
 #[test]
-fn a_store_in_use_is_read_and_left_as_it_is() {
+fn the_migration_check_reads_a_store_in_use_without_disturbing_the_server() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -70,7 +70,7 @@ fn a_store_in_use_is_read_and_left_as_it_is() {
 }
 
 #[test]
-fn only_a_positive_sync_interval_is_reported_as_acknowledging_early() {
+fn acks_before_fsync_are_reported_only_for_a_positive_sync_interval() {
     let store = tempfile::tempdir().expect("a directory");
     let cluster = "server_name: a\ncluster { name: C, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
     for (interval, is_early) in [("\"2m\"", true), ("\"0s\"", false), ("always", false)] {
@@ -83,7 +83,7 @@ fn only_a_positive_sync_interval_is_reported_as_acknowledging_early() {
 }
 
 #[test]
-fn a_cluster_login_that_the_flag_discards_is_reported() {
+fn route_credentials_discarded_by_the_cluster_flag_are_reported() {
     let warning = "--cluster discards the login";
     let with_login = "cluster { name: C, authorization { user: route, password: secret } }";
     let plain_url = "nats://127.0.0.1:-1";
@@ -103,7 +103,7 @@ fn a_cluster_login_that_the_flag_discards_is_reported() {
 }
 
 #[test]
-fn streams_that_would_not_be_served_are_problems() {
+fn unreadable_or_unsupported_streams_are_reported_as_problems() {
     let store = tempfile::tempdir().expect("a directory");
     let write = |path: &str, text: &str| {
         let path = store.path().join("jetstream").join(path);
@@ -137,7 +137,7 @@ fn streams_that_would_not_be_served_are_problems() {
 }
 
 #[test]
-fn settings_are_reported_with_their_positions() {
+fn findings_about_settings_include_their_position_in_the_config_file() {
     let authority = Authority::new();
     let expired = authority.issue(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
     let (cert, key) = authority.write("old", &expired);
@@ -166,7 +166,7 @@ fn settings_are_reported_with_their_positions() {
 }
 
 #[test]
-fn ocsp_stapling_on_routes_is_a_problem_beside_go_servers() {
+fn ocsp_stapling_on_routes_is_reported_as_incompatible_with_go_servers() {
     let authority = Authority::new();
     let tls = format!("tls {{ {}, {} }}", authority.server_config(), authority.ca_config());
     for (mode, is_problem) in [("always", true), ("must", false)] {
@@ -294,7 +294,7 @@ fn certificates_are_verified_against_the_names_of_routes_and_gateways() {
 }
 
 #[test]
-fn permissions_that_allow_less_than_on_a_go_server_are_reported() {
+fn permissions_that_are_stricter_than_on_a_go_server_are_reported() {
     let users = r#"authorization { users: [
         { user: narrow, password: p, permissions: { subscribe: ["a.*", "$MQTT.>"] } }
         { user: wide, password: p, permissions: { subscribe: ["a.*", ">"], publish: { deny: "$KV.>" } } }
@@ -366,7 +366,7 @@ fn jwts_in_the_resolver_and_in_credentials_are_checked() {
 }
 
 #[test]
-fn streams_and_imports_that_work_differently_are_reported() {
+fn streams_and_imports_that_behave_differently_than_on_a_go_server_are_reported() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = r#"no_auth_user: a, accounts {
         A { jetstream: on, users: [{ user: a, password: p }], exports: [{ stream: "out.>" }, { service: "in.>" }] }

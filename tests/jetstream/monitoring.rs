@@ -4,7 +4,7 @@ use crate::{client, consumer, create, request, start};
 use support::wait_until;
 
 #[test]
-fn monitoring_shows_streams_and_what_they_hold() {
+fn jsz_shows_the_configuration_and_state_of_streams_and_consumers() {
     let store = tempfile::tempdir().expect("a directory");
     let limits = "max_memory_store: 1MB, max_file_store: 1GB, sync_interval: always";
     let server = start(store.path(), limits, "");
@@ -55,7 +55,7 @@ fn healthz_reports_missing_and_unrecovered_assets() {
 }
 
 #[test]
-fn file_system_entries_and_parents_of_accounts_are_not_unknown_accounts() {
+fn healthz_ignores_lost_and_found_snapshots_and_parent_directories_of_accounts() {
     let store = tempfile::tempdir().expect("a directory");
     for dir in ["lost+found", ".snapshot", "team/a/streams"] {
         std::fs::create_dir_all(store.path().join("jetstream").join(dir)).expect("a directory");

@@ -4,7 +4,7 @@ use crate::{api, client, config, create, request, start};
 use support::{Server, wait_until};
 
 #[test]
-fn jetstream_stops_and_starts_with_the_configuration() {
+fn a_reload_disables_and_re_enables_jetstream() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -89,7 +89,7 @@ fn a_re_added_account_gets_its_streams_back() {
 }
 
 #[test]
-fn a_domain_keeps_its_subjects() {
+fn domain_api_subjects_still_work_after_a_reload_changes_mappings() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |mapped: &str| {
         let a = format!("A {{ jetstream: enabled, users: [{{user: a, password: x}}] {mapped} }}");
@@ -140,7 +140,7 @@ fn the_default_limit_of_consumers_can_be_changed() {
 }
 
 #[test]
-fn limits_grow_and_do_not_shrink() {
+fn a_reload_can_raise_but_not_lower_jetstream_limits() {
     let store = tempfile::tempdir().expect("a directory");
     let limits =
         |bytes: u64| config(store.path(), &format!("max_file: {bytes}, max_mem: {bytes}"), "");
@@ -169,7 +169,7 @@ fn limits_grow_and_do_not_shrink() {
 }
 
 #[test]
-fn streams_go_on_and_can_be_made_after_a_reload() {
+fn streams_can_be_used_and_created_after_a_reload() {
     let store = tempfile::tempdir().expect("a directory");
     let users = |password: &str| {
         let users = format!("[ {{user: anonymous}}, {{user: u, password: {password}}} ]");
@@ -191,7 +191,7 @@ fn streams_go_on_and_can_be_made_after_a_reload() {
 }
 
 #[test]
-fn a_stream_takes_nothing_through_an_import_that_is_gone() {
+fn a_stream_gets_no_messages_from_an_import_that_a_reload_removed() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |exports: &str, imports: &str| {
         let rest = format!(
@@ -219,7 +219,7 @@ fn a_stream_takes_nothing_through_an_import_that_is_gone() {
 }
 
 #[test]
-fn jetstream_comes_back_with_the_settings_it_had() {
+fn re_enabling_jetstream_with_unchanged_settings_is_accepted() {
     // Regression test: after JetStream had been disabled, `max_concurrent_io` was compared with its
     // default, so the unchanged configuration was refused.
     let store = tempfile::tempdir().expect("a directory");

@@ -212,7 +212,7 @@ where
 
 proptest! {
     #[test]
-    fn dates(date in accepted_date()) {
+    fn dates_round_trip_through_json(date in accepted_date()) {
         // The end of a consumer's pause is stored in UTC.
         for date in [date, date.to_utc()] {
             prop_assert_eq!(serde_json::from_value::<DateTime>(json!(date))?, date);
@@ -221,19 +221,19 @@ proptest! {
 
     #[test]
     #[ignore = "long"]
-    fn stream_configurations(config in stream_config()) {
+    fn stream_configurations_round_trip(config in stream_config()) {
         assert_stored(&config, &shapes::STREAM_CONFIG);
     }
 
     #[test]
     #[ignore = "long"]
-    fn consumer_configurations(config in consumer_config()) {
+    fn consumer_configurations_round_trip(config in consumer_config()) {
         assert_stored(&config, &shapes::CONSUMER_CONFIG);
     }
 
     #[test]
     #[ignore = "long"]
-    fn assignments_in_the_meta_log_and_its_snapshot(
+    fn assignments_round_trip_through_the_meta_log_and_its_snapshot(
         (mut stream, consumer) in (stream_config(), consumer_config()),
         (client, created, group, reply) in (requester(), accepted_date(), group(), text()),
     ) {
@@ -262,7 +262,7 @@ proptest! {
     }
 
     #[test]
-    fn entries_of_a_streams_log(op in stream_op()) {
+    fn stream_log_entries_round_trip(op in stream_op()) {
         // Encoding is the validation: it refuses a part that is too long for its length field.
         if let Ok(entry) = op.encode() {
             prop_assert_eq!(StreamOp::decode(&entry)?, op);
@@ -270,7 +270,7 @@ proptest! {
     }
 
     #[test]
-    fn entries_of_a_consumers_log(
+    fn consumer_log_entries_round_trip(
         (consumer, stream, count) in (unsigned(), unsigned(), unsigned()),
         (timestamp, reply) in (timestamp(), bytes()),
     ) {
@@ -293,7 +293,7 @@ proptest! {
     }
 
     #[test]
-    fn consumer_states_from_a_backup(
+    fn consumer_states_from_a_backup_round_trip(
         mut sequences in [unsigned(), unsigned(), unsigned()],
         (delivery, count, seconds, now) in (unsigned(), 1_u64.., any::<i32>(), timestamp()),
     ) {
@@ -311,7 +311,7 @@ proptest! {
     }
 
     #[test]
-    fn snapshots_of_a_streams_state(
+    fn stream_state_snapshots_round_trip(
         (first, count, failed) in (1..MAX_SEQUENCE / 2, 1..MAX_SEQUENCE / 2, unsigned()),
         deleted in vec(0..10_000_u64, 1..20),
         sources in btree_map(text(), (unsigned(), text()), 0..3),
@@ -333,7 +333,7 @@ proptest! {
     }
 
     #[test]
-    fn records_of_a_message_block(message in message()) {
+    fn message_block_records_round_trip(message in message()) {
         let ReplicatedMessage { subject, header, payload, .. } = &message;
         let (seq, timestamp) = (message.after.clamp(1, MAX_SEQUENCE), message.timestamp.nanos());
         let new = NewRecord { seq, timestamp, kind: RecordKind::Message, subject, header, payload };
@@ -347,7 +347,7 @@ proptest! {
     }
 
     #[test]
-    fn schedules(subject in text(), sequence in 1..=MAX_SEQUENCE, at in date()) {
+    fn message_schedules_round_trip(subject in text(), sequence in 1..=MAX_SEQUENCE, at in date()) {
         let (subject, now) = (subject.as_bytes(), Timestamp::from_seconds(1_800_000_000));
         let header = format!("NATS/1.0\r\nNats-Schedule: @at {at}\r\n\r\n");
         let mut schedules = Schedules::new();
@@ -357,7 +357,7 @@ proptest! {
     }
 
     #[test]
-    fn mqtt_session_records(
+    fn mqtt_session_records_round_trip(
         (id, filter, consumer) in (text(), text(), option::of(object(&shapes::CONSUMER_CONFIG))),
         (flag, qos, number, expires_at) in any::<(bool, u8, Option<u32>, Option<i64>)>(),
     ) {
@@ -382,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn mqtt_retained_messages(topic in text(), source in text(), qos in 0..3_u8, data in bytes()) {
+    fn mqtt_retained_messages_round_trip(topic in text(), source in text(), qos in 0..3_u8, data in bytes()) {
         let (qos, extra) = (QoS::from_number(qos).expect("0 to 2"), Default::default());
         let mut header = Vec::new();
         RetainedMetadata { topic: &topic, qos, origin: "server", source: &source, extra }

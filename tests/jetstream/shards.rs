@@ -54,7 +54,7 @@ fn only_one_of_several_concurrent_streams_on_one_subject_is_created() {
 
 #[test]
 #[ignore = "long"]
-fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
+fn lists_and_monitoring_include_all_streams_after_the_shard_count_changes() {
     let store = tempfile::tempdir().unwrap();
     for (before, shards) in [5, 1, 3].into_iter().enumerate() {
         let server = start(store.path(), &format!("shards: {shards}"), "");

@@ -3,7 +3,7 @@
 use crate::{api, client, create, request, start};
 
 #[test]
-fn publishes_are_acknowledged_and_messages_can_be_got() {
+fn published_messages_are_acknowledged_and_readable_by_direct_get() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     server.wait_for_log("---------------- JETSTREAM ----------------");
@@ -36,7 +36,7 @@ fn without_jetstream_its_api_finds_no_responder() {
 }
 
 #[test]
-fn a_domain_has_subjects_of_its_own() {
+fn the_api_is_reachable_under_the_domain_prefix() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "domain: hub", "");
     let mut wire = client(&server, "");
@@ -49,7 +49,7 @@ fn a_domain_has_subjects_of_its_own() {
 }
 
 #[test]
-fn accounts_use_jetstream_only_where_they_may_and_through_imports() {
+fn an_account_needs_jetstream_enabled_or_an_import_of_the_api() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(
         store.path(),

@@ -168,7 +168,7 @@ fn a_trace_only_message_is_neither_delivered_nor_answered() {
 }
 
 #[test]
-fn a_trace_is_whole_when_the_message_comes_from_another_account() {
+fn a_trace_follows_a_service_import_into_a_stream() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(
         store.path(),

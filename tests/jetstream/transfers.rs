@@ -190,7 +190,7 @@ fn copy_directory(from: &Path, to: &Path) {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_misses_nothing_when_an_older_directory_of_its_edge_is_put_back() {
+fn a_hub_copies_every_message_after_its_edge_is_rolled_back_to_an_older_store() {
     for retention in ["limits", "workqueue"] {
         let mut sites = Sites::new(&format!(r#","retention":"{retention}""#));
         let older = tempfile::tempdir().expect("a directory");
@@ -211,7 +211,7 @@ fn a_hub_misses_nothing_when_an_older_directory_of_its_edge_is_put_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_misses_nothing_when_its_edge_is_restored_twice_while_the_hub_is_down() {
+fn a_hub_copies_every_message_if_its_edge_is_restored_twice_while_the_hub_is_down() {
     let mut sites = Sites::new("");
     sites.publish(0..3);
     let mut archive = snapshot(&sites.edge, "S", "");
@@ -232,7 +232,7 @@ fn a_hub_misses_nothing_when_its_edge_is_restored_twice_while_the_hub_is_down() 
 }
 
 #[test]
-fn a_receiver_that_leaves_ends_its_snapshot() {
+fn a_snapshot_is_aborted_when_its_receiver_disconnects() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -251,7 +251,7 @@ fn a_receiver_that_leaves_ends_its_snapshot() {
 
 /// The ids of a large stream are read by the thread that opens its store, not by its shard.
 #[test]
-fn a_large_stream_knows_its_message_ids_after_a_restore_and_a_restart() {
+fn a_large_stream_detects_duplicates_after_a_restore_and_a_restart() {
     let publish = |id: usize| {
         let header = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
         format!("HPUB S inbox {0} {0}\r\n{header}\r\n", header.len())

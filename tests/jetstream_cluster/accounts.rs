@@ -11,7 +11,7 @@ fn tier(disk_storage: i64, streams: i64) -> JetStreamLimits {
 
 #[test]
 #[ignore = "long"]
-fn claims_are_loaded_where_they_are_needed_and_limit_each_tier() {
+fn servers_load_account_claims_on_demand_and_enforce_tier_limits() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     let tiers = [("R1".to_owned(), tier(100 << 10, 2)), ("R3".to_owned(), tier(50 << 10, 1))];
     tenant.claims.account.limits.tiers = tiers.into();
@@ -70,7 +70,7 @@ system_account: SYS";
 
 #[test]
 #[ignore = "long"]
-fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
+fn api_requests_act_only_on_the_clients_account_or_the_account_it_imports_from() {
     let mut cluster =
         Cluster::plan(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
     cluster.nodes[2].has_jetstream = false;
@@ -103,7 +103,7 @@ fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
 
 #[test]
 #[ignore = "long"]
-fn streams_stop_and_start_with_their_account() {
+fn streams_keep_their_data_when_their_account_is_removed_and_added_again() {
     let with_b = ACCOUNTS
         .replace("  A {", "  B { jetstream: enabled, users: [{ user: b, password: p }] }\n  A {");
     let mut cluster = Cluster::start_with(Layout { accounts: with_b.clone(), ..Layout::of(3) });
@@ -121,7 +121,7 @@ fn streams_stop_and_start_with_their_account() {
 }
 
 #[test]
-fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
+fn the_sum_of_account_limits_may_exceed_the_capacity_of_one_server() {
     let limited = "jetstream: { max_file: 600MB }";
     let accounts =
         ACCOUNTS.replace("A { jetstream: enabled", &format!("B {{ {limited} }}\nA {{ {limited}"));
@@ -134,7 +134,7 @@ fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
 /// acknowledgements lost it.
 #[test]
 #[ignore = "long"]
-fn a_pull_through_an_import_ends_when_its_client_leaves_another_server() {
+fn an_imported_pull_request_ends_when_its_client_disconnects_from_another_server() {
     let cluster =
         Cluster::start_with(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
     let mut owner = cluster.client(0);

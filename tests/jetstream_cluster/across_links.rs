@@ -377,7 +377,7 @@ fn the_system_account_administers_another_domain_only_by_naming_it() {
 /// Regression test: the hub did not recognise an account that has a different name on the leafnode.
 #[test]
 #[ignore = "long"]
-fn leafnodes_that_extend_a_domain_use_its_accounts_and_administer_its_servers() {
+fn leafnodes_that_extend_a_domain_map_account_names_and_can_use_the_admin_api() {
     let (hub, port) = hub("domain: hub");
     let mut leaves =
         leaves(2, "domain: hub", remotes(&port, &[("a", "LOCAL"), ("sys", "SYS")], ""));
@@ -493,7 +493,7 @@ fn acknowledgements_from_a_leafnode_survive_step_downs() {
 /// interest.
 #[test]
 #[ignore = "long"]
-fn a_worker_that_has_left_another_cluster_gets_no_message() {
+fn a_pull_request_gets_no_message_after_its_client_in_another_cluster_disconnects() {
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     let mut owner = cluster.client(0);
     owner.create_stream(json!({ "name": "S", "placement": { "cluster": "C0" } }));

@@ -192,7 +192,7 @@ fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
 
 #[test]
 #[ignore = "long"]
-fn streams_are_placed_by_tags_zones_room_and_load() {
+fn streams_are_placed_by_tags_unique_tag_free_space_and_load() {
     let jetstream =
         "unique_tag: \"az:\", max_file_store: 10MB, limits { max_ha_assets: 2 }".to_owned();
     let mut cluster = Cluster::plan(Layout { jetstream, ..Layout::of(5) });
@@ -418,7 +418,7 @@ fn the_limits_of_an_account_count_all_servers() {
 }
 
 #[test]
-fn a_stream_or_consumer_that_a_server_cannot_create_leaves_nothing_behind() {
+fn a_failed_stream_or_consumer_creation_leaves_no_assignment() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(stream("S", 1));

@@ -18,7 +18,7 @@ fn wait_for_remaining(system: &mut Client, moves: u64) -> Value {
 /// would make the moves of a debug build take minutes.
 #[test]
 #[ignore = "long"]
-fn three_servers_become_five_although_the_meta_leader_is_killed() {
+fn rebalancing_from_three_to_five_servers_survives_a_meta_leader_kill() {
     let asked = std::env::var("BALANCE_STREAMS").ok();
     let streams: usize = asked.as_ref().map_or(10, |text| text.parse().expect("a number"));
     let mut cluster = Cluster::start(3);

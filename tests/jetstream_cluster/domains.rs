@@ -102,7 +102,7 @@ fn a_trace_follows_a_publish_over_a_gateway_into_a_replicated_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_that_finds_no_room_in_its_clients_cluster_goes_to_another() {
+fn a_stream_is_placed_in_another_cluster_if_the_clients_cluster_is_full() {
     let jetstream = "max_file_store: 10MB".to_owned();
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], jetstream, ..Layout::of(0) });
     let mut client = cluster.client(0);
@@ -114,7 +114,7 @@ fn a_stream_that_finds_no_room_in_its_clients_cluster_goes_to_another() {
 
 #[test]
 #[ignore = "long"]
-fn the_later_of_two_servers_with_one_name_disables_jetstream() {
+fn a_server_that_joins_with_a_duplicate_name_disables_jetstream() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     cluster.client(0).create_stream(in_cluster("S", 2, "C0"));
     let twin = cluster.add("C1");
@@ -138,7 +138,7 @@ fn the_later_of_two_servers_with_one_name_disables_jetstream() {
 
 #[test]
 #[ignore = "long"]
-fn servers_without_jetstream_forward_requests_and_do_not_count() {
+fn servers_without_jetstream_forward_requests_and_do_not_count_towards_the_quorum() {
     let mut cluster = Cluster::plan(Layout::of(5));
     [3, 4].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);
     cluster.start_all();
@@ -280,7 +280,7 @@ fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to
 
 #[test]
 #[ignore = "long"]
-fn leaders_leave_a_leafnode_whose_connection_is_down() {
+fn a_leafnode_gives_up_leadership_while_its_hub_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let link = support::harness::Proxy::to(port.address);
     let migrating = remotes(

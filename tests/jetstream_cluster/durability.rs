@@ -177,7 +177,7 @@ fn a_replica_with_a_damaged_block_is_repaired() {
 /// Covers the log operations other than plain messages; a mixed cluster must agree on them too.
 #[test]
 #[ignore = "long"]
-fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {
+fn batches_purges_sources_and_work_queues_survive_a_full_cluster_restart() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(

@@ -4,7 +4,7 @@ use serde_json::json;
 use support::harness::{Cluster, eventually};
 
 #[test]
-fn dead_letters_and_rate_limits_cross_servers() {
+fn dead_letters_and_stream_rate_limits_work_across_servers() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({"name": "S", "metadata": {"rate_limit_bytes": "1000"}}));

@@ -13,7 +13,7 @@ use support::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
 
 #[test]
 #[ignore = "long"]
-fn five_servers_lose_nothing_when_paused_cut_off_or_all_killed() {
+fn five_servers_lose_no_data_through_a_pause_a_partition_and_a_kill_of_all() {
     let mut cluster = Cluster::start_proxied(5);
     let workload = Workload::start(&cluster);
     workload.wait_until_current(&cluster);

@@ -26,7 +26,7 @@ fn three_servers_replicate_a_stream_and_survive_a_kill_of_its_leader() {
 }
 
 #[test]
-fn the_majority_goes_on_while_the_leader_is_cut_off() {
+fn the_majority_accepts_publishes_while_the_leader_is_partitioned() {
     let cluster = Cluster::start_proxied(3);
     cluster.client(0).create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 }));
     let leader = cluster.stream_leader("S");

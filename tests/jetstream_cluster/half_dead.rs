@@ -4,7 +4,7 @@ use serde_json::json;
 use support::harness::Cluster;
 
 #[test]
-fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
+fn publishes_reach_a_new_leader_when_the_route_to_the_old_leader_is_cut() {
     let cluster = Cluster::start_proxied(3);
     let mut client = cluster.client(2);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
@@ -35,7 +35,7 @@ fn routes_to_a_vanished_server_close_while_a_server_of_the_same_name_runs() {
 /// becomes suspect.
 #[test]
 #[ignore = "long"]
-fn leaders_behind_a_suspect_route_step_down() {
+fn a_leader_steps_down_when_one_of_its_routes_stalls() {
     let cluster = Cluster::start_proxied(3);
     let mut client = cluster.client(2);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
@@ -51,7 +51,7 @@ fn leaders_behind_a_suspect_route_step_down() {
 /// The reactor collects a large payload without passing any input to the route.
 #[test]
 #[ignore = "long"]
-fn a_route_that_needs_seconds_for_one_message_is_not_silent() {
+fn a_route_stays_open_while_a_large_message_arrives_slowly() {
     let routes = support::reserved_address();
     let server = support::Server::start(&format!(
         "cluster {{ name: C, listen: \"{routes}\", pool_size: -1 }}"

@@ -10,7 +10,7 @@ const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 /// acknowledgements were lost.
 #[test]
 #[ignore = "long"]
-fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
+fn a_pull_client_gets_every_message_and_no_error_during_step_downs_and_a_shutdown() {
     let mut cluster = Cluster::start(3);
     let mut worker = cluster.client(0);
     worker.create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 }));
@@ -40,7 +40,7 @@ fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
 /// Regression test: publishes during the leader change found no responder.
 #[test]
 #[ignore = "long"]
-fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
+fn publishers_get_no_errors_during_step_downs_and_a_shutdown() {
     let mut cluster = Cluster::start(3);
     let config = json!({ "name": "S", "subjects": ["s.*"], "num_replicas": 3 });
     cluster.client(0).create_stream(config);
@@ -74,7 +74,7 @@ fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
 
 #[test]
 #[ignore = "long"]
-fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
+fn a_pull_gets_no_responders_for_a_missing_consumer_but_not_for_a_leaderless_one() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
@@ -120,7 +120,7 @@ fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
 /// A server sends `409 Server Shutdown` right before it closes its routes. Regression test: a peer
 /// whose next write failed stopped reading.
 #[test]
-fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
+fn input_from_a_closed_route_is_still_processed_after_a_write_error() {
     let routes = support::reserved_address();
     let server = support::Server::start(&format!(
         "cluster {{ name: C, listen: \"{routes}\", pool_size: -1 }}"
@@ -148,7 +148,7 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
 /// Regression test: a bucket watcher stalled until its client had missed two heartbeats.
 #[test]
 #[ignore = "long"]
-fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
+fn an_ephemeral_push_consumer_continues_without_a_gap_when_its_server_stops() {
     let mut cluster = Cluster::start(3);
     let mut owner = cluster.client(0);
     owner.create_stream(json!({ "name": "S", "num_replicas": 3 }));

@@ -35,7 +35,7 @@ fn request(cluster: &Cluster, n: usize, options: &Value) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn healthz_parameters_select_among_the_servers_assigned_assets() {
+fn healthz_finds_a_stream_or_consumer_only_on_the_servers_it_is_assigned_to() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "R3", "num_replicas": 3 }));
@@ -146,7 +146,7 @@ fn a_restarted_server_is_ready_only_after_catching_up() {
 
 #[test]
 #[ignore = "long"]
-fn missing_servers_are_named_and_liveness_does_not_depend_on_them() {
+fn healthz_names_missing_servers_but_liveness_does_not_depend_on_them() {
     let mut cluster = Cluster::start(3);
     cluster.client(0).create_stream(json!({ "name": "R2", "num_replicas": 2 }));
     let peers = cluster.settled_peers("R2", 2);

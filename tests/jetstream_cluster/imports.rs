@@ -64,7 +64,7 @@ fn wait_for_path(from: &mut Client, mut to: Client, subject: &str) {
 /// was deleted too.
 #[test]
 #[ignore = "long"]
-fn a_broad_stream_import_carries_no_commands_to_the_importers_jetstream() {
+fn a_wildcard_stream_import_does_not_run_api_requests_in_the_importing_account() {
     for imported in [">", "$JS.>"] {
         let (cluster, port) = start(accounts(importing("V", &[]), importing("A", &[imported])));
         let unshared = accounts(json!({}), json!({}));
@@ -103,7 +103,7 @@ fn a_broad_stream_import_carries_no_commands_to_the_importers_jetstream() {
 }
 
 #[test]
-fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the_api() {
+fn stream_imports_of_jetstream_subjects_allow_pulls_and_direct_gets_but_no_admin_api() {
     let commands = importing("A", &["$JS.API.>", "$JS.ACK.S.>", "path.*"]);
     let (cluster, _port) = start(accounts(importing("V", &["_INBOX.>"]), commands));
     let mut owner = cluster.client_as(0, "v");
@@ -126,7 +126,7 @@ fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the
 /// never acknowledged.
 #[test]
 #[ignore = "long"]
-fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publisher() {
+fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_on_any_inbox() {
     let mut a = importing("V", &["app.inbox.>"]);
     let mut v = importing("A", &["jobs", "path.*"]);
     // A stream import never leads into a service import, and neither may the acknowledgement.
@@ -171,7 +171,7 @@ fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publis
 /// Each kind of import, with each kind of receiver on each kind of server.
 #[test]
 #[ignore = "long"]
-fn a_delivery_to_another_account_keeps_its_subject_unless_the_receiver_listens_on_that_subject() {
+fn a_cross_account_delivery_hides_its_subject_only_if_the_receiver_subscribes_to_it() {
     // A push consumer needs a literal subscription, so each deliver subject has an import.
     let services = ["to0", "to1", "to2", "covered", "path.*"]
         .map(|it| json!({ "service": { "account": "V", "subject": format!("service.{it}") } }));

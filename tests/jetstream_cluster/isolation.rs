@@ -157,7 +157,7 @@ fn a_request_is_audited_once_under_the_identity_of_its_connection() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_has_only_the_rights_of_its_user_whatever_it_calls_itself() {
+fn a_leafnode_cannot_exceed_its_users_permissions_by_claiming_to_be_a_hub() {
     use nats_base::identity::name_hash;
     let (cluster, port) = start(&[2, 2]);
     let mut client = cluster.client(0);
@@ -232,7 +232,7 @@ fn routes_survive_control_bytes_and_many_queue_groups_of_a_client() {
 }
 
 #[test]
-fn routes_survive_the_names_and_subjects_of_streams() {
+fn routes_survive_hostile_stream_names_and_subjects() {
     assert_routes_survive(|cluster, _| {
         let (mut client, external) = (cluster.client(0), json!({ "api": "far" }));
         for (field, value, code) in [
@@ -248,7 +248,7 @@ fn routes_survive_the_names_and_subjects_of_streams() {
 
 #[test]
 #[ignore = "long"]
-fn routes_and_replicas_survive_the_replies_of_an_external_origin() {
+fn routes_and_replicas_survive_hostile_replies_from_an_external_origin() {
     assert_routes_survive(|cluster, _| {
         let mut origin = cluster.client(0);
         origin.subscribe("far.>");
@@ -274,7 +274,7 @@ fn routes_and_replicas_survive_the_replies_of_an_external_origin() {
 
 #[test]
 #[ignore = "long"]
-fn routes_survive_the_lines_of_a_leafnode() {
+fn routes_survive_hostile_protocol_lines_from_a_leafnode() {
     assert_routes_survive(|_, port| {
         let mut leaf = leafnode(port, json!({ "user": "a", "cluster": INJECTION }));
         leaf.expect_error("cluster name cannot contain spaces");
@@ -289,7 +289,7 @@ fn routes_survive_the_lines_of_a_leafnode() {
 
 #[test]
 #[ignore = "long"]
-fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
+fn routes_survive_huge_mqtt_filters_and_acks_that_the_server_sends() {
     assert_routes_survive(|cluster, _| {
         let mut device = crate::mqtt::connect(cluster, 0, &Hello::new("device"));
         assert_eq!(device.subscribe(&[("#", 1)]), [1]);
@@ -305,7 +305,7 @@ fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
 
 #[test]
 #[ignore = "long"]
-fn the_largest_message_is_sourced_over_a_leafnode_and_larger_ones_do_not_close_it() {
+fn a_max_payload_message_crosses_a_leafnode_and_a_larger_reply_keeps_the_link_open() {
     let (hub, port) = crate::domains::hub("domain: hub");
     let mut edge = leaves(1, "domain: edge", remotes(&port, &[("a", "A")], ""));
     edge.nodes[0].is_clustered = false;
@@ -331,7 +331,7 @@ fn the_largest_message_is_sourced_over_a_leafnode_and_larger_ones_do_not_close_i
 
 #[test]
 #[ignore = "long"]
-fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
+fn extreme_dates_and_sequences_do_not_stop_a_raft_group() {
     const LAST: u64 = (1 << 62) - 1;
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
@@ -354,7 +354,7 @@ fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
+fn a_consumer_cannot_fill_the_output_queue_of_a_route() {
     let mut cluster = with_patient_routes();
     let mut receiver = cluster.client(1);
     receiver.subscribe("out");
@@ -374,7 +374,7 @@ fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
 
 #[test]
 #[ignore = "long"]
-fn direct_gets_leave_room_on_a_route_for_other_accounts_and_are_all_answered() {
+fn direct_gets_cannot_fill_the_output_queue_of_a_route_and_are_all_answered() {
     const GETS: usize = 60;
     let mut cluster = with_patient_routes();
     let mut watcher = watcher(&cluster, "a");

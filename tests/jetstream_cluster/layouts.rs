@@ -19,7 +19,7 @@ fn create_in(client: &mut Client, cluster: &str, mut config: Value) {
 
 #[test]
 #[ignore = "long"]
-fn leaf_clusters_join_one_meta_group_and_one_is_replaced() {
+fn leaf_clusters_join_the_hubs_meta_group_and_can_be_replaced() {
     let (hub, port) = hub("");
     let spoke = |name: &str| {
         let mut spoke = leaves(2, "", remotes(&port, &BOTH_ACCOUNTS, ""));
@@ -87,7 +87,7 @@ fn wait_for_cluster_id(servers: &Cluster, members: usize) {
 /// again.
 #[test]
 #[ignore = "long"]
-fn a_hub_on_empty_disks_gets_the_meta_group_back_from_its_leafnodes() {
+fn a_wiped_hub_recovers_the_meta_group_from_its_leafnodes() {
     let (mut hub, port) = hub("");
     let mut leaves = leaves(2, "", remotes(&port, &BOTH_ACCOUNTS, ""));
     leaves.start_all();
@@ -161,7 +161,7 @@ fn a_hub_pulls_each_message_once_over_two_connections_to_a_leaf_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn servers_without_jetstream_serve_the_accounts_of_an_operator_across_gateways() {
+fn servers_without_jetstream_serve_jwt_accounts_across_gateways() {
     let (mut realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     tenant.claims.account.limits.jetstream = JetStreamLimits {
         disk_storage: -1,
@@ -223,7 +223,7 @@ fn servers_without_jetstream_serve_the_accounts_of_an_operator_across_gateways()
 }
 
 #[test]
-fn a_server_that_only_follows_the_meta_group_does_not_load_the_account_of_a_stream() {
+fn a_meta_follower_does_not_load_the_account_of_a_stream_that_it_does_not_host() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     tenant.claims.account.limits.jetstream =
         JetStreamLimits { disk_storage: -1, streams: -1, ..JetStreamLimits::default() };
@@ -249,7 +249,7 @@ fn a_server_that_only_follows_the_meta_group_does_not_load_the_account_of_a_stre
 
 #[test]
 #[ignore = "long"]
-fn a_server_without_the_key_of_its_logs_says_so_and_keeps_them() {
+fn a_missing_or_wrong_encryption_key_is_logged_and_raft_logs_are_kept() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });
     cluster.client(0).create_stream(json!({ "name": "S", "num_replicas": 2 }));

@@ -194,7 +194,7 @@ fn a_default_domain_sends_the_requests_of_a_hub_to_its_leafnode() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_of_a_cluster_without_jetstream_uses_the_other_cluster() {
+fn a_leafnode_of_a_cluster_without_jetstream_reaches_jetstream_over_a_gateway() {
     let layout = Layout { jetstream: "domain: hub".to_owned(), ..Layout::of(0) };
     let (mut hub, port) = (plan(&[1, 2], layout), Port::reserve());
     hub.nodes[0].has_jetstream = false;
@@ -295,7 +295,7 @@ fn mirrors_and_sources_in_both_directions_resume_after_an_outage() {
 /// Regression test: workers waited until they missed heartbeats, because their own connections stay
 /// up, and neither "no responders" nor `409 Server Shutdown` makes them pull again.
 #[test]
-fn a_pull_behind_a_leafnode_outlasts_a_cut_link_and_a_restart_of_the_hub() {
+fn a_pull_request_from_a_leafnode_survives_a_cut_link_and_a_hub_restart() {
     run_cases(&[("cut", false), ("restart", true)], 2, |&restarts| {
         let port = Port::reserve();
         let link = Proxy::to(port.address);

@@ -81,7 +81,7 @@ fn the_log_says_which_servers_are_missing() {
 /// Empty servers never outvote the one that has the data, and say that they are empty.
 #[test]
 #[ignore = "long"]
-fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
+fn two_wiped_servers_that_start_first_recover_their_data_from_the_third() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(stream("S", 3));
@@ -145,7 +145,7 @@ fn the_log_reports_joining_and_leaving_servers_and_streams_that_start_empty() {
 /// A removed server stops its JetStream, and comes back empty.
 #[test]
 #[ignore = "long"]
-fn a_removed_server_gives_its_streams_up() {
+fn a_removed_server_disables_jetstream_and_its_replicas_move_to_other_servers() {
     let mut cluster = Cluster::start(4);
     let mut client = cluster.client(0);
     client.create_stream(stream("S", 3));
@@ -214,7 +214,7 @@ fn a_meta_group_that_has_lost_its_majority_is_rescued() {
 
 #[test]
 #[ignore = "long"]
-fn with_one_server_down_streams_are_created_and_its_replicas_are_filled_later() {
+fn streams_can_be_created_while_a_server_is_down_and_its_replicas_catch_up_later() {
     let mut cluster = Cluster::start(3);
     let down = cluster.other_than(&[cluster.meta_leader()]);
     cluster.stop(down);

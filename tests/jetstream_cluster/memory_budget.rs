@@ -65,20 +65,20 @@ fn assert_within_formula(replicas: usize) {
 
 #[test]
 #[ignore = "long"]
-fn a_single_server_keeps_to_the_formula() {
+fn memory_use_of_a_single_server_stays_within_the_sizing_formula() {
     assert_within_formula(1);
 }
 
 #[test]
 #[ignore = "long"]
-fn each_server_of_a_cluster_keeps_to_the_formula() {
+fn memory_use_of_each_clustered_server_stays_within_the_sizing_formula() {
     assert_within_formula(3);
 }
 
 /// Every pass evicts, and the RAFT entries alone exceed the budget.
 #[test]
 #[ignore = "long"]
-fn a_budget_that_is_too_small_loses_and_refuses_nothing() {
+fn a_tiny_max_cache_memory_causes_no_lost_or_refused_messages() {
     const COUNT: u64 = 200;
     let jetstream = "max_cache_memory: 1".to_owned();
     let mut cluster = Cluster::plan(Layout { jetstream, ..Layout::of(3) });

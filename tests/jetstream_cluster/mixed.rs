@@ -397,7 +397,7 @@ fn run(
 /// the servers.
 #[test]
 #[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
-fn every_operation_works_whoever_leads() {
+fn every_operation_works_with_any_combination_of_leaders() {
     let programs: Vec<_> =
         [None].into_iter().chain(peer_programs().into_iter().map(Some)).collect();
     let mut cluster = Cluster::plan(Layout::of(6));

@@ -119,7 +119,7 @@ fn every_operation_has_taken_effect_when_it_is_confirmed() {
 }
 
 #[test]
-fn the_unreplicated_assets_of_a_server_are_reached_when_it_is_healthy_again() {
+fn r1_streams_and_consumers_are_reachable_as_soon_as_their_server_is_healthy() {
     // Subscriptions take longer to reach the other servers than the test takes to see `/healthz` pass.
     let route_delay = Duration::from_millis(100);
     let mut cluster = Cluster::start_with(Layout { proxied: true, route_delay, ..Layout::of(3) });

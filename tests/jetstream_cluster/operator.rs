@@ -163,7 +163,7 @@ fn wait_for_usage(cluster: &Cluster, tenant: &Tenant, usage: Value) {
 
 #[test]
 #[ignore = "long"]
-fn the_bytes_of_a_tier_count_once_for_all_replicas() {
+fn tier_limits_count_reserved_bytes_once_regardless_of_replicas() {
     let tenant = with_tiers(limits(100_000, -1, -1), limits(100_000, -1, -1));
     let cluster = Cluster::start_with(Layout::of(3).signed(&Realm::new(), &tenant));
     let mut client = cluster.client(0);
@@ -204,7 +204,7 @@ fn the_bytes_of_a_tier_count_once_for_all_replicas() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_scales_into_a_tier_that_new_claims_enlarge_and_out_of_one_that_they_remove() {
+fn a_stream_can_scale_into_an_enlarged_tier_and_out_of_a_removed_tier() {
     let (realm, mut tenant) = (Realm::new(), with_tiers(limits(2_000, 1, 1), limits(1_999, 1, 1)));
     let mut cluster = Cluster::plan(Layout::of(3).signed(&realm, &tenant));
     start_with_directories(&mut cluster, &realm, &tenant);
@@ -239,7 +239,7 @@ fn a_stream_scales_into_a_tier_that_new_claims_enlarge_and_out_of_one_that_they_
 
 #[test]
 #[ignore = "long"]
-fn a_client_of_a_server_without_jetstream_moves_streams_that_fill_its_limits() {
+fn streams_that_fill_the_account_limits_can_be_moved_via_a_server_without_jetstream() {
     let (realm, mut tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
     let mut cluster = plan(&[4, 4], Layout::of(0).signed(&realm, &tenant));
     [0, 4].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);
@@ -273,7 +273,7 @@ fn a_client_of_a_server_without_jetstream_moves_streams_that_fill_its_limits() {
 
 #[test]
 #[ignore = "long"]
-fn a_cluster_without_jetstream_uses_the_other_also_after_new_claims_of_the_system_account() {
+fn api_requests_still_cross_gateways_after_the_system_account_claims_change() {
     let (mut realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
     let (url, fetches) = realm.serve_claims(&[&tenant]);
     let mut cluster = plan(&[3, 3], Layout::of(0).signed(&realm, &tenant));
@@ -335,7 +335,7 @@ fn an_expired_account_leaves_servers_healthy_after_a_restart_and_can_be_renewed(
 /// Regression test: a revoked user was admitted for a minute, or until the next push if the server
 /// had a cache or the whole cluster had missed the revocation.
 #[test]
-fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
+fn servers_fetch_a_revocation_that_they_missed_while_offline() {
     for (sizes, resolver, restarts) in [
         (vec![2], FULL, true),
         (vec![2], FULL, false),
@@ -378,7 +378,7 @@ fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
 /// login.
 #[test]
 #[ignore = "long"]
-fn a_push_starts_the_streams_of_an_account_whose_claims_were_lost() {
+fn pushing_lost_account_claims_starts_the_streams_of_the_account() {
     for size in [1, 3] {
         let (realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
         let mut cluster = Cluster::plan(Layout::of(size).signed(&realm, &tenant));

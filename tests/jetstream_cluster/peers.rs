@@ -111,7 +111,7 @@ fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_scales_by_itself_and_for_interest_retention() {
+fn a_consumer_scales_independently_and_matches_its_stream_under_interest_retention() {
     let cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));
     let scaled = |replicas: usize| with(durable("c"), "num_replicas", replicas.into());
@@ -274,7 +274,7 @@ fn a_stream_without_a_quorum_recovers_when_its_dead_peers_are_removed() {
 
 #[test]
 #[ignore = "long"]
-fn without_a_spare_server_a_stream_keeps_its_peer_unless_that_server_is_evacuated() {
+fn without_a_spare_server_peer_removal_fails_but_server_evacuation_succeeds() {
     let mut cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));
     assert_eq!(error_code(&client.api("STREAM.PEER.EVACUATE.S", json!({ "peer": "S2" }))), 10075);

@@ -7,7 +7,7 @@ use support::realm::{Realm, Tenant};
 
 /// Regression test: whether requests were forwarded was decided only once, at startup.
 #[test]
-fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
+fn the_api_stays_reachable_when_reloads_disable_and_enable_jetstream_on_a_server() {
     let mut tenant = Tenant::new("T");
     tenant.claims.account.limits.jetstream =
         JetStreamLimits { disk_storage: -1, streams: -1, ..JetStreamLimits::default() };

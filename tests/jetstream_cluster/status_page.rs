@@ -13,7 +13,7 @@ fn status(cluster: &Cluster, n: usize, query: &str, expected: Value) -> Value {
 /// streams of other servers, and was green while a stream was unavailable.
 #[test]
 #[ignore = "long"]
-fn every_server_shows_the_leaders_figures_or_none() {
+fn every_server_shows_the_state_reported_by_leaders_or_marks_assets_unavailable() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster.nodes[2].extra = "server_tags: [last]".to_owned();
     cluster.start_all();

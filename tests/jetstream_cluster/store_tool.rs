@@ -135,7 +135,7 @@ fn assert_any(rows: &Value, expected: Value) {
 
 #[test]
 #[ignore = "long"]
-fn a_store_is_listed_dumped_and_exported_with_either_cipher_or_none() {
+fn plain_and_encrypted_stores_can_be_listed_dumped_and_exported() {
     for encryption in ["", "key: secret", "key: secret, cipher: aes"] {
         let mut server = start_single(encryption);
         fill(&mut server.client(0), 1);
@@ -181,7 +181,7 @@ fn a_consumer_that_is_ahead_of_a_partial_export_gets_the_next_message() {
 
 #[test]
 #[ignore = "long"]
-fn messages_beyond_their_age_are_still_read() {
+fn messages_older_than_max_age_are_still_exported() {
     let mut server = start_single("");
     server.client(0).create_stream(json!({"name": "S", "max_age": 5_000_000_000_u64}));
     server.client(0).publish("S", "old");
@@ -316,7 +316,7 @@ fn unnoticed_flips(store: &Store) -> Vec<String> {
 /// Regression test: `verify` accepted flipped bits in snapshots, logs and `index.db`.
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_in_any_file_is_reported_unless_the_file_is_named_as_unchecked() {
+fn verify_reports_a_flipped_bit_in_any_file_that_it_does_not_list_as_unchecked() {
     let mut unnoticed = Vec::new();
     for (servers, encryption) in [(1, "key: secret"), (2, "")] {
         let layout = Layout { jetstream: encryption.to_owned(), ..Layout::of(servers) };
@@ -337,7 +337,7 @@ fn a_flipped_bit_in_any_file_is_reported_unless_the_file_is_named_as_unchecked()
 }
 
 #[test]
-fn only_a_limit_explains_a_missing_first_block_without_an_index() {
+fn a_missing_first_block_without_an_index_is_corruption_unless_the_stream_has_limits() {
     let mut server = start_single("");
     let mut client = server.client(0);
     for name in ["S", "LIMITED"] {
@@ -359,7 +359,7 @@ fn only_a_limit_explains_a_missing_first_block_without_an_index() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
+fn missing_stream_files_are_reported_as_damage_only_on_the_assigned_server() {
     let mut cluster = Cluster::start(2);
     cluster.client(0).create_stream(json!({"name": "S"}));
     cluster.client(0).publish("S", "one");
@@ -379,7 +379,7 @@ fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
 
 #[test]
 #[ignore = "long"]
-fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none() {
+fn recover_reports_a_consumer_ahead_of_its_stream_after_power_loss_but_not_after_a_kill() {
     let mut cluster = Cluster::start(2);
     let mut client = cluster.client(0);
     client.create_stream(json!({"name": "S", "num_replicas": 2}));
@@ -407,7 +407,7 @@ fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none()
 
 #[test]
 #[ignore = "long"]
-fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
+fn each_store_of_a_killed_cluster_can_be_verified_and_exported() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });
     // In a group of two, both members have all acknowledged data.
@@ -437,7 +437,7 @@ fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
 
 #[test]
 #[ignore = "long"]
-fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
+fn an_uncommitted_message_is_reported_and_can_be_excluded() {
     const PAYLOAD: &[u8] = b"never acknowledged";
     let mut cluster = Cluster::start_proxied(2);
     fill(&mut cluster.client(0), 2);
@@ -465,7 +465,7 @@ fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
 }
 
 #[test]
-fn an_orphan_is_exported_beside_the_stream_that_took_its_name() {
+fn an_orphaned_stream_is_exported_separately_from_a_new_stream_of_the_same_name() {
     let mut single = start_single("key: secret");
     fill(&mut single.client(0), 1);
     single.stop(0);

@@ -68,7 +68,7 @@ fn assert_counts_replication(cluster: &Cluster) {
 
 #[test]
 #[ignore = "long"]
-fn an_account_of_the_configuration_carries_and_counts_its_replication() {
+fn cluster_traffic_owner_sends_and_counts_replication_in_the_streams_account() {
     let owning = ACCOUNTS.replace("jetstream: enabled", "jetstream: { cluster_traffic: owner }");
     let mut cluster = Cluster::start_with(Layout { accounts: owning, ..Layout::of(3) });
     let mut client = cluster.client(0);
@@ -99,7 +99,7 @@ fn replication_through_the_system_account_counts_for_the_streams_account() {
 
 #[test]
 #[ignore = "long"]
-fn claims_move_the_replication_of_their_account_also_over_a_restart() {
+fn cluster_traffic_follows_the_account_claims_and_survives_a_restart() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     tenant.claims.account.limits.jetstream = JetStreamLimits {
         disk_storage: -1,

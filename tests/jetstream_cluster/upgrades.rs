@@ -20,13 +20,13 @@ fn a_store_closed_by_version_0_1_is_usable() {
 
 #[test]
 #[ignore = "long"]
-fn the_journal_of_version_0_1_restores_what_a_power_loss_took() {
+fn a_version_0_1_store_recovers_from_a_power_loss_using_its_journal() {
     goes_on(unpack("0.1/power-loss", Layout::of(1)));
 }
 
 /// The control for the test above: only the journal has the last writes.
 #[test]
-fn the_recorded_power_loss_costs_messages_without_the_journal() {
+fn the_power_loss_fixture_loses_messages_if_its_journal_is_removed() {
     let mut cluster = unpack("0.1/power-loss", Layout::of(1));
     std::fs::remove_dir_all(cluster.nodes[0].store.path().join(OLD_JOURNAL)).expect("a journal");
     start(&mut cluster);
@@ -54,7 +54,7 @@ fn a_store_closed_by_version_0_2_is_usable() {
 
 #[test]
 #[ignore = "long"]
-fn the_journal_of_version_0_2_restores_what_a_power_loss_took() {
+fn a_version_0_2_store_recovers_from_a_power_loss_using_its_journal() {
     goes_on(unpack("0.2/power-loss", Layout::of(1)));
 }
 
@@ -79,7 +79,7 @@ fn a_store_closed_by_version_0_3_is_usable() {
 
 #[test]
 #[ignore = "long"]
-fn the_journal_of_version_0_3_restores_what_a_power_loss_took() {
+fn a_version_0_3_store_recovers_from_a_power_loss_using_its_journal() {
     goes_on(unpack("0.3/power-loss", Layout::of(1)));
 }
 

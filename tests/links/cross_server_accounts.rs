@@ -107,7 +107,7 @@ fn json(message: &(String, Vec<u8>)) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn a_service_answers_accounts_on_other_servers_and_is_measured() {
+fn a_service_import_works_across_servers_and_reports_latency() {
     for way in WAYS {
         println!("{way:?}");
         let [here, there] = pair(way, ACCOUNTS);
@@ -140,7 +140,7 @@ fn a_service_answers_accounts_on_other_servers_and_is_measured() {
 
 #[test]
 #[ignore = "long"]
-fn a_service_may_answer_in_many_parts_and_groups_share_the_work() {
+fn a_remote_queue_group_can_send_streamed_responses_through_a_service_import() {
     for way in WAYS {
         println!("{way:?}");
         let [here, there] = pair(way, ACCOUNTS);
@@ -176,7 +176,7 @@ fn a_service_may_answer_in_many_parts_and_groups_share_the_work() {
 }
 
 #[test]
-fn streams_are_imported_once_from_another_server() {
+fn an_imported_message_from_another_server_reaches_each_subscription_once() {
     for way in [Way::Route, Way::Gateway] {
         let [here, there] = pair(way, ACCOUNTS);
         let mut reads = client(&here, "b");
@@ -272,7 +272,7 @@ fn a_trace_follows_the_message_to_the_other_server() {
 }
 
 #[test]
-fn traces_of_a_request_come_back_to_the_account_that_asks() {
+fn traces_from_both_servers_reach_the_requesting_account() {
     for way in [Way::Route, Way::Gateway] {
         let [here, there] = pair(way, ACCOUNTS);
         let mut responses = client(&there, "a");

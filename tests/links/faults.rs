@@ -86,7 +86,7 @@ fn interest_converges_after_a_route_was_cut_while_it_changed() {
 
 #[test]
 #[ignore = "long"]
-fn a_peer_that_floods_with_interest_holds_up_nobody() {
+fn a_subscription_flood_from_a_route_does_not_block_clients() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let at = listening(&server, "route");
     let mut r = Actor::route(at, "");

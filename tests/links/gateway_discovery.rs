@@ -25,7 +25,7 @@ fn clusters_in_a_chain_or_a_star_become_a_full_mesh() {
 }
 
 #[test]
-fn every_server_of_a_cluster_dials_clusters_that_one_has_heard_of() {
+fn every_server_of_a_cluster_connects_to_a_discovered_gateway() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A
         peers A1,A2,A3=2
         start B gateway=B:A1
@@ -46,7 +46,7 @@ fn eleven_clusters_take_little_memory() {
 
 #[test]
 #[ignore = "long"]
-fn a_configured_gateway_is_dialed_for_ever_and_a_discovered_one_is_given_up() {
+fn a_configured_gateway_is_retried_forever_but_a_discovered_one_is_not() {
     // B tries once more if its first attempt fails before it has seen A's connection close.
     for_each(
         &["", "%tls"],
@@ -84,7 +84,7 @@ fn a_discovered_gateway_is_dialed_as_often_as_configured() {
 }
 
 #[test]
-fn a_gateway_that_dials_another_kind_of_port_fails() {
+fn a_gateway_connection_to_a_client_or_route_port_fails() {
     run(r#"start B cluster=B gateway=B
         each client route: start A gateway=A{gateways: [{ name: B, url: "nats://<B.%_>" }]}; \
             log A Gateway connection closed; gateways A,B=0/0
@@ -97,7 +97,7 @@ fn a_gateway_that_dials_another_kind_of_port_fails() {
 }
 
 #[test]
-fn a_gateway_connects_once_the_wanted_cluster_has_the_address() {
+fn a_gateway_with_the_wrong_name_is_refused_until_the_right_cluster_takes_the_address() {
     run(r#"start B gateway=OTHER
         start A gateway=A:B/B
         log A Failing connection to gateway "B", remote gateway name is "OTHER"
@@ -107,7 +107,7 @@ fn a_gateway_connects_once_the_wanted_cluster_has_the_address() {
 
 #[test]
 #[ignore = "long"]
-fn a_name_is_refused_if_any_server_of_another_cluster_has_it() {
+fn a_server_name_already_used_in_another_cluster_is_refused() {
     run(r#"start B1 B2 cluster=B:B1 gateway=B
         peers B1,B2=1
         start A1 cluster=A gateway=A:B2{reject_unknown: true} name=B1
@@ -134,7 +134,7 @@ fn a_cluster_does_not_dial_itself() {
 }
 
 #[test]
-fn a_cluster_that_rejects_unknown_ones_ignores_gossip_also_after_a_restart() {
+fn reject_unknown_ignores_gossiped_gateways_even_after_a_restart() {
     run(r#"start B gateway=B
         start A gateway=A:B{reject_unknown: true}
         gateways A=1/1
@@ -184,7 +184,7 @@ fn a_gateway_needs_a_certificate_for_the_name_that_was_dialed() {
 
 #[test]
 #[ignore = "long"]
-fn the_name_of_a_configured_gateway_does_not_vouch_for_a_discovered_cluster() {
+fn the_tls_name_of_a_configured_gateway_is_not_accepted_for_a_discovered_one() {
     run("start B gateway=B{tls { %cert_name, %ca }}
         start A gateway=A:localhost!B{%tls}
         gateways A,B=1/1
@@ -207,7 +207,7 @@ fn a_discovered_gateway_is_dialed_with_the_certificates_of_the_last_reload() {
 }
 
 #[test]
-fn a_cluster_that_connects_corrects_its_configured_address() {
+fn an_inbound_gateway_corrects_a_wrong_configured_address_of_its_cluster() {
     run(r#"start B gateway=B:A/Z
         log B Error connecting to explicit gateway "A"
         start A gateway=A:B
@@ -231,7 +231,7 @@ fn gateways_on_all_interfaces_advertise_real_addresses_also_after_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn an_address_that_two_servers_advertise_is_announced_once_and_stays_with_either() {
+fn a_shared_advertise_address_is_announced_once_and_kept_while_any_server_has_it() {
     for_each(
         &[
             r#"gateway=C | gateway g A {"server_id":"G"} | gateway_urls |"#,
@@ -253,7 +253,7 @@ fn an_address_that_two_servers_advertise_is_announced_once_and_stays_with_either
 
 #[test]
 #[ignore = "long"]
-fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
+fn a_leafnode_fails_over_to_a_discovered_hub_when_its_hub_shuts_down() {
     // Which reactor closes its connections first is a race.
     for _ in 0..5 {
         run("start A B cluster=C:A{pool_size: -1} hub
@@ -267,7 +267,7 @@ fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
 
 #[test]
 #[ignore = "long"]
-fn a_stopping_server_leaves_another_cluster_the_address_of_its_peer() {
+fn a_gateway_fails_over_to_a_discovered_server_when_its_remote_shuts_down() {
     // Which reactor closes its connections first is a race.
     for _ in 0..5 {
         run("start A B cluster=C:A{pool_size: -1} gateway=C
@@ -289,7 +289,7 @@ fn malformed_commands_before_the_login_close_only_their_connection() {
 }
 
 #[test]
-fn a_server_stops_while_queue_groups_come_and_go() {
+fn a_server_shuts_down_cleanly_during_queue_subscription_churn() {
     run("start B gateway=B
         start A gateway=A:B
         gateways A,B=1/1

@@ -86,7 +86,7 @@ fn duplicate_names_and_misplaced_gateway_commands_are_logged() {
 
 #[test]
 #[ignore = "long"]
-fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
+fn messages_reach_all_remote_subscribers_and_queue_groups_prefer_the_local_cluster() {
     let mut topology = crate::topology::Topology::default();
     topology.run(
         "start A1 cluster=A gateway=A
@@ -243,7 +243,7 @@ fn an_account_gets_messages_once_it_exists_and_has_interest() {
 
 /// Servers before 2.9 do not announce their interest until they have refused many subjects.
 #[test]
-fn an_old_cluster_gets_everything_that_it_has_not_refused() {
+fn an_optimistic_mode_gateway_gets_all_messages_until_it_signals_no_interest() {
     run(r#"listen P
         start A gateway=A:B/P
         accept g P {"gateway":"B","server_id":"G"}
@@ -313,7 +313,7 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
 /// A discovered cluster gets only one connection attempt. That attempt must not consume the dial
 /// that the cluster's successor has triggered.
 #[test]
-fn a_cluster_that_returns_while_its_old_address_is_dialed_is_dialed_at_the_new_one() {
+fn a_cluster_that_returns_at_a_new_address_is_dialed_despite_a_pending_old_dial() {
     run(r#"listen P
         start B gateway=B
         start A gateway=A:B{advertise: "<P.gateway>"}

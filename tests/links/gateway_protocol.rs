@@ -95,7 +95,7 @@ fn the_peer_of_an_outbound_gateway_announces_its_interest() {
 }
 
 #[test]
-fn headers_are_left_out_for_a_cluster_without_them() {
+fn headers_are_stripped_for_a_gateway_without_header_support() {
     let (server, mut g) = connected(",\"gateway_iom\":true");
     let mut a = Actor::client(&server, "");
     let script = "g> RS+ $G foo

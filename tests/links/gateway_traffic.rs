@@ -3,7 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
-fn only_wanted_messages_cross_and_each_of_them_once() {
+fn a_message_crosses_a_gateway_once_and_only_if_there_is_interest() {
     run("start B gateway=B nosys
         start A gateway=A:B nosys
         gateways A,B=1/1
@@ -46,7 +46,7 @@ fn system_events_and_requests_reach_all_servers_of_two_clusters() {
 }
 
 #[test]
-fn an_old_cluster_with_a_queue_group_cannot_refuse_its_account() {
+fn an_optimistic_mode_gateway_with_queue_interest_cannot_unsubscribe_its_account() {
     run(r#"listen P
         start A gateway=A:B/P
         accept g P {"gateway":"B","server_id":"G"}
@@ -111,7 +111,7 @@ fn a_member_that_joins_during_a_flood_gets_messages() {
 }
 
 #[test]
-fn queue_groups_of_a_cluster_count_once_whichever_server_is_dialed() {
+fn a_remote_queue_group_counts_as_one_interest_regardless_of_the_dialed_server() {
     run("start B1 B2 cluster=B:B1,B2 gateway=B nosys
         sub first B2 job q *2
         see B1 /varz subscriptions=1
@@ -217,7 +217,7 @@ fn the_reply_of_an_imported_service_crosses_only_the_route_to_the_requester() {
 
 #[test]
 #[ignore = "long"]
-fn requests_that_a_service_in_another_cluster_ignores_leave_nothing_behind() {
+fn unanswered_requests_across_a_gateway_leak_no_responses_or_subscriptions() {
     for_each(
         &["svc.y |", r#""svc.*" | q"#, r#""svc.*", accounts: [Y] |"#],
         r#"let words account=X{exports: [{ response_threshold: "2s", service: %1 }]} \

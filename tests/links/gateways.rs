@@ -65,7 +65,7 @@ fn next(wire: &mut Wire) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn messages_cross_to_the_other_cluster_once_and_back() {
+fn messages_cross_a_gateway_exactly_once_in_both_directions() {
     let a = gate("A", &[], &[], "");
     let b = gate("B", &[("A", a.gateway)], &[], "");
     let b2 = gate("B", &[("A", a.gateway)], &[b.member.routes], "");
@@ -114,7 +114,7 @@ fn a_reply_reaches_a_requester_that_has_only_just_subscribed() {
 }
 
 #[test]
-fn queue_groups_are_served_in_the_own_cluster_first() {
+fn queue_groups_prefer_members_in_the_local_cluster() {
     let a = gate("A", &[], &[], "");
     let b = gate("B", &[("A", a.gateway)], &[], "");
     wait_for_gateways(&a, &["B"]);
@@ -143,7 +143,7 @@ fn queue_groups_are_served_in_the_own_cluster_first() {
 }
 
 #[test]
-fn clusters_learn_of_each_other_from_one_that_knows_both() {
+fn clusters_discover_each_other_through_a_common_gateway() {
     let a = gate("A", &[], &[], "");
     let b = gate("B", &[("A", a.gateway)], &[], "");
     let c = gate("C", &[("A", a.gateway)], &[], "");

@@ -30,7 +30,7 @@ fn join(at: SocketAddr, id: &str, port: u16) -> Wire {
 }
 
 #[test]
-fn routes_are_told_of_a_new_server_and_where_it_is() {
+fn existing_routes_receive_the_address_of_a_new_server() {
     let member = Member::start(&config(&[], "", ""));
     let mut first = join(member.routes, "R1", 1111);
     member.wait_for_peers(1);
@@ -155,7 +155,7 @@ fn passwords_of_a_cluster_may_be_hashed() {
 }
 
 #[test]
-fn clusters_tell_each_other_where_all_their_gateways_are() {
+fn gateway_info_lists_the_gateway_urls_of_all_servers_in_the_cluster() {
     let gateway = |routes: &[SocketAddr]| {
         let block = "gateway { name: C, listen: \"127.0.0.1:-1\" }";
         Member::start(&config(routes, "", block))

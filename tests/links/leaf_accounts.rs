@@ -106,7 +106,7 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
+fn a_leafnode_can_request_and_provide_services_across_a_super_cluster() {
     run(
         r#"let rest hub accounts=SYS account=OPS{exports: [{ service: "usage.*", response_type: stream }]} \
             account=DEV{imports: [{ service: { account: OPS, subject: usage.dev }, to: usage }]}
@@ -155,7 +155,7 @@ fn services_are_imported_on_both_sides_of_a_leafnode() {
 }
 
 #[test]
-fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
+fn request_info_shows_the_hub_side_account_even_if_the_leafnode_forges_it() {
     run(
         r#"start H hub account=A{imports: [{ service: { account: B, subject: svc } }]} account=B{exports: [{ service: svc }]}
         start L remote=a@H{account: X} account=X{exports: [{ service: direct }]} \
@@ -173,7 +173,7 @@ fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
 }
 
 #[test]
-fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
+fn a_hub_enforces_publish_permissions_on_messages_from_a_leafnode() {
     run(r#"start H hub account=X{mappings { pub.ok: inner }, more: [ \
             { user: l, password: p, permissions: { publish: [pub.ok, trace.ok], subscribe: svc } }, \
             { user: r, password: p, permissions: { publish: { allow: [] }, allow_responses: true } }]}
@@ -325,7 +325,7 @@ fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
 /// Regression test: a subscriber of the deliver subject drew the message to a server that did not
 /// know the leafnode's permissions.
 #[test]
-fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
+fn a_forged_delivery_subject_is_hidden_from_wildcard_subscribers_on_other_servers() {
     run(r#"start H cluster=C hub account=X{more: [ \
             { user: l, password: p, permissions: { publish: [cmd.read] } }]}
         ours H

@@ -40,7 +40,7 @@ fn the_tls_handshake_comes_first_if_both_sides_configure_it() {
 /// Regression test: the fallback sent INFO in the middle of the handshake, and started a second
 /// handshake.
 #[test]
-fn a_tls_handshake_may_outlast_the_fallback() {
+fn a_tls_handshake_in_progress_is_not_interrupted_by_the_handshake_first_fallback() {
     let authority = Authority::new();
     let files = authority.server_config();
     let tls = format!("tls {{ {files}, timeout: 60, handshake_first: \"200ms\" }}");
@@ -66,7 +66,7 @@ fn a_tls_handshake_may_outlast_the_fallback() {
 
 #[test]
 #[ignore = "long"]
-fn certificates_name_the_users_of_leafnodes() {
+fn verify_and_map_maps_leafnode_certificates_to_users() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
     let tls = format!(
@@ -139,7 +139,7 @@ fn replies_are_allowed_if_the_user_has_response_permissions() {
 }
 
 #[test]
-fn leafnodes_over_websocket_hear_of_other_servers() {
+fn info_on_a_websocket_leafnode_connection_lists_the_other_servers() {
     let members = cluster(
         2,
         "",

@@ -3,7 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
-fn the_login_decides_the_account_before_the_leafnode_block_does() {
+fn the_users_account_takes_precedence_over_the_account_of_the_leafnode_block() {
     run(r#"fail H hub{authorization { account: NONE }} => cannot find
         start H hub{authorization { account: X }} accounts=X,Y
         each H nobody@H: start L remote=%_; log L Authorization Violation; leafs H=0
@@ -65,7 +65,7 @@ fn a_cluster_name_with_a_space_is_refused_at_any_time() {
 }
 
 #[test]
-fn the_origin_of_unnamed_leafnodes_is_not_a_cluster_name() {
+fn an_underscore_is_reserved_and_refused_as_a_cluster_name() {
     run(r#"fail A cluster=_ => cluster name is reserved
         fail A gateway=_ => cluster name is reserved
         fail A name=_ remote=H => cluster name is reserved
@@ -76,7 +76,7 @@ fn the_origin_of_unnamed_leafnodes_is_not_a_cluster_name() {
 }
 
 #[test]
-fn routes_hear_of_unnamed_leafnodes_in_the_form_that_they_know() {
+fn interest_of_unnamed_leafnodes_is_sent_in_the_format_that_the_route_supports() {
     for_each(
         &[r#""ln":true | LS+ _ | LS- _"#, r#""lnoc":true,"lnocu":true | RS+ | RS-"#],
         "start H cluster=C hub
@@ -90,7 +90,7 @@ fn routes_hear_of_unnamed_leafnodes_in_the_form_that_they_know() {
 }
 
 #[test]
-fn a_route_that_knows_no_origin_keeps_interest_until_its_last_source_ends() {
+fn interest_without_an_origin_stays_on_a_route_until_its_last_subscriber_leaves() {
     for_each(
         &[r#""lnoc":true,"lnocu":true |"#, r#""lnoc":false | "cluster":"edge""#],
         "start H cluster=C hub{isolate_leafnode_interest: true}
@@ -136,7 +136,7 @@ fn a_leafnode_detects_that_it_has_dialed_another_kind_of_port() {
 }
 
 #[test]
-fn a_leafnode_below_the_minimum_version_is_refused_and_waits() {
+fn a_leafnode_below_min_version_is_refused_and_delays_its_reconnect() {
     run("fail H hub{min_version: abc} => semver
         fail H hub{min_version: 2.7.9} => the minimum version should be at least 2.8.0
         start H hub{min_version: 2.8.0}
@@ -161,7 +161,7 @@ fn two_servers_that_are_leafnodes_of_each_other_are_a_loop() {
 }
 
 #[test]
-fn a_loop_is_found_despite_permissions_and_ends_with_its_remote() {
+fn a_loop_is_detected_despite_permissions_and_ends_when_a_remote_is_removed() {
     run(r#"let words hub account=X{more: [{ user: l, password: p, \
             permissions: { publish: "u.>", subscribe: "u.>" } }]}
         start B cluster=B %words remote=l@A{account: X}
@@ -187,7 +187,7 @@ fn a_kicked_leafnode_reconnects() {
 }
 
 #[test]
-fn a_spoke_that_shares_the_system_account_announces_its_hub() {
+fn a_leafnode_publishes_connect_and_disconnect_events_for_its_hub_connection() {
     run("start H hub accounts=SYS,X
         start L accounts=SYS,X remote=x@H{account: X} remote=sys@H{account: SYS}
         leafs H,L=2
@@ -200,7 +200,7 @@ fn a_spoke_that_shares_the_system_account_announces_its_hub() {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_with_tls_closes_silent_peers_and_says_nothing_before_a_first_handshake() {
+fn a_tls_hub_closes_silent_peers_and_sends_no_info_before_a_first_handshake() {
     run("start H hub{tls { %cert, timeout: 0.1 }}
         open l H.leaf
         l? tls_required=true tls_verify#0
@@ -219,7 +219,7 @@ fn a_hub_with_tls_closes_silent_peers_and_says_nothing_before_a_first_handshake(
 
 #[test]
 #[ignore = "long"]
-fn a_hub_that_maps_certificates_needs_one_and_ignores_the_user_in_the_url() {
+fn verify_and_map_requires_a_certificate_and_ignores_the_user_in_the_url() {
     for_each(
         &["leafnodes{authorization { users: %users }}", "{authorization { users: %users }}"],
         r#"let users [{ user: "CN=localhost" }]
@@ -237,7 +237,7 @@ fn a_hub_that_maps_certificates_needs_one_and_ignores_the_user_in_the_url() {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_may_leave_the_certificate_to_its_leafnodes() {
+fn verify_optional_accepts_leafnodes_with_and_without_a_certificate() {
     run("start H hub{tls { %cert, %ca, verify: optional }}
         start L remote=H{tls { %ca }}
         start M remote=H{%tls}
@@ -344,7 +344,7 @@ fn a_leafnode_fails_over_within_its_cluster_only() {
 }
 
 #[test]
-fn a_remote_waits_longer_than_a_second_for_the_first_info_if_it_is_told_to() {
+fn first_info_timeout_lets_a_remote_wait_longer_than_a_second() {
     run(r#"start H hub{compression: off, authorization { timeout: 15 }} \
             websocket{handshake_timeout: "15s", authorization { timeout: 15 }}
         each leaf ws: line P%_ H.%_; delay P%_ 1200
@@ -364,20 +364,20 @@ fn urls_are_dialed_in_random_order_unless_that_is_switched_off() {
 }
 
 #[test]
-fn a_leafnode_that_exports_nothing_still_hears_of_loop_detection_and_replies() {
+fn deny_exports_does_not_block_loop_detection_and_gateway_reply_interest() {
     run(r#"start H gateway=H hub sys
         start L remote=H{deny_exports: ">"}
         see L /leafz?subs=1 leafs.0.subscriptions_list~$LDS. leafs.0.subscriptions_list~_GR_.>"#);
 }
 
 #[test]
-fn leafnodes_and_routes_get_nonces_side_by_side() {
+fn concurrent_leafnode_and_route_connections_each_get_a_nonce() {
     run("start A cluster=C hub
         each 1..50: open l A.leaf; open r A.route; l? nonce; r? nonce");
 }
 
 #[test]
-fn a_hub_that_dials_passes_on_interest_of_routes_and_gateways() {
+fn a_soliciting_hub_forwards_interest_from_routes_and_gateways() {
     run("start A gateway=A sys
         start L hub
         start B1 cluster=B gateway=B:A remote=L{hub: true} sys
@@ -391,7 +391,7 @@ fn a_hub_that_dials_passes_on_interest_of_routes_and_gateways() {
 }
 
 #[test]
-fn a_connection_that_never_logs_in_leaves_nothing_behind() {
+fn a_connection_that_never_logs_in_leaks_no_socket() {
     run("start H hub
         open x H.leaf
         x? server_id
@@ -418,7 +418,7 @@ fn a_remote_without_a_port_is_dialed_at_the_default_one() {
 }
 
 #[test]
-fn a_hub_logs_an_error_when_a_leafnode_does_not_shake_hands_first() {
+fn a_handshake_first_hub_logs_an_error_if_the_leafnode_waits_for_info() {
     run("start H hub{tls { %cert, timeout: 60, handshake_first: true }}
         start L remote=localhost!H{%tls}
         log H TLS leafnode handshake error: EOF");

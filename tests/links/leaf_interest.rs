@@ -40,7 +40,7 @@ fn a_leafnode_gets_existing_interest_and_each_message_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_hears_of_interest_behind_routes_and_gateways_once() {
+fn interest_from_routes_and_gateways_is_sent_to_a_leafnode_once() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A hub sys
         leaf l A2 {}
         start B1 B2 B3 cluster=B:B1 gateway=B:A1 hub sys
@@ -73,7 +73,7 @@ fn a_leafnode_replies_to_every_server_of_another_cluster() {
 }
 
 #[test]
-fn interest_from_while_the_hub_was_down_reaches_later_leafnodes() {
+fn subscriptions_made_while_the_hub_was_down_reach_leafnodes_that_connect_later() {
     run("start H hub
         start L remote=H
         leafs H=1
@@ -122,7 +122,7 @@ fn a_leaf_cluster_does_not_get_its_own_interest_or_messages_back() {
 }
 
 #[test]
-fn interest_of_a_leaf_cluster_on_a_route_stays_away_from_that_cluster() {
+fn routed_interest_of_a_leaf_cluster_is_not_sent_back_to_that_cluster() {
     for_each(
         &["false | LS-", "true | LS- edge"],
         r#"start H cluster=C hub nosys
@@ -174,7 +174,7 @@ fn a_leaf_cluster_may_have_the_name_of_an_account_and_a_subject() {
 }
 
 #[test]
-fn interest_that_has_moved_to_another_hub_still_ends() {
+fn interest_is_removed_on_unsubscribe_after_a_failover_to_another_hub() {
     run("start H1 H2 cluster=H:H1 hub
         start L remote=H1,H2{no_randomize: true} name=
         start M remote=H2 name=
@@ -188,7 +188,7 @@ fn interest_that_has_moved_to_another_hub_still_ends() {
 }
 
 #[test]
-fn a_message_does_not_return_after_a_member_has_moved_to_another_hub() {
+fn a_message_does_not_echo_to_its_leafnode_after_a_queue_member_changes_hubs() {
     run("start H1 H2 H3 cluster=H:H1 hub
         start L remote=H1 name=
         sub own L foo
@@ -198,7 +198,7 @@ fn a_message_does_not_return_after_a_member_has_moved_to_another_hub() {
 
 #[test]
 #[ignore = "long"]
-fn isolation_is_shown_on_the_hub_and_interest_ends_everywhere() {
+fn leafz_shows_isolation_on_the_hub_and_unsubscribes_reach_all_servers() {
     for_each(
         &[
             "hub{isolate_leafnode_interest: true} | remote=H | 2 | 0",
@@ -237,7 +237,7 @@ fn one_local_account_may_have_two_hubs() {
 
 #[test]
 #[ignore = "long"]
-fn two_accounts_of_a_leaf_cluster_share_a_hub_account_but_not_their_messages() {
+fn two_leaf_accounts_bound_to_one_hub_account_do_not_see_each_others_messages() {
     for_each(
         &["H1", "H2"],
         "start H1 H2 cluster=H:H1 hub
@@ -269,7 +269,7 @@ fn deny_lists_with_wildcards_stop_only_what_they_match() {
 }
 
 #[test]
-fn a_leafnode_hears_only_of_subjects_that_it_may_publish() {
+fn a_leafnode_receives_interest_only_for_subjects_that_it_may_publish() {
     run("start H hub account=X{mappings { up: inner }, more: [{ user: l, password: p, \
             permissions: { publish: [up, reply], subscribe: [svc] } }]}
         sub early H/x secret.early
@@ -292,7 +292,7 @@ fn a_leafnode_hears_only_of_subjects_that_it_may_publish() {
 }
 
 #[test]
-fn a_denied_queue_group_does_not_keep_others_from_the_subject() {
+fn denying_one_queue_group_does_not_block_other_groups_on_the_subject() {
     run(r#"start H hub account=X{more: [{ user: l, password: p, \
             permissions: { subscribe: { allow: ">", deny: "secret workers" } } }]}
         start L remote=l@H
@@ -302,7 +302,7 @@ fn a_denied_queue_group_does_not_keep_others_from_the_subject() {
 }
 
 #[test]
-fn a_forged_requester_is_replaced_as_a_whole() {
+fn a_forged_request_info_header_is_replaced_entirely() {
     run(r#"start H hub account=X{imports: [{ service: { account: Y, subject: svc } }]} \
             account=Y{exports: [{ service: svc }]}
         start L remote=x@H
@@ -315,7 +315,7 @@ fn a_forged_requester_is_replaced_as_a_whole() {
 }
 
 #[test]
-fn a_leafnode_without_jetstream_asks_a_hub_that_has_no_default_domain() {
+fn an_empty_default_js_domain_sends_api_requests_to_the_hub() {
     run(r#"start H hub jetstream account=X{jetstream: enabled}
         start L remote=x@H{account: X} accounts=X {default_js_domain { X: "" }}
         request L/x $JS.API.INFO => type~account_info_response streams=0 error#0"#);

@@ -3,7 +3,7 @@
 use crate::topology::{Topology, for_each, run};
 
 #[test]
-fn one_message_goes_out_in_the_protocol_of_each_link() {
+fn messages_are_forwarded_in_the_wire_format_of_each_kind_of_link() {
     run(r#"start A cluster=C gateway=C hub {accounts { SYS {} }, system_account: SYS}
         open x A.leaf
         x? auth_required=true headers=true nonce
@@ -56,7 +56,7 @@ fn one_message_goes_out_in_the_protocol_of_each_link() {
 
 /// After a restart in a chain, every server knows exactly what exists.
 #[test]
-fn a_chain_passes_requests_and_survives_a_restart_at_its_top() {
+fn a_leafnode_chain_forwards_requests_and_survives_a_restart_of_its_root() {
     run(r#"start A hub
         start B hub remote=A
         start C remote=B
@@ -80,7 +80,7 @@ fn a_chain_passes_requests_and_survives_a_restart_at_its_top() {
 /// One delivery per subscriber, no false loop, and an even share whichever hub a message enters.
 #[test]
 #[ignore = "long"]
-fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
+fn a_leaf_cluster_gets_each_message_once_and_balances_queue_groups_from_any_hub() {
     for_each(
         &["H2 | ", "H1 | accounts: [\"$G\"]"],
         "start H1 cluster=H{%2} hub
@@ -125,7 +125,7 @@ fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
 
 /// Weights are counted per member, and the rest of a group stays reachable.
 #[test]
-fn queue_weights_follow_members_through_restarts() {
+fn queue_weights_stay_correct_through_restarts() {
     run(
         r#"start B1 cluster=C hub{no_advertise: true} gateway=C {accounts { SYS {} }, system_account: SYS}
         start B2 cluster=C:B1 hub{no_advertise: true} gateway=C {accounts { SYS {} }, system_account: SYS}
@@ -202,7 +202,7 @@ fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
 
 #[test]
 #[ignore = "long"]
-fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
+fn a_middle_cluster_prefers_local_queue_members_and_otherwise_uses_both_ends() {
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start D gateway=D %system
         start C gateway=C:D hub %system
@@ -227,7 +227,7 @@ fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
 }
 
 #[test]
-fn only_the_connection_that_brings_a_servers_loop_detection_subject_back_is_closed() {
+fn loop_detection_closes_only_the_connection_that_forms_the_loop() {
     let mut servers = Topology::default();
     servers.run("start H hub\nstart L remote=H\nleafs H,L=1\nremember H");
     let mark = support::wait_until("the hub's subject", || {
@@ -322,7 +322,7 @@ fn a_hub_on_all_interfaces_advertises_one_that_others_can_reach() {
 
 #[test]
 #[ignore = "long"]
-fn isolated_leafnodes_hear_the_hub_but_not_each_other() {
+fn isolated_leafnodes_receive_interest_from_the_hub_but_not_from_each_other() {
     for_each(
         &[
             "remote=S1{hub: true, isolate: true} remote=S2{hub: true, isolate: true} | hub | | 0",
@@ -449,7 +449,7 @@ fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
 
 #[test]
 #[ignore = "long"]
-fn a_websocket_remote_asks_for_its_path_and_reports_what_goes_wrong() {
+fn a_websocket_remote_requests_its_url_path_and_logs_connection_errors() {
     run(r#"listen P
         start L {leafnodes { reconnect: "20ms", remotes: [{ url: "ws://<P.ws>/some/path", ws_no_masking: true }] }}
         accept x P

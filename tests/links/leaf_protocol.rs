@@ -15,7 +15,7 @@ fn hub(leafnodes: &str, others: &str) -> Server {
 }
 
 #[test]
-fn a_leafnode_hears_of_interest_and_gets_messages_once() {
+fn a_leafnode_receives_interest_updates_and_each_message_once() {
     let server = hub("", "");
     let mut a = Actor::client(&server, "");
     let mut l = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\",\"headers\":true");
@@ -176,7 +176,7 @@ fn spoke(remote: &str, info: &str) -> (Server, Actor, serde_json::Value) {
 }
 
 #[test]
-fn the_server_identifies_itself_and_obeys_the_hubs_permissions() {
+fn a_soliciting_leafnode_sends_its_credentials_and_obeys_the_hubs_permissions() {
     let rights = ",\"export\":{\"allow\":[\"up.>\"]},\"import\":{\"allow\":[\"down.>\"],\"deny\":[\"down.no\"]}";
     let (server, mut l, connect) = spoke("deny_imports: \"down.own\"", rights);
     for (key, value) in [("name", "edge"), ("user", "u"), ("pass", "p"), ("remote_account", "$G")] {
@@ -260,7 +260,7 @@ fn a_request_does_not_overtake_a_burst_of_subscriptions() {
 }
 
 #[test]
-fn a_restricted_leafnode_cannot_divert_a_subject_by_naming_it_as_a_routed_reply() {
+fn a_restricted_leafnode_cannot_divert_a_subject_with_a_gateway_reply_prefix() {
     let server = Server::start(
         "leafnodes { listen: \"127.0.0.1:-1\", compression: off }
          authorization { users: [{ user: a, password: p },

@@ -4,7 +4,7 @@ use crate::topology::{Topology, for_each, run};
 use support::{Wire, wait_until};
 
 #[test]
-fn the_nearest_member_gets_a_message_whoever_else_subscribes() {
+fn the_nearest_queue_member_gets_the_message_regardless_of_other_subscribers() {
     run("start US gateway=US hub sys
         start EU gateway=EU:US hub sys
         start LU remote=US
@@ -31,7 +31,7 @@ fn the_nearest_member_gets_a_message_whoever_else_subscribes() {
 
 #[test]
 #[ignore = "long"]
-fn every_hub_shares_work_among_the_members_of_a_leaf_cluster() {
+fn every_hub_balances_messages_across_the_queue_members_of_a_leaf_cluster() {
     for_each(
         &["H2", "H1"],
         "start H1 H2 H3 cluster=H:H1 hub
@@ -47,7 +47,7 @@ fn every_hub_shares_work_among_the_members_of_a_leaf_cluster() {
 }
 
 #[test]
-fn a_request_stays_in_a_leaf_cluster_that_has_a_member() {
+fn a_request_stays_in_a_leaf_cluster_that_has_a_queue_member() {
     run("start H hub
         start L1 L2 cluster=L:L1 remote=H
         sub h H svc q
@@ -59,7 +59,7 @@ fn a_request_stays_in_a_leaf_cluster_that_has_a_member() {
 
 #[test]
 #[ignore = "long"]
-fn the_middle_of_a_chain_of_clusters_prefers_its_own_members() {
+fn the_middle_cluster_of_a_chain_prefers_its_own_queue_members() {
     run("start D1 D2 cluster=D:D1 gateway=D sys
         each 1 2: start C%_ cluster=C:C1 gateway=C:D%_ hub sys; \
             start B%_ cluster=B:B1 hub remote=C%_; start A%_ cluster=A:A1 remote=B%_
@@ -73,7 +73,7 @@ fn the_middle_of_a_chain_of_clusters_prefers_its_own_members() {
 
 #[test]
 #[ignore = "long"]
-fn weights_in_a_super_cluster_follow_members_servers_and_connections() {
+fn queue_weights_in_a_super_cluster_track_unsubscribes_kills_and_reconnects() {
     run("start B1 cluster=B gateway=B hub{no_advertise: true} sys
         start C gateway=C:B1 hub sys
         gateways C=1/1
@@ -169,7 +169,7 @@ fn a_mapped_service_in_a_leaf_cluster_gets_a_request_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_leaf_cluster_shares_work_between_two_clusters_by_weight() {
+fn a_leaf_cluster_balances_a_queue_group_between_two_clusters_by_weight() {
     for (of_a, of_b, third) in
         [("p", "q", ""), ("x", "x", "remote=x@B3{deny_exports: [job, done], deny_imports: done}")]
     {

@@ -4,7 +4,7 @@ use crate::topology::{Topology, run};
 
 #[test]
 #[ignore = "long"]
-fn copies_of_an_edge_stream_resume_when_the_edge_is_back() {
+fn mirrors_and_sources_of_a_leafnode_stream_resume_after_a_reconnect() {
     run(r#"let from {"name":"EDGE","external":{"api":"$JS.edge.API"}}
         start H hub jetstream=hub
         line P H.leaf
@@ -78,7 +78,7 @@ fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
 }
 
 #[test]
-fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
+fn removing_a_source_in_another_domain_stops_its_replication() {
     run(r#"let api "external":{"api":"$JS.b.API"}
         start H hub
         start A remote=H jetstream=a
@@ -100,7 +100,7 @@ fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
 }
 
 #[test]
-fn servers_with_one_name_in_one_domain_both_report_it() {
+fn same_named_servers_in_one_domain_both_report_their_name_and_domain() {
     run("let with name=SAME jetstream=hub account=X{jetstream: enabled} accounts=SYS
         start H hub %with
         start L remote=x@H{account: X} remote=sys@H{account: SYS} %with
@@ -197,7 +197,7 @@ fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
 /// Each server that has the import makes one more copy.
 #[test]
 #[ignore = "long"]
-fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once() {
+fn each_import_along_a_domain_chain_adds_a_copy_but_a_mirror_stores_messages_once() {
     run(r#"let accounts account=F{jetstream: enabled, exports: [{ stream: "F.>" }]} \
             account=T{jetstream: enabled, imports: [{ stream: { account: F, subject: "F.>" } }]}
         start CLOUD hub jetstream=cloud %accounts
@@ -217,7 +217,7 @@ fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once()
 }
 
 #[test]
-fn the_denials_between_domains_do_not_pile_up_when_a_leafnode_reconnects() {
+fn deny_lists_of_a_remote_do_not_grow_when_the_leafnode_reconnects() {
     run(r#"start H hub jetstream=hub accounts=SYS
         start L remote=sys@H{account: SYS, deny_exports: [secret]} jetstream=edge accounts=SYS
         leafs L=1

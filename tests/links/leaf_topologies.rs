@@ -98,7 +98,7 @@ fn one_account_may_have_several_hubs_and_passes_messages_between_them() {
 }
 
 #[test]
-fn the_next_server_takes_over_when_a_hub_stops() {
+fn a_leafnode_fails_over_to_a_discovered_hub() {
     let members = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
     let at = |member: &Member| -> SocketAddr { listening(member, "leafnode") };
     let first = at(&members[0]);
@@ -138,7 +138,7 @@ fn a_chain_of_leafnodes_passes_interest_and_messages_to_both_ends() {
 /// A cluster whose servers are all leafnodes of the same hubs gets each message once per
 /// subscriber, and members of queue groups share.
 #[test]
-fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
+fn a_leaf_cluster_gets_each_message_once_and_balances_queue_groups() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
     let routes =
         Member::start(&crate::servers::config(&[], "", "").replace("name: C,", "name: L,"));
@@ -181,7 +181,7 @@ fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
 }
 
 #[test]
-fn an_isolated_leafnode_hears_nothing_of_others() {
+fn an_isolated_leafnode_receives_no_interest_from_other_leafnodes() {
     for (hub_options, remote) in
         [("isolate_leafnode_interest: true", ""), ("", "request_isolation: true")]
     {
@@ -202,7 +202,7 @@ fn an_isolated_leafnode_hears_nothing_of_others() {
 }
 
 #[test]
-fn a_leafnode_that_comes_back_replaces_its_old_connection() {
+fn a_reconnecting_leafnode_replaces_its_old_connection() {
     let (hub, at) = hub("", "");
     let connect = |wire: &mut Wire| {
         wire.reply_to_pings();

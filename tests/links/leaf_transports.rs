@@ -46,7 +46,7 @@ fn leafnodes_reach_their_hub_over_websocket() {
 }
 
 #[test]
-fn the_url_path_may_have_any_prefix_and_users_log_in() {
+fn a_websocket_remote_authenticates_with_any_url_path_prefix() {
     let users = "accounts { A { users: [{ user: a, password: p }, \
                  { user: ws, password: p, allowed_connection_types: [LEAFNODE_WS] }] } }\nno_auth_user: a";
     let (hub, port) = hub("no_tls: true", users);
@@ -157,7 +157,7 @@ fn leafnodes_reach_their_hub_through_a_proxy() {
 }
 
 #[test]
-fn a_proxy_without_a_password_tunnels_to_any_port_but_hides_no_mismatch() {
+fn a_proxy_without_auth_tunnels_tcp_and_websocket_but_a_wrong_port_still_fails() {
     let proxy = Proxy::start("");
     crate::topology::for_each(
         &[&format!("proxy {{ url: \"http://{}\" }}", proxy.at)],

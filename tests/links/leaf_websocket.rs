@@ -95,7 +95,7 @@ fn the_header_of_a_frame_may_be_split_over_two_s2_blocks() {
 /// The hub never receives the request to omit masking, so it would close a connection whose frames
 /// are not masked.
 #[test]
-fn a_remote_masks_its_frames_unless_the_hub_agrees_to_go_without() {
+fn a_remote_masks_its_frames_unless_the_hub_accepts_no_masking() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.set_nonblocking(true).expect("non-blocking");
     let mut topology = Topology::default();

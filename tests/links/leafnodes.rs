@@ -83,7 +83,7 @@ fn messages_cross_both_ways_whatever_the_compression() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_may_be_the_hub_and_use_tls() {
+fn a_soliciting_server_can_act_as_the_hub_over_tls() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
     let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}");
@@ -140,7 +140,7 @@ fn a_leafnode_with_the_wrong_password_is_refused_and_retries() {
 }
 
 #[test]
-fn subjects_that_a_leafnode_denies_do_not_cross() {
+fn deny_imports_and_deny_exports_block_matching_messages() {
     let (hub, address) = hub("", "");
     let spoke = spoke(address, "deny_imports: [\"in.no\"], deny_exports: [\"out.no\"]", "");
     let (mut here, mut there) = (hub.client(""), spoke.client(""));
@@ -159,7 +159,7 @@ fn subjects_that_a_leafnode_denies_do_not_cross() {
 /// With a hub and two leafnodes, one leafnode's interest reaches the other through the hub, and
 /// queue groups get each message once.
 #[test]
-fn leafnodes_of_one_hub_hear_each_other() {
+fn leafnodes_of_one_hub_exchange_messages() {
     let (hub, address) = hub("", "");
     let leafs = ["x", "y"].map(|name| spoke(address, "", &format!("server_name: {name}")));
     let mut subscriber = leafs[0].client("");
@@ -209,7 +209,7 @@ fn a_loop_of_leafnodes_is_detected_and_broken() {
 }
 
 #[test]
-fn a_leafnode_comes_back_with_its_interest() {
+fn a_leafnode_resends_its_interest_after_a_reconnect() {
     let (hub, address) = hub("", "");
     let spoke = spoke(address, "", "");
     let mut subscriber = spoke.client("");
@@ -256,7 +256,7 @@ fn streams_of_both_sides_stay_apart_and_are_addressed_by_domain() {
 }
 
 #[test]
-fn leafnodes_of_a_cluster_reach_all_of_it() {
+fn messages_reach_all_servers_of_a_cluster_and_their_leafnodes() {
     let members = crate::servers::cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
     let leaf_port = |member: &Member| -> SocketAddr {
         let line = member.wait_for_log("Listening for leafnode connections on ");

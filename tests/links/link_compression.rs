@@ -62,7 +62,7 @@ fn routes_agree_on_compression_in_every_pair_of_modes() {
 
 #[test]
 #[ignore = "long"]
-fn leafnodes_agree_on_the_higher_levels_in_every_pair_of_modes() {
+fn leafnodes_negotiate_s2_better_and_s2_best_with_other_compression_modes() {
     for_each(
         &[
             "off | better | off | off",
@@ -87,7 +87,7 @@ fn leafnodes_agree_on_the_higher_levels_in_every_pair_of_modes() {
 
 #[test]
 #[ignore = "long"]
-fn the_accepting_side_follows_the_round_trip_time_and_reloaded_thresholds() {
+fn s2_auto_on_the_accepting_side_follows_the_rtt_and_reloaded_thresholds() {
     for_each(
         &["route | cluster=C | cluster=C:P", "leaf | hub | remote=P"],
         r#"let auto {ping_interval: "50ms", ping_max: 500} %2{compression: { mode: s2_auto, \
@@ -111,7 +111,7 @@ fn the_accepting_side_follows_the_round_trip_time_and_reloaded_thresholds() {
 }
 
 #[test]
-fn both_sides_measure_the_round_trip_time_at_once_and_with_each_ping() {
+fn both_sides_measure_the_rtt_on_connect_and_with_each_ping() {
     for_each(
         &["route | cluster=C{pool_size: -1} | cluster=C:A{pool_size: -1}", "leaf | hub | remote=A"],
         r#"start A %2

@@ -25,7 +25,7 @@ fn deliveries_from_a_link_count_for_their_account() {
 }
 
 #[test]
-fn a_reply_that_is_passed_on_to_the_server_that_asked_counts_as_sent() {
+fn a_gateway_reply_forwarded_over_a_route_counts_as_sent() {
     run("start B gateway=B nosys
         start A1 cluster=A gateway=A:B nosys
         gateways B=1/1

@@ -38,7 +38,7 @@ fn run_with_responder(variables: &[&str], script: &str) {
 
 #[test]
 #[ignore = "long"]
-fn a_server_that_staples_needs_a_good_status_of_its_peers() {
+fn a_stapling_server_refuses_peers_with_a_missing_or_revoked_staple() {
     for links in [
         ["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C", "Router"],
         ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B", "Gateway"],
@@ -135,7 +135,7 @@ fn leafnodes_neither_staple_nor_ask_for_staples() {
 
 #[test]
 #[ignore = "long"]
-fn either_side_of_a_leafnode_asks_the_responder_about_the_other() {
+fn ocsp_peer_verifies_certificates_on_both_sides_of_a_leafnode_connection() {
     run_with_responder(
         &[],
         "start H hub{tls { %unstapled, verify: true, ocsp_peer: true }}

@@ -114,7 +114,7 @@ fn a_leafnode_logs_in_with_a_jwt_that_sets_its_permissions() {
 
 #[test]
 #[ignore = "long"]
-fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
+fn jwt_imports_reach_a_leafnode_of_another_server_even_after_a_reload() {
     let mut signed = Signed::new();
     let exports =
         json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
@@ -148,7 +148,7 @@ fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn limits_of_leafnodes_and_clients_apply_to_the_whole_cluster() {
+fn account_limits_on_leafnodes_and_clients_apply_to_the_whole_cluster() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({ "limits": { "leaf": 2 } }));
     let lower = signed.token(&tenant, &json!({ "limits": { "leaf": 1, "conn": 1 } }));
@@ -175,7 +175,7 @@ fn limits_of_leafnodes_and_clients_apply_to_the_whole_cluster() {
 }
 
 #[test]
-fn signed_mappings_apply_to_the_cluster_that_they_name() {
+fn jwt_mappings_apply_only_to_the_cluster_that_they_name() {
     let mut signed = Signed::new();
     let to = |cluster: &str| json!({ "subject": format!("in.{cluster}"), "weight": 100, "cluster": cluster });
     signed.account("X", &json!({ "mappings": { "foo": [to("A"), to("B")] } }));
@@ -190,7 +190,7 @@ fn signed_mappings_apply_to_the_cluster_that_they_name() {
 
 #[test]
 #[ignore = "long"]
-fn an_account_that_one_server_has_is_fetched_by_the_others() {
+fn a_server_fetches_missing_account_claims_from_other_servers() {
     for (first, second) in [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A")] {
         let mut signed = Signed::new();
         signed.account("X", &json!({}));
@@ -215,7 +215,7 @@ fn an_account_that_one_server_has_is_fetched_by_the_others() {
 }
 
 #[test]
-fn denials_of_a_token_and_of_domains_hold_together() {
+fn jwt_deny_lists_and_jetstream_domain_restrictions_both_apply() {
     let mut signed = Signed::new();
     let tenant = signed.account(
         "X",
@@ -264,7 +264,7 @@ fn remotes_with_restricted_permissions_are_logged_at_the_start() {
 
 #[test]
 #[ignore = "long"]
-fn a_signed_account_on_a_hub_without_jetstream_uses_its_default_domain() {
+fn a_jwt_account_on_a_hub_without_jetstream_uses_its_default_domain() {
     for (domain, leaf) in
         [("edge", "jetstream=edge"), ("", r#"jetstream {default_js_domain { A: "" }}"#)]
     {
@@ -287,7 +287,7 @@ fn a_signed_account_on_a_hub_without_jetstream_uses_its_default_domain() {
 }
 
 #[test]
-fn a_signed_service_is_measured_across_gateways_until_its_claims_say_otherwise() {
+fn latency_tracking_works_across_gateways_and_follows_claim_updates() {
     let mut signed = Signed::new();
     let export = |latency: Value| json!({ "exports": [{ "subject": "svc", "type": "service", "service_latency": latency }] });
     let from = signed.account("X", &export(json!({ "sampling": 100, "results": "first" })));
@@ -405,7 +405,7 @@ fn cached_claims_expire_without_harm_to_their_account() {
 
 #[test]
 #[ignore = "long"]
-fn signed_accounts_are_pinned_and_unpinned_by_reloads() {
+fn reloads_add_and_remove_dedicated_routes_for_jwt_accounts() {
     let mut signed = Signed::new();
     let tenants = ["X", "Y", "Z"].map(|name| signed.account(name, &json!({})));
     let (url, _) = signed.realm.serve_claims(&tenants.each_ref());
@@ -448,7 +448,7 @@ fn a_remote_is_redialed_until_its_local_account_exists() {
 }
 
 #[test]
-fn interest_of_a_gateway_does_not_wait_for_its_account() {
+fn gateway_interest_is_processed_without_waiting_for_the_account_lookup() {
     let mut signed = Signed::new();
     signed.account("X", &json!({}));
     signed.topology.run(
@@ -465,7 +465,7 @@ fn interest_of_a_gateway_does_not_wait_for_its_account() {
 }
 
 #[test]
-fn a_leafnode_that_leaves_is_announced_and_makes_room_for_another() {
+fn a_leafnode_disconnect_is_announced_and_frees_a_slot_in_the_account_limit() {
     let mut signed = Signed::new();
     signed.account("X", &json!({ "limits": { "leaf": 2 } }));
     signed.topology.run(
@@ -484,7 +484,7 @@ fn a_leafnode_that_leaves_is_announced_and_makes_room_for_another() {
 }
 
 #[test]
-fn signed_imports_reach_a_leafnode_of_a_single_server() {
+fn jwt_imports_reach_a_leafnode_of_a_single_server() {
     let mut signed = Signed::new();
     let exports =
         json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
@@ -506,7 +506,7 @@ fn signed_imports_reach_a_leafnode_of_a_single_server() {
 }
 
 #[test]
-fn allow_lists_of_a_token_and_deny_lists_of_a_remote_apply_to_wildcards() {
+fn jwt_allow_lists_and_remote_deny_lists_apply_to_wildcard_subscriptions() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({}));
     let rights = json!({ "pub": { "allow": ["up.>"] }, "sub": { "allow": ["down.>", "one"] } });

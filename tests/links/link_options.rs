@@ -5,7 +5,7 @@ use support::Wire;
 
 #[test]
 #[ignore = "long"]
-fn compression_has_many_spellings() {
+fn compression_mode_aliases_are_accepted_and_invalid_modes_are_refused() {
     for_each(
         &[
             "true | s2_fast | s2_",
@@ -31,7 +31,7 @@ fn compression_has_many_spellings() {
 }
 
 #[test]
-fn options_are_shown_and_some_cannot_be_reloaded() {
+fn varz_shows_link_options_and_a_reload_refuses_unsupported_leafnode_changes() {
     run(
         r#"let cluster cluster=abc:u@Y,u@Z{authorization { user: u, password: p, timeout: 1 }, connect_retries: 2, no_advertise: true}
         let remote remote=x@H1,x@H2{account: X, no_randomize: true, deny_exports: up} accounts=X

@@ -109,7 +109,7 @@ fn routes_without_the_new_password_are_closed() {
 
 #[test]
 #[ignore = "long"]
-fn a_compression_level_changes_in_place_and_switching_it_reconnects() {
+fn changing_the_compression_level_keeps_a_link_but_toggling_compression_reconnects() {
     for_each(
         &[
             "cluster=C{pool_size: -1, compression: | cluster=C:A{pool_size: -1, compression: | /routez routes",
@@ -247,7 +247,7 @@ fn a_reload_that_changes_no_link_keeps_them_all() {
 }
 
 #[test]
-fn a_leafnode_is_told_of_the_sources_of_mappings_as_they_change() {
+fn a_leafnode_receives_interest_in_mapping_sources_after_each_reload() {
     run("start H hub {mappings { source1: target1 }}
         start L remote=H
         sub one H target1

@@ -86,7 +86,7 @@ fn gateways_use_the_certificates_of_the_last_reload() {
 
 #[test]
 #[ignore = "long"]
-fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
+fn a_discovered_server_is_accepted_with_a_certificate_for_only_its_ip_address() {
     for_each(
         &[
             "gateway=C | gateway=Y:localhost!B{%tls} | /gatewayz outbound_gateways.C.connection.name",
@@ -178,7 +178,7 @@ fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
+fn the_certificate_determines_the_leafnode_user_regardless_of_the_url() {
     for_each(
         &[
             r#"authorization { users: [{ user: "CN=localhost", account: X }] } | "#,
@@ -195,7 +195,7 @@ fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
 
 #[test]
 #[ignore = "long"]
-fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
+fn a_certificate_mapped_user_cannot_log_in_without_a_certificate_on_another_port() {
     let refused = "-ERR 'Authorization Violation'";
     let plain = "websocket";
     let verifying = "websocket{tls { %cert, %ca, verify: true }}";
@@ -224,7 +224,7 @@ fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
 }
 
 #[test]
-fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
+fn the_user_of_a_leafnode_determines_its_account_on_every_hub() {
     run(
         r#"fail H hub{authorization { user: a, password: p, users: [{ user: b, password: p }] }} => single user/pass
         fail H hub{authorization { users: [{ user: a, password: p }, { user: a, password: q }] }} => duplicate user
@@ -255,7 +255,7 @@ fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
 }
 
 #[test]
-fn a_leafnode_over_websocket_needs_that_connection_type_or_the_default_user() {
+fn a_websocket_leafnode_needs_the_leafnode_ws_connection_type_or_no_auth_user() {
     run("let user more: [{ user: l, password: p, allowed_connection_types:
         start H hub websocket{no_auth_user: y} account=X{%user [LEAFNODE] }]} account=Y
         start L remote=ws://l@H
@@ -270,7 +270,7 @@ fn a_leafnode_over_websocket_needs_that_connection_type_or_the_default_user() {
 
 #[test]
 #[ignore = "long"]
-fn every_block_that_skips_verification_is_warned_of() {
+fn every_tls_block_with_insecure_logs_a_warning() {
     for_each(
         &[
             "cluster=C{%insecure} | routes",

@@ -12,7 +12,7 @@ const MEASURED: &str = r#"let accounts accounts=SYS \
 
 #[test]
 #[ignore = "long"]
-fn a_request_is_measured_once_by_the_servers_of_both_ends() {
+fn a_cross_server_request_yields_one_latency_result_with_data_from_both_servers() {
     for_each(
         &["cluster=C | cluster=C:A", "cluster=C{accounts: [X]} | cluster=C:A{accounts: [X]}", "gateway=A | gateway=B:A"],
         &format!(
@@ -49,7 +49,7 @@ fn a_request_is_measured_once_by_the_servers_of_both_ends() {
 }
 
 #[test]
-fn measured_requests_leave_nothing_behind() {
+fn latency_tracking_leaks_no_pending_responses_or_subscriptions() {
     run(&format!(
         "{MEASURED}
         start A cluster=C %accounts
@@ -99,7 +99,7 @@ fn links_are_counted_in_statistics_and_leafnodes_are_announced() {
 }
 
 #[test]
-fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
+fn leafnode_subscribers_are_counted_only_if_the_system_account_is_shared() {
     for_each(
         &["remote=sys@A{account: SYS} | 8 | 3", " | 5 | 2"],
         r#"let accounts account=SYS{exports: [{ service: "$SYS.DEBUG.SUBSCRIBERS" }]} \
@@ -120,7 +120,7 @@ fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
 }
 
 #[test]
-fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
+fn connections_of_a_stopped_server_no_longer_count_towards_the_account_limit() {
     // A subscriber may receive the event before the system thread of B does. The first ping follows
     // the event on the route, and the second ping follows the event in that thread's inbox.
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}

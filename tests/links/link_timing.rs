@@ -55,7 +55,7 @@ fn a_silent_peer_is_disconnected_and_redialed() {
 /// A slow connection gets the configured timeouts. Only the connection's latency raises the
 /// compression level of `s2_auto`.
 #[test]
-fn a_slow_connection_gets_its_configured_timeout_and_more_compression() {
+fn a_high_latency_link_uses_first_info_timeout_and_raises_s2_auto_compression() {
     for_each(
         &["leaf | P", "ws | ws://P"],
         r#"start H hub{compression: s2_fast} websocket
@@ -145,7 +145,7 @@ fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block()
 /// `close` gives up at the first deadline.
 #[test]
 #[ignore = "long"]
-fn a_gateway_that_makes_progress_gets_another_deadline_unless_its_policy_is_close() {
+fn a_slow_gateway_that_makes_progress_is_kept_unless_write_timeout_is_close() {
     let check = |policy: &str, later_deadlines: &str| {
         let mut topology = Topology::default();
         let members = format!("write_deadline: \"5s\", write_timeout: {policy}");

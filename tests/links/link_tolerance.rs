@@ -4,7 +4,7 @@ use crate::topology::run;
 
 #[test]
 #[ignore = "long"]
-fn optional_certificates_do_not_weaken_options_that_need_one() {
+fn verify_optional_does_not_weaken_options_that_require_a_certificate() {
     run(r#"let optional tls { %cert, %ca, verify: optional
         fail A {%optional, verify_and_map: true }} => cannot combine 'verify: optional'
         fail A cluster=C{%optional, verify_cert_and_check_known_urls: true }} \
@@ -39,7 +39,7 @@ fn fields_of_later_versions_are_ignored_on_links_and_in_the_system_account() {
 
 /// A client may not use such reply subjects, so a leafnode sends them.
 #[test]
-fn the_reply_subject_of_a_consumer_gets_a_prefix_only_for_a_gateway_that_takes_it() {
+fn ack_and_flow_control_replies_get_a_gateway_prefix_only_if_the_peer_supports_it() {
     run(r#"listen P
         start A gateway=A:B/P hub accounts=SYS,X {trace: true}
         ours A
@@ -70,7 +70,7 @@ fn the_reply_subject_of_a_consumer_gets_a_prefix_only_for_a_gateway_that_takes_i
 }
 
 #[test]
-fn a_replys_return_path_is_added_and_remembered_only_for_a_while() {
+fn the_gateway_reply_prefix_is_added_only_for_recent_subscriptions() {
     run("start A gateway=A {trace: true}
         start B gateway=B:A
         gateways A,B=1/1
@@ -92,7 +92,7 @@ fn a_replys_return_path_is_added_and_remembered_only_for_a_while() {
 }
 
 #[test]
-fn the_right_of_a_leafnode_to_reply_expires() {
+fn the_response_permission_of_a_leafnode_expires() {
     run(r#"start H hub account=X{more: [{ user: l, password: p, \
             permissions: { publish: none, allow_responses: { max: 1, expires: "10ms" } } }]}
         leaf l H {"user":"l","pass":"p"}

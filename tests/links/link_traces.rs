@@ -4,7 +4,7 @@ use crate::topology::{for_each, run};
 
 #[test]
 #[ignore = "long"]
-fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
+fn each_server_on_the_path_reports_its_ingress_and_egress() {
     for_each(
         &[
             "cluster=C | cluster=C:A | route",
@@ -118,7 +118,7 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
 /// Regression test: the leafnode published its trace in the importer's account, on any subject that
 /// the exporter named.
 #[test]
-fn a_trace_ends_before_the_leafnode_of_an_account_that_imports_the_stream() {
+fn a_trace_is_disabled_when_an_imported_stream_crosses_a_leafnode() {
     run(&format!(
         "{SHARING}
         start A hub %accounts
@@ -133,7 +133,7 @@ fn a_trace_ends_before_the_leafnode_of_an_account_that_imports_the_stream() {
 }
 
 #[test]
-fn a_trace_that_an_account_has_sampled_continues_at_the_next_server() {
+fn a_sampled_traceparent_trace_continues_on_the_next_server() {
     run(r#"let traced account=X{msg_trace: { dest: traces, sampling: 100 }}
         start A cluster=C %traced
         start B cluster=C:A %traced
@@ -147,7 +147,7 @@ fn a_trace_that_an_account_has_sampled_continues_at_the_next_server() {
 }
 
 #[test]
-fn every_server_behind_a_chain_of_imports_reports_to_the_account_that_asks() {
+fn every_server_behind_a_chain_of_imports_sends_its_trace_to_the_requesting_account() {
     run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
             account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }], exports: [{ service: "y.>", allow_trace: true }]} \
             account=Z{imports: [{ service: { account: Y, subject: "y.>" }, to: "z.>" }]}
@@ -165,7 +165,7 @@ fn every_server_behind_a_chain_of_imports_reports_to_the_account_that_asks() {
 }
 
 #[test]
-fn a_route_takes_the_trace_of_an_imported_service_only_if_it_may_import_responses() {
+fn tracing_an_imported_service_over_a_route_needs_permission_to_import_responses() {
     run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
             account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }]}
         let subjects "x.>", "y.>", "traces.>", "_INBOX.>"

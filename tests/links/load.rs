@@ -44,7 +44,7 @@ fn connections_that_arrive_during_the_shutdown_are_closed_on_every_port() {
 }
 
 #[test]
-fn the_weight_of_a_group_that_many_clients_join_never_falls() {
+fn the_announced_queue_weight_never_decreases_while_clients_subscribe() {
     let mut topology = started("start A cluster=C");
     let mut route = Actor::route(topology.address("A.route"), "");
     let mut clients: Vec<Wire> = (0..50).map(|_| topology.server("A").client("")).collect();
@@ -63,7 +63,7 @@ fn the_weight_of_a_group_that_many_clients_join_never_falls() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_hears_once_of_each_subscription_that_is_made_while_it_connects() {
+fn subscriptions_made_while_a_leafnode_connects_are_sent_to_it_once() {
     const COUNT: usize = 10_000;
     let mut topology = started("start A hub");
     let mut client = topology.server("A").client("");
@@ -90,7 +90,7 @@ fn a_leafnode_hears_once_of_each_subscription_that_is_made_while_it_connects() {
 }
 
 #[test]
-fn members_of_a_group_on_two_servers_each_get_their_one_message() {
+fn auto_unsubscribing_queue_members_on_two_servers_each_get_one_message() {
     let mut topology = started("start A cluster=C\nstart B cluster=C:A\nroutes A,B=4");
     let mut clients = ["A", "B"].map(|name| topology.server(name).client(""));
     for client in &mut clients {
@@ -107,7 +107,7 @@ fn members_of_a_group_on_two_servers_each_get_their_one_message() {
 }
 
 #[test]
-fn a_remote_that_is_switched_quickly_connects_once() {
+fn rapidly_disabling_and_enabling_a_remote_leaves_one_connection() {
     let switches = "reload L remote=H{disabled: true}\nreload L remote=H\nreload L leafnodes\nreload L remote=H\n";
     run(&format!(
         "start H hub\nstart L remote=H\n{}leafs H,L=1\nsub s L foo\npub H foo => s\nnolog H Duplicate Remote",
@@ -164,7 +164,7 @@ fn large_requests_over_a_route_leave_no_memory_behind() {
 
 #[test]
 #[ignore = "long"]
-fn pulls_beside_publishes_and_requests_get_everything_and_leave_no_subscription() {
+fn pulls_concurrent_with_publishes_get_every_message_and_leak_no_subscriptions() {
     const COUNT: usize = 300;
     let topology = started(
         r#"start A jetstream
@@ -192,7 +192,7 @@ fn pulls_beside_publishes_and_requests_get_everything_and_leave_no_subscription(
 }
 
 #[test]
-fn an_account_that_a_gateway_and_a_client_need_at_once_is_one_account() {
+fn an_account_loaded_concurrently_by_a_gateway_and_a_client_is_created_once() {
     let (realm, tenants) = (Realm::new(), ["1", "2", "3", "4", "5"].map(Tenant::new));
     let mut topology = Topology::default();
     topology.set("realm", realm.memory(&tenants.each_ref()));

@@ -49,7 +49,7 @@ fn every_subscriber_gets_a_message_once() {
 
 #[test]
 #[ignore = "long"]
-fn accounts_with_their_own_route_pools_and_compression_change_nothing() {
+fn messages_are_delivered_with_any_pool_size_pinned_accounts_and_compression() {
     for options in [
         "pool_size: 1, compression: s2_best",
         "pool_size: -1, compression: s2_auto",

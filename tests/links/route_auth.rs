@@ -22,7 +22,7 @@ fn certificate(authority: &Authority, name: &str) -> String {
 
 #[test]
 #[ignore = "long"]
-fn certificates_name_the_user_of_a_cluster_or_one_of_its_servers() {
+fn a_route_certificate_must_match_the_cluster_user_or_a_known_url() {
     let authority = Authority::new();
     let (good, bad) = (certificate(&authority, "localhost"), certificate(&authority, "stranger"));
     let first = |rule: &str| {
@@ -89,7 +89,7 @@ fn gateways_check_passwords_and_certificates() {
 }
 
 #[test]
-fn permissions_say_which_interest_crosses_a_route() {
+fn route_permissions_filter_the_interest_that_crosses_a_route() {
     let rights = |import: &str, export: &str| {
         format!("permissions {{ import {{ {import} }}, export {{ {export} }} }}")
     };

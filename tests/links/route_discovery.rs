@@ -36,7 +36,7 @@ fn settled(members: &[Member], counts: &[usize]) {
 }
 
 #[test]
-fn servers_that_list_each_other_share_one_pool_that_counts_as_configured() {
+fn servers_that_list_each_other_share_one_route_pool_marked_as_configured() {
     let places = [reserved_address(), reserved_address()];
     let members = start_at(&places, |at| vec![1 - at], |_| String::new());
     // Three routes for ordinary accounts, and one route for the system account.
@@ -97,7 +97,7 @@ fn a_route_to_the_server_itself_is_not_an_error() {
 
 #[test]
 #[ignore = "long"]
-fn a_cluster_without_a_name_takes_that_of_others() {
+fn servers_without_a_cluster_name_adopt_the_name_of_their_peers() {
     let nameless =
         |routes: &[SocketAddr]| Member::start(&config(routes, "", "").replace("name: C, ", ""));
     let first = nameless(&[]);
@@ -112,7 +112,7 @@ fn a_cluster_without_a_name_takes_that_of_others() {
 
 #[test]
 #[ignore = "long"]
-fn groups_that_were_apart_join_by_one_new_route() {
+fn two_separate_clusters_merge_through_a_server_with_routes_to_both() {
     let places: Vec<SocketAddr> = (0..5).map(|_| reserved_address()).collect();
     // Servers 0 and 1 are one group, and servers 2 and 3 are another. Server 4 knows one server of
     // each group.

@@ -40,7 +40,7 @@ fn a_gossiped_server_is_dialed_at_its_advertised_address_with_retries() {
 
 #[test]
 #[ignore = "long"]
-fn a_generated_cluster_name_gives_way_to_a_configured_one() {
+fn a_configured_cluster_name_replaces_a_generated_one() {
     for_each(
         &["AAAA | | AAAA", " | ZZZZZZZZZZZZZZZZZZZZZZZZZZZZZ | ZZZZ"],
         "start A cluster=%1{pool_size: 5, accounts: [X, Y]} accounts=X,Y
@@ -57,7 +57,7 @@ fn a_generated_cluster_name_gives_way_to_a_configured_one() {
 }
 
 #[test]
-fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
+fn a_route_with_a_duplicate_server_name_id_or_connection_is_refused() {
     run(
         r#"start A cluster=C{authorization { user: r, password: low_tide_9 }} {debug: true, trace: true}
         start B cluster=C:r:low_tide_9@A name=A
@@ -89,7 +89,7 @@ fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
 }
 
 #[test]
-fn both_ends_of_a_route_introduce_themselves() {
+fn a_route_handshake_sends_info_when_accepting_and_connect_when_soliciting() {
     run(r#"listen P
         start A cluster=C:r@P{pool_size: -1, authorization { user: r, password: p, timeout: 0.2 }}
         open x A.route
@@ -123,7 +123,7 @@ fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
 
 #[test]
 #[ignore = "long"]
-fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
+fn chain_and_seed_topologies_form_a_full_mesh_and_shut_down_cleanly() {
     for_each(
         &["B | D |", "A | A |", "B | D | %tls"],
         "start A cluster=C{%3}
@@ -146,7 +146,7 @@ fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
 
 #[test]
 #[ignore = "long"]
-fn a_reloaded_list_of_routes_joins_and_leaves_groups() {
+fn reloading_the_route_list_joins_and_leaves_clusters() {
     for_each(
         &["pool_size: -1, compression: off", "accounts: [X], compression: s2_fast"],
         "let rest accounts=X
@@ -283,7 +283,7 @@ fn accounts_stay_apart_on_pools_of_any_size_and_on_pinned_routes() {
 }
 
 #[test]
-fn interest_ends_with_its_subscription_its_limit_or_its_client() {
+fn route_interest_is_removed_on_unsub_auto_unsub_and_disconnect() {
     run("start A cluster=C accounts=X
         client a A/x
         a> SUB foo 1
@@ -312,7 +312,7 @@ fn interest_ends_with_its_subscription_its_limit_or_its_client() {
 }
 
 #[test]
-fn requests_reach_one_member_and_queue_groups_share_by_weight() {
+fn requests_reach_one_queue_member_and_messages_are_balanced_by_weight() {
     run("start A cluster=C {no_sys_acc: true}
         start B cluster=C:A {no_sys_acc: true}
         routes A,B=3
@@ -366,7 +366,7 @@ fn many_subscriptions_and_groups_reach_a_new_server_whatever_max_pending_is() {
 }
 
 #[test]
-fn a_service_of_another_account_answers_wherever_the_reply_is_awaited() {
+fn the_response_of_an_imported_service_reaches_a_subscriber_on_any_server() {
     run(r#"let accounts account=X{exports: [{ service: "svc.*", accounts: [Y] }]} \
             account=Y{imports: [{ service: { account: X, subject: "svc.y" }, to: ask }]}
         start A cluster=C %accounts
@@ -413,7 +413,7 @@ fn a_request_with_headers_reaches_both_accounts_unchanged_over_compressed_routes
 }
 
 #[test]
-fn route_permissions_hold_on_the_side_that_dials_and_on_the_other() {
+fn route_permissions_apply_on_both_the_soliciting_and_the_accepting_side() {
     for_each(
         &["cluster=C{%rules} | cluster=C:A | A | B", "cluster=C | cluster=C:A{%rules} | B | A"],
         r#"let rules permissions { import: foo, export: { allow: "*", deny: [foo, nats] } }
@@ -499,7 +499,7 @@ fn routes_listen_on_ipv6() {
 }
 
 #[test]
-fn a_lame_duck_is_removed_from_the_urls_of_both_kinds_of_clients() {
+fn a_lame_duck_server_is_removed_from_the_connect_urls_of_tcp_and_websocket_clients() {
     run(r#"start A cluster=C websocket{advertise: "a:1"}
         start B cluster=C:A websocket{advertise: "b:1"}
         start D cluster=C:A websocket{advertise: "d:1"}
@@ -598,7 +598,7 @@ fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_
 /// then becomes a duplicate.
 #[test]
 #[ignore = "long"]
-fn a_gossiped_route_that_has_become_a_configured_one_comes_back_slot_by_slot() {
+fn a_gossiped_route_upgraded_to_configured_reconnects_each_pool_connection() {
     run(r#"start S cluster=C
         each P Q: line %_ B.route
         hold P

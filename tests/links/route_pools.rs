@@ -23,7 +23,7 @@ fn only_routes_to_servers_in_the_configuration_count_as_configured() {
 
 #[test]
 #[ignore = "long"]
-fn a_seed_forms_a_mesh_again_and_again() {
+fn the_mesh_forms_again_each_time_servers_rejoin_the_seed() {
     for_each(
         &["A | A", "B | D"],
         "start A cluster=C
@@ -65,7 +65,7 @@ fn ten_servers_join_a_seed_without_duplicate_routes() {
 
 #[test]
 #[ignore = "long"]
-fn groups_of_three_and_two_join_by_a_reloaded_route() {
+fn clusters_of_three_and_two_servers_merge_when_a_reload_adds_a_route() {
     for_each(
         &[
             "pool_size: -1, compression: off | 4",
@@ -84,7 +84,7 @@ fn groups_of_three_and_two_join_by_a_reloaded_route() {
 
 #[test]
 #[ignore = "long"]
-fn servers_that_all_dial_each_other_stop_making_duplicates() {
+fn servers_that_all_dial_each_other_stop_creating_duplicate_routes() {
     for_each(
         &["pool_size: -1 | 2", "pool_size: 1, accounts: [X] | 6", "pool_size: 5 | 12"],
         "start A B D cluster=C:A,B,D,Z{%1} accounts=X {debug: true}
@@ -96,7 +96,7 @@ fn servers_that_all_dial_each_other_stop_making_duplicates() {
 }
 
 #[test]
-fn a_client_on_the_route_port_learns_the_client_port_unless_that_is_not_advertised() {
+fn a_client_on_the_route_port_gets_connect_urls_unless_no_advertise_is_set() {
     for_each(
         &["false | connect_urls.*=<A.client>", "true | connect_urls#0"],
         r#"start A cluster=C{no_advertise: %1}
@@ -131,7 +131,7 @@ fn the_system_account_keeps_its_route_when_the_pool_grows() {
 
 #[test]
 #[ignore = "long"]
-fn a_server_without_pools_joins_pinned_accounts_at_any_time() {
+fn a_server_without_route_pools_can_join_a_cluster_with_pinned_accounts() {
     for_each(
         &[
             "start O cluster=C:A{pool_size: -1} accounts=X,Y |",
@@ -235,7 +235,7 @@ fn a_wrong_password_is_not_retried_in_a_loop() {
 
 #[test]
 #[ignore = "long"]
-fn a_gossiped_route_keeps_the_tls_name_after_a_reload_removes_it() {
+fn a_gossiped_route_keeps_its_tls_name_after_a_reload_removes_the_host_name() {
     run(r#"let options pool_size: -1, connect_retries: 5, tls { %cert_name, %ca }
         start A cluster=C{%options}
         start B cluster=C:localhost!A{%options}
@@ -260,7 +260,7 @@ fn a_server_without_tls_gets_no_route() {
 }
 
 #[test]
-fn a_route_is_dialed_again_without_its_password_in_the_log() {
+fn redialing_a_route_does_not_log_its_password() {
     run(r#"listen P
         start A cluster=C:r:low_tide_9@P{pool_size: -1} {debug: true, trace: true}
         each 1..2: accept r P {"server_id":"R"}; r~ CONNECT; open r A.client
@@ -277,7 +277,7 @@ fn a_server_stops_while_routes_connect() {
 }
 
 #[test]
-fn all_routes_hear_of_each_new_server() {
+fn each_new_server_is_gossiped_to_all_routes() {
     run(r#"start A cluster=C
         each a b c: open %_ A.route; \
             %_: CONNECT {"cluster":"C"}~INFO \
@@ -287,7 +287,7 @@ fn all_routes_hear_of_each_new_server() {
 }
 
 #[test]
-fn only_clients_that_ask_for_it_hear_of_other_servers() {
+fn only_protocol_1_clients_receive_connect_url_updates() {
     run(r#"start A cluster=C
         client o A
         open n A.client

@@ -90,7 +90,7 @@ fn existing_subscriptions_are_announced_and_all_end_with_their_client() {
 }
 
 #[test]
-fn messages_come_in_and_go_out_once_with_the_groups_that_were_chosen() {
+fn a_message_crosses_a_route_once_with_its_selected_queue_groups() {
     check(
         "",
         "",
@@ -163,7 +163,7 @@ fn messages_come_in_and_go_out_once_with_the_groups_that_were_chosen() {
 }
 
 #[test]
-fn headers_are_left_out_for_a_server_without_them() {
+fn headers_are_stripped_for_a_route_without_header_support() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let mut a = Actor::client(&server, "");
     let mut r = Actor::route(listening(&server, "route"), "\"headers\":false");
@@ -174,7 +174,7 @@ fn headers_are_left_out_for_a_server_without_them() {
 }
 
 #[test]
-fn leaf_clusters_keep_their_names_on_routes() {
+fn interest_and_messages_on_a_route_carry_the_origin_leaf_cluster() {
     check(
         "",
         ORIGINS,
@@ -215,7 +215,7 @@ fn leaf_clusters_keep_their_names_on_routes() {
 /// One subscription's account, subject and group are not confused with another's origin, account
 /// and subject.
 #[test]
-fn subscriptions_with_the_same_words_stay_apart() {
+fn rs_and_ls_subscriptions_with_identical_arguments_are_distinct() {
     let accounts = "accounts { foo { users: [{ user: a, password: p }] }\n\
                     bar { users: [{ user: b, password: p }] } }\nno_auth_user: a";
     check(

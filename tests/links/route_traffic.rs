@@ -23,7 +23,7 @@ fn queue_members_share_evenly_whatever_links_connect_them() {
 }
 
 #[test]
-fn a_route_gets_a_message_once_and_never_its_own() {
+fn a_route_gets_each_message_once_and_no_echo_of_its_own_messages() {
     run("start A cluster=C
         route r A {}
         client a A
@@ -44,7 +44,7 @@ fn a_route_gets_a_message_once_and_never_its_own() {
 }
 
 #[test]
-fn interest_of_each_account_is_sent_again_and_withdrawn_once() {
+fn interest_is_resent_on_reconnect_and_withdrawn_once_per_account() {
     run("start A cluster=C accounts=X,Y
         sub x A/x foo *100
         each 1..2: route r A {}; r< RS+ X foo; r=; open r A.client; routes A=0
@@ -65,7 +65,7 @@ fn interest_of_each_account_is_sent_again_and_withdrawn_once() {
 }
 
 #[test]
-fn interest_of_a_route_ends_by_account_or_with_the_route() {
+fn route_interest_is_removed_per_account_and_when_the_route_closes() {
     run("start A cluster=C accounts=X,Y,Z nosys
         route r A {}
         each 1..100: r: RS+ X s.%_~RS+ Y s.%_~RS+ Z s.%_ q %_~
@@ -107,7 +107,7 @@ fn interest_and_imported_streams_cross_every_kind_of_route() {
 }
 
 #[test]
-fn many_importers_of_a_stream_are_one_subscription_on_the_other_server() {
+fn many_importers_of_a_stream_need_one_subscription_on_the_remote_server() {
     run("let exporter cluster=C:A account=X{exports: [{ stream: news }]} nosys
         start A %exporter
         start B %exporter accounts=I0,I1,I2,I3,I4,I5,I6,I7,I8,I9{imports: [{ stream: { \
@@ -144,7 +144,7 @@ fn an_imported_service_needs_one_subscription_for_all_its_replies() {
 }
 
 #[test]
-fn a_hundred_members_on_each_server_are_one_subscription_on_the_other() {
+fn a_hundred_queue_members_need_one_subscription_on_the_remote_server() {
     run("start A B cluster=C:A nosys
         sub a A job q *100
         sub b B job q *100
@@ -153,7 +153,7 @@ fn a_hundred_members_on_each_server_are_one_subscription_on_the_other() {
 }
 
 #[test]
-fn a_message_for_members_that_have_left_returns_to_those_that_stay() {
+fn a_message_for_departed_queue_members_is_rerouted_to_the_remaining_members() {
     run("start A cluster=C{pool_size: -1}
         line P A.route
         start B cluster=C:P{pool_size: -1}
@@ -173,7 +173,7 @@ fn a_message_for_members_that_have_left_returns_to_those_that_stay() {
 /// Regression test: the queue group missed returned messages, because delivering them would have
 /// given the plain subscriber a duplicate.
 #[test]
-fn a_returned_message_reaches_its_group_and_no_plain_subscriber_again() {
+fn a_rerouted_queue_message_is_not_delivered_twice_to_plain_subscribers() {
     run("start A cluster=C{pool_size: -1}
         line P A.route
         start B cluster=C:P{pool_size: -1}
@@ -197,7 +197,7 @@ fn a_returned_message_reaches_its_group_and_no_plain_subscriber_again() {
 }
 
 #[test]
-fn the_groups_only_mark_goes_to_peers_that_know_it_and_no_leafnode_can_forge_it() {
+fn the_queue_groups_only_marker_needs_peer_support_and_cannot_be_forged_by_a_leafnode() {
     run(r#"start H cluster=C hub
         ours H
         client p H
@@ -220,7 +220,7 @@ fn the_groups_only_mark_goes_to_peers_that_know_it_and_no_leafnode_can_forge_it(
 }
 
 #[test]
-fn route_permissions_hold_after_a_restart_and_in_one_direction() {
+fn route_permissions_survive_a_restart_and_can_be_set_for_one_direction() {
     run(r#"start A cluster=C{permissions { import: foo, export: { allow: "*", deny: foo } }} nosys
         start B cluster=C:A nosys
         each bat foo foo: sub a A %_

@@ -5,22 +5,22 @@
 //! |---|---|
 //! | 32 interest ends equal to the subscriptions | `faults::interest_converges_after_a_route_was_cut_while_it_changed`, and whole clusters in `cluster_links::sim` |
 //! | 34 interest ends with its connection on every server | `route_protocol::existing_subscriptions_are_announced_and_all_end_with_their_client` |
-//! | 36 the time for a login begins when the server gets to the client | [`a_busy_server_does_not_refuse_logins_that_it_reads_late`] |
+//! | 36 the time for a login begins when the server gets to the client | [`logins_queued_for_password_hashing_do_not_hit_the_auth_timeout`] |
 //! | 37 one name as the only route | [`one_host_name_as_the_only_route_discovers_all_servers`], `route_discovery::a_server_detects_a_route_to_itself` |
-//! | 38 a route that fell behind | `faults::a_peer_that_floods_with_interest_holds_up_nobody`, [`a_route_outlives_a_slow_client`] |
+//! | 38 a route that fell behind | `faults::a_subscription_flood_from_a_route_does_not_block_clients`, [`a_slow_client_does_not_cause_its_servers_route_to_close`] |
 //! | 39 an account added server by server | `messages::an_account_added_later_gets_the_interest_that_was_announced_earlier` |
 //! | 40 the level of compression under load | `cluster_links::compression`, the tests of `AutoLevel` |
 //! | 41 renewed certificates | [`renewed_certificates_reach_links_without_closing_them`] |
 //! | 42 addresses behind NAT | `route_discovery::the_advertised_address_is_announced_to_others` |
 //! | 44 every phase of a link has a deadline | `faults::every_phase_of_a_handshake_has_a_timeout`, `leaf_protocol::a_silent_hub_is_disconnected_and_redialed` |
-//! | 45 one of several leafnodes restarted | [`a_group_behind_one_of_several_leafnodes_stays_reachable`] |
+//! | 45 one of several leafnodes restarted | [`a_queue_group_stays_reachable_when_one_of_its_leafnodes_disconnects`] |
 //! | 46 slow links | `faults::a_route_that_is_dead_in_one_direction_is_detected_and_reconnected`, `cluster_links::heartbeat` |
-//! | 47 a restart further along a chain | [`a_restart_in_a_chain_leaves_no_interest_and_loses_none`] |
-//! | 48 an edge that was offline | `leaf_streams::copies_of_an_edge_stream_resume_when_the_edge_is_back` |
-//! | 49 two links from one cluster | `leaf_topologies::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
+//! | 47 a restart further along a chain | [`a_restart_in_a_leafnode_chain_neither_loses_interest_nor_leaves_stale_interest`] |
+//! | 48 an edge that was offline | `leaf_streams::mirrors_and_sources_of_a_leafnode_stream_resume_after_a_reconnect` |
+//! | 49 two links from one cluster | `leaf_topologies::a_leaf_cluster_gets_each_message_once_and_balances_queue_groups` |
 //! | 50 only a real loop counts | [`several_remotes_of_a_cluster_are_not_a_loop`], `leafnodes::a_loop_of_leafnodes_is_detected_and_broken` |
 //! | 51 JetStream on both sides | `leafnodes::streams_of_both_sides_stay_apart_and_are_addressed_by_domain` |
-//! | 52 a queue group spread over a leaf cluster | `leaf_topologies::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
+//! | 52 a queue group spread over a leaf cluster | `leaf_topologies::a_leaf_cluster_gets_each_message_once_and_balances_queue_groups` |
 //!
 //! 33, 35 and 43 need replicated streams.
 
@@ -53,7 +53,7 @@ fn one_host_name_as_the_only_route_discovers_all_servers() {
 
 #[test]
 #[ignore = "long"]
-fn a_busy_server_does_not_refuse_logins_that_it_reads_late() {
+fn logins_queued_for_password_hashing_do_not_hit_the_auth_timeout() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
     let server =
         Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 2 }}"));
@@ -70,7 +70,7 @@ fn a_busy_server_does_not_refuse_logins_that_it_reads_late() {
 }
 
 #[test]
-fn a_route_outlives_a_slow_client() {
+fn a_slow_client_does_not_cause_its_servers_route_to_close() {
     let members = cluster(2, "pool_size: 1", "write_deadline: \"300ms\", max_pending: 2000000");
     let (mut slow, mut quick) = (members[0].client(""), members[0].client(""));
     slow.send("SUB load 1\r\n");
@@ -123,7 +123,7 @@ fn renewed_certificates_reach_links_without_closing_them() {
 }
 
 #[test]
-fn a_group_behind_one_of_several_leafnodes_stays_reachable() {
+fn a_queue_group_stays_reachable_when_one_of_its_leafnodes_disconnects() {
     let (hub, at) = hub("", "server_name: hub");
     let edges = ["x", "y"].map(|name| spoke(at, "", &format!("server_name: {name}")));
     let mut workers: Vec<Wire> = edges.iter().map(|edge| edge.client("")).collect();
@@ -145,7 +145,7 @@ fn a_group_behind_one_of_several_leafnodes_stays_reachable() {
 }
 
 #[test]
-fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
+fn a_restart_in_a_leafnode_chain_neither_loses_interest_nor_leaves_stale_interest() {
     let (top, at) = hub("", "server_name: top");
     let middle = |listen: &str| {
         Server::start(&format!(

@@ -8,7 +8,7 @@ const SYSTEM: &str = "accounts { SYS { users: [{ user: sys, password: p }] }, A 
                       system_account: SYS\nno_auth_user: a\nhttp: \"127.0.0.1:-1\"";
 
 #[test]
-fn a_leafnode_reaches_other_clusters_and_groups_get_one_message() {
+fn a_leafnode_reaches_other_clusters_and_a_queue_group_gets_each_message_once() {
     let start = |name: &str, remotes: &str| {
         Server::start(&format!(
             "server_name: {name}\n{SYSTEM}\ngateway {{ name: {name}, listen: \"127.0.0.1:-1\", gateways: [{remotes}] }}\n\
@@ -79,7 +79,7 @@ fn a_leafnode_reaches_other_clusters_and_groups_get_one_message() {
 }
 
 #[test]
-fn leafnodes_beside_gateways_need_a_system_account() {
+fn using_both_leafnodes_and_gateways_requires_a_system_account() {
     let config = "listen: \"127.0.0.1:-1\"\ngateway { name: A, listen: \"127.0.0.1:-1\" }\n\
                   leafnodes { listen: \"127.0.0.1:-1\" }";
     let (code, output) = Server::launch(Some(config), &[]).wait_for_exit();

@@ -54,7 +54,7 @@ fn every_server_answers_a_ping_request() {
 }
 
 #[test]
-fn events_are_heard_on_every_server() {
+fn system_events_reach_subscribers_on_other_servers() {
     for way in [Way::Route, Way::Gateway, Way::Below] {
         let [here, there] = pair(way, ACCOUNTS);
         let mut hears = client(&here, "sys");
@@ -74,7 +74,7 @@ fn events_are_heard_on_every_server() {
 }
 
 #[test]
-fn servers_count_each_other() {
+fn varz_counts_the_other_servers_as_remotes() {
     let members = cluster(3, "", "");
     for member in &members {
         wait_until("the others", || {

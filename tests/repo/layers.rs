@@ -94,7 +94,7 @@ fn the_folders_of_a_clustered_shard_depend_on_each_other_in_one_direction() {
 
 /// Otherwise links would not learn of the subscription (docs/internals/connections.md).
 #[test]
-fn only_the_account_changes_its_subscriptions() {
+fn only_the_account_interest_module_modifies_a_sublist() {
     for (path, text) in files(&source()) {
         let code: String = text.split_whitespace().collect();
         let is_door = path.ends_with("account/interest.rs");

@@ -25,7 +25,7 @@ fn entered(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_image_accepts_only_flags_a_command_or_no_arguments() {
+fn the_docker_entrypoint_accepts_flags_a_command_or_no_arguments() {
     assert_eq!(entered(&[]), "server");
     assert_eq!(entered(&["-js", "-m", "8222"]), "server -js -m 8222");
     assert_eq!(entered(&["nats-server", "--config", "/x"]), "server --config /x");
@@ -33,7 +33,7 @@ fn the_image_accepts_only_flags_a_command_or_no_arguments() {
 }
 
 #[test]
-fn the_image_stops_in_time_and_starts_with_its_configuration() {
+fn the_docker_image_stops_on_sigterm_and_has_a_valid_configuration() {
     let image = read("packaging/docker/Dockerfile");
     // `docker stop` waits ten seconds, which is too short for lame duck mode. Another signal starts
     // that mode.
@@ -76,7 +76,7 @@ fn packages_and_images_have_the_console() {
 }
 
 #[test]
-fn the_systemd_unit_gives_the_server_what_it_needs() {
+fn the_systemd_unit_has_the_required_directories_signals_and_access() {
     let unit = read("packaging/systemd/nats-server.service");
     // These lines provide readiness notification, the directories for streams, `log_file` and
     // `pid_file`, and a stop in lame duck mode. The stop timeout must cover lame duck mode, which
@@ -101,7 +101,7 @@ fn the_systemd_unit_gives_the_server_what_it_needs() {
 }
 
 #[test]
-fn the_unit_allows_what_the_unit_of_debians_go_server_allows() {
+fn the_systemd_unit_is_no_more_restrictive_than_the_debian_unit_of_the_go_server() {
     let unit = read("packaging/systemd/nats-server.service");
     for restriction in [
         "ProtectSystem=",
@@ -116,7 +116,7 @@ fn the_unit_allows_what_the_unit_of_debians_go_server_allows() {
 }
 
 #[test]
-fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
+fn flags_and_paths_in_the_readme_and_install_guide_exist() {
     let help = Command::new(SERVER).arg("--help").output().expect("it runs");
     let help = [help.stdout, help.stderr].concat();
     let help = String::from_utf8(help).expect("text");
@@ -163,7 +163,7 @@ fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
 }
 
 #[test]
-fn a_release_has_this_version_and_its_section_of_the_changelog() {
+fn release_notes_are_produced_only_for_the_tag_of_the_current_version() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/release-notes");
     let notes = |tag: &str| Command::new(&script).arg(tag).output().expect("it runs");
     let own = notes(&format!("v{OWN_VERSION}"));

@@ -137,7 +137,7 @@ fn tests_in(file: &Path) -> HashSet<String> {
 }
 
 #[test]
-fn every_go_test_of_a_started_area_has_one_row() {
+fn the_parity_table_has_exactly_one_row_per_go_test() {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut seen = HashSet::new();
     for row in ledger() {
@@ -214,7 +214,7 @@ fn every_clause_of_mqtt_has_its_tests() {
 }
 
 #[test]
-fn manual_tests_and_plain_functions_do_not_count() {
+fn manual_tests_and_helper_functions_are_not_counted_as_tests() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("x.rs");
     let text = concat!(

@@ -49,7 +49,7 @@ fn count(text: &str, name: &str) -> (usize, usize, usize) {
 }
 
 #[test]
-fn the_types_of_a_shard_stay_within_their_limits() {
+fn shard_types_stay_within_their_field_method_and_file_limits() {
     for (dir, name, max_shared) in OWNERS {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
         let (mut fields, mut shared, mut methods, mut spread) = (0, 0, 0, 0);
@@ -70,7 +70,7 @@ fn the_types_of_a_shard_stay_within_their_limits() {
 }
 
 #[test]
-fn only_the_members_of_the_named_type_are_counted() {
+fn the_member_counter_counts_only_fields_and_methods_of_the_named_type() {
     let text = "pub struct A {\n    /// One.\n    a: u8,\n\n    pub b: u8,\n}\n\
                 struct AB {\n    c: u8,\n}\n\
                 impl A {\n    pub fn one(\n        &self,\n    ) {\n        fn inner() {}\n    }\n}\n\

@@ -5,7 +5,7 @@ use super::read;
 use std::path::Path;
 
 #[test]
-fn the_sweep_runs_each_module_that_takes_seeds() {
+fn the_ci_sweep_runs_every_module_with_seeded_tests() {
     let script = read(".ci/sweep");
     let (_, rest) = script.split_once("counts=(").expect("the list of simulations");
     let (list, _) = rest.split_once(')').expect("the end of the list");

@@ -39,7 +39,7 @@ fn queue_groups_with_one_name_are_separate_in_each_account() {
 }
 
 #[test]
-fn connect_info_tells_the_account() {
+fn info_after_connect_names_the_account() {
     let server = Server::start(&format!("{TWO}\nsystem_account: B"));
     for (members, account, system) in [(A, "A", false), (B, "B", true)] {
         let wire = accepted(&server, &format!("{members},\"protocol\":1"));
@@ -131,7 +131,7 @@ fn users_of_the_authorization_block_are_in_the_global_account() {
 }
 
 #[test]
-fn clients_need_no_credentials_beside_a_lone_system_account() {
+fn clients_need_no_credentials_if_only_the_system_account_has_users() {
     let server = Server::start("accounts { $SYS { users = [ {user: sys, password: p} ] } }");
     assert_eq!(server.connect().info["auth_required"], true);
     let client = accepted(&server, "\"protocol\":1");
@@ -142,7 +142,7 @@ fn clients_need_no_credentials_beside_a_lone_system_account() {
 }
 
 #[test]
-fn users_beside_a_system_account_need_their_credentials() {
+fn clients_need_credentials_if_users_exist_outside_the_system_account() {
     let server = Server::start(
         "authorization { users = [ {user: u, password: p} ] }\n\
          accounts { $SYS { users = [ {user: admin, password: q} ] } }",
@@ -152,7 +152,7 @@ fn users_beside_a_system_account_need_their_credentials() {
 }
 
 #[test]
-fn monitoring_tells_accounts_apart() {
+fn subsz_and_connz_can_be_filtered_by_account() {
     let server = Server::start(&format!("http: \"127.0.0.1:-1\"\nno_system_account: true\n{TWO}"));
     let (mut a, mut b) = (accepted(&server, A), accepted(&server, B));
     for wire in [&mut a, &mut b] {
@@ -209,7 +209,7 @@ fn accounts_declared_only_by_name_exist() {
 }
 
 #[test]
-fn the_name_of_an_account_may_be_anything() {
+fn account_names_may_contain_dots_and_spaces() {
     for name in ["acme.com", "acme com"] {
         let server = Server::start(&format!(
             "accounts {{ \"{name}\" {{ users: [{{user: a, password: p}}] }} }}"
@@ -242,7 +242,7 @@ fn invalid_accounts_fail_startup() {
 
 #[test]
 #[ignore = "long"]
-fn connections_of_a_limited_account_end_quietly_with_the_server() {
+fn lame_duck_mode_closes_connections_of_a_limited_account_without_a_limit_error() {
     let mut server = Server::start(
         "lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"0s\"\nno_auth_user: user\n\
          accounts { TEST { users: [{user: user, password: user}], limits { max_connections: 3 } } }",

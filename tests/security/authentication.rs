@@ -85,7 +85,7 @@ fn commands_after_connect_wait_for_the_password_check_and_keep_their_order() {
 }
 
 #[test]
-fn a_client_that_leaves_while_its_password_is_checked_harms_nobody() {
+fn disconnects_during_a_password_check_do_not_affect_later_logins() {
     let server = Server::start(&format!(
         "authorization {{ users = [ {{user: a, password: \"{}\"}} ] }}",
         bcrypt::hash("sesame", 6).expect("hashed")
@@ -132,7 +132,7 @@ fn commands_after_a_hashed_login_are_executed_although_the_client_has_left() {
 }
 
 #[test]
-fn logins_that_are_hashed_do_not_hold_up_other_connections() {
+fn password_hashing_does_not_block_other_connections() {
     let server = Server::start(&format!(
         "authorization {{ users = [ {{user: slow, password: \"{}\"}}, {{user: b, password: b}} ] }}",
         bcrypt::hash("sesame", 9).expect("hashed")
@@ -227,7 +227,7 @@ fn clients_without_credentials_become_the_no_auth_user() {
 }
 
 #[test]
-fn the_no_auth_user_may_leave_connect_out() {
+fn the_no_auth_user_can_send_commands_without_connect() {
     let server = Server::start(
         "authorization { users = [ {user: guest, password: g} ] }\nno_auth_user: guest",
     );
@@ -352,7 +352,7 @@ fn naming_an_account_in_connect_is_a_violation() {
 }
 
 #[test]
-fn bad_credentials_of_any_shape_are_refused_without_harm() {
+fn oversized_and_malformed_credentials_are_refused() {
     let key = KeyPair::new_user();
     let server = nkey_server(&key, "");
     let long = "A".repeat(1500);

@@ -193,7 +193,7 @@ fn leafnode_port(server: &Server) -> std::net::SocketAddr {
 }
 
 #[test]
-fn the_service_decides_about_leafnodes_and_their_accounts() {
+fn the_callout_authorizes_leafnodes_and_assigns_their_account() {
     let issuer = KeyPair::new_account();
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\nleafnodes {{ listen: \"127.0.0.1:-1\" }}\n\
@@ -220,7 +220,7 @@ fn the_service_decides_about_leafnodes_and_their_accounts() {
 }
 
 #[test]
-fn the_service_decides_about_users_the_server_does_not_know() {
+fn the_callout_authorizes_users_that_are_not_configured() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -304,7 +304,7 @@ fn refusals_and_invalid_responses_close_the_connection() {
 }
 
 #[test]
-fn passwords_are_checked_by_the_service_except_for_its_own_users() {
+fn the_callout_checks_the_passwords_of_all_users_except_auth_users() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     crate::refused(&server, r#""user":"auth","pass":"wrong""#);
@@ -339,7 +339,7 @@ fn valid_users_of_accounts_outside_the_callout_bypass_the_service() {
 }
 
 #[test]
-fn nobody_but_the_server_asks_the_service() {
+fn clients_cannot_publish_auth_callout_requests() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -355,7 +355,7 @@ fn nobody_but_the_server_asks_the_service() {
 }
 
 #[test]
-fn a_user_in_the_account_of_the_service_sees_no_other_login() {
+fn a_user_in_the_callout_account_cannot_see_other_login_requests() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -379,7 +379,7 @@ fn a_user_in_the_account_of_the_service_sees_no_other_login() {
 }
 
 #[test]
-fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
+fn a_login_is_refused_if_the_callout_times_out() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     // Either no service is subscribed, or the service does not answer.
@@ -401,7 +401,7 @@ fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
 }
 
 #[test]
-fn requests_and_answers_are_sealed_where_a_key_is_configured() {
+fn requests_and_responses_are_encrypted_if_an_xkey_is_configured() {
     let issuer = KeyPair::new_account();
     let xkey = XKey::new();
     let server = server(&issuer, &format!(", xkey: {}", xkey.public_key()));
@@ -430,7 +430,7 @@ fn requests_and_answers_are_sealed_where_a_key_is_configured() {
 }
 
 #[test]
-fn a_user_expires_at_the_time_that_the_service_sets() {
+fn a_user_expires_at_the_time_set_by_the_callout() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -461,7 +461,7 @@ fn commands_after_connect_wait_for_the_response() {
 }
 
 #[test]
-fn a_connection_that_need_not_authenticate_is_delegated_before_its_first_command() {
+fn a_no_auth_user_connection_goes_to_the_callout_before_its_first_command() {
     let issuer = KeyPair::new_account();
     let server = Server::start(&format!(
         "accounts {{ AUTH {{ users = [ {{user: auth, password: pw}} ] }}, \
@@ -572,7 +572,7 @@ mod with_operators {
     }
 
     #[test]
-    fn the_service_decides_about_a_leafnode_that_has_a_token() {
+    fn the_callout_authorizes_a_leafnode_with_a_jwt() {
         let mut world = world(true);
         for is_signed in [true, false] {
             let mut leaf = Wire::open(leafnode_port(&world.server));
@@ -601,7 +601,7 @@ mod with_operators {
     }
 
     #[test]
-    fn the_account_of_the_token_names_the_service() {
+    fn the_account_of_the_user_jwt_selects_the_callout_service() {
         let mut world = world(true);
         let mut user = login_with(&world.server, &world.sentinel, r#","protocol":1,"user":"joe""#);
         let requested = world.service.next();
@@ -648,7 +648,7 @@ fn a_client_cannot_bypass_the_service_by_sending_no_connect() {
 }
 
 #[test]
-fn a_user_whom_the_service_does_not_name_cannot_claim_a_key() {
+fn a_client_cannot_claim_another_users_nkey_if_the_callout_sets_no_name() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);

@@ -109,7 +109,7 @@ fn an_activation_whose_issuer_is_not_the_exporter_makes_the_account_invalid() {
 }
 
 #[test]
-fn a_signing_key_without_scope_signs_as_the_account_does() {
+fn users_of_an_unscoped_signing_key_are_valid_while_the_account_lists_the_key() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -186,7 +186,7 @@ fn an_export_with_an_account_token_position_admits_only_the_named_account() {
 }
 
 #[test]
-fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
+fn imports_map_wildcards_as_specified_in_the_claims() {
     let realm = Realm::new();
     // The cases are the old form of an import, the new form, and a form that changes the order.
     // Each has its local and remote subjects.
@@ -244,7 +244,7 @@ fn accounts_that_need_each_other_are_loaded_together() {
 }
 
 #[test]
-fn an_account_works_without_its_exporter_and_imports_once_that_is_loaded() {
+fn an_import_becomes_active_when_its_missing_exporter_is_loaded() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports = vec![export("news", ExportKind::Stream)];
@@ -300,7 +300,7 @@ fn mappings_in_claims_can_be_added_and_removed() {
 }
 
 #[test]
-fn the_servers_own_limits_hold_beside_those_of_the_claims() {
+fn lower_server_limits_override_the_limits_in_the_claims() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.subs = 10;
@@ -414,7 +414,7 @@ fn claims_pushed_with_headers_are_accepted() {
 }
 
 #[test]
-fn a_reload_brings_the_preloaded_claims_of_a_memory_resolver() {
+fn a_reload_applies_changed_resolver_preload_claims() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -435,7 +435,7 @@ fn a_reload_brings_the_preloaded_claims_of_a_memory_resolver() {
 }
 
 #[test]
-fn an_account_that_is_configured_no_more_loses_its_users_at_a_reload() {
+fn a_reload_disconnects_users_of_an_account_removed_from_resolver_preload() {
     let realm = Realm::new();
     let (a, b) = (Tenant::new("A"), Tenant::new("B"));
     let server = realm.server(&[&a]);
@@ -499,7 +499,7 @@ fn an_account_can_query_system_services_only_about_itself() {
 }
 
 #[test]
-fn users_are_told_about_themselves() {
+fn user_info_returns_the_users_account_permissions_and_expiry() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);

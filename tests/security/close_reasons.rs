@@ -5,7 +5,7 @@ use support::{Server, Wire};
 
 /// Checks the error text, if there is one, and the reason that monitoring shows.
 #[test]
-fn each_cause_has_its_error_and_its_reason() {
+fn each_close_cause_has_the_expected_error_text_and_connz_reason() {
     let key = nkeys::KeyPair::new_user().public_key();
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\nauthorization {{ timeout: 0.2 }}\nproxies {{ trusted: [{{key: {key}}}] }}\n\

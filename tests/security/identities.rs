@@ -61,7 +61,7 @@ fn serve(mut wire: Wire) -> Wire {
 }
 
 #[test]
-fn a_jwt_names_its_own_key() {
+fn a_jwt_user_is_identified_by_the_key_in_its_jwt() {
     use nats_base::jwt::ExportKind::Service;
     use nats_base::jwt::import_export::{Export, Import};
 
@@ -108,7 +108,7 @@ fn configured_users_have_their_configured_names() {
 }
 
 #[test]
-fn the_single_login_names_no_other_user() {
+fn a_single_user_or_token_login_cannot_claim_another_identity() {
     for (login, credentials, expected) in [
         ("token: t", json!({"auth_token": "t"}), "[REDACTED]"),
         ("user: ann, password: p", json!({"user": "ann", "pass": "p"}), "ann"),

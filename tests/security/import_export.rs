@@ -73,7 +73,7 @@ fn streams_are_imported_under_the_configured_subject() {
 }
 
 #[test]
-fn subscriptions_narrower_than_the_import_get_their_part() {
+fn a_subscription_narrower_than_the_import_gets_only_matching_messages() {
     let server = server(
         "{stream: \"map.*.*\"}",
         "{stream: {account: A, subject: \"map.*.*\"}, to: \"swap.$2.$1\"}",
@@ -108,7 +108,7 @@ fn queue_groups_are_shared_with_the_exporting_account() {
 }
 
 #[test]
-fn imported_subscriptions_end_with_unsub_limit_and_connection() {
+fn imported_subscriptions_end_on_unsub_auto_unsub_and_disconnect() {
     let server = server("{stream: news}", "{stream: {account: A, subject: news}}");
     let mut a = requestor(&server, "a");
     let mut b = user(&server, "b");
@@ -226,7 +226,7 @@ fn streamed_responses_continue_until_an_empty_message() {
 }
 
 #[test]
-fn answers_that_take_too_long_are_dropped() {
+fn responses_after_the_response_threshold_are_dropped() {
     let server =
         server("{service: req, threshold: \"5ms\"}", "{service: {account: A, subject: req}}");
     let (mut a, mut b) = (user(&server, "a"), user(&server, "b"));
@@ -251,7 +251,7 @@ fn answers_that_take_too_long_are_dropped() {
 }
 
 #[test]
-fn services_are_told_about_the_requestor_if_it_is_shared() {
+fn a_service_gets_requester_details_if_the_import_sets_share() {
     let server = server("{service: req}", "{service: {account: A, subject: req}, share: true}");
     let (mut a, mut b) = (user(&server, "a"), requestor(&server, "b"));
     a.send("SUB req 1\r\n");
@@ -274,7 +274,7 @@ fn services_are_told_about_the_requestor_if_it_is_shared() {
 }
 
 #[test]
-fn imports_may_be_chained_and_answers_find_the_way_back() {
+fn responses_return_through_a_chain_of_service_imports() {
     let server = Server::start(
         "accounts { \
          A { exports = [ {service: deep} ], users = [ {user: a, password: p} ] }, \
@@ -459,7 +459,7 @@ fn unauthorized_imports_fail_startup() {
 }
 
 #[test]
-fn imports_that_are_allowed_by_list_or_token_work() {
+fn imports_authorized_by_account_list_or_token_position_work() {
     let server = server(
         "{service: s, accounts: [B]}, {service: \"t.*\", account_token_position: 2}",
         "{service: {account: A, subject: s}}, {service: {account: A, subject: \"t.B\"}, to: mine}",
@@ -652,7 +652,7 @@ fn several_paths_to_an_account_are_not_a_cycle_whatever_its_name() {
 /// Regression test: every layer of accounts doubled the deliveries of one message, and its reactor
 /// served no other connection until the last delivery was made.
 #[test]
-fn the_deliveries_of_a_message_that_imports_multiply_are_bounded() {
+fn the_fan_out_of_one_message_through_layered_imports_is_bounded() {
     let server = Server::start(&layers(13, |side, layer| format!("{side}{layer:02}")));
     let (mut first, mut last) = (user(&server, "A00"), user(&server, "A13"));
     last.send("SUB q 1\r\n");
@@ -694,7 +694,7 @@ fn an_import_of_all_subjects_does_not_make_responses_loop() {
 }
 
 #[test]
-fn subscriptions_of_any_width_get_an_imported_stream() {
+fn literal_and_wildcard_subscriptions_receive_an_imported_stream() {
     let to_prefix = [">", "my.*", "my.>", "my.test", "*.>", "*.*", "*.test"];
     let to_transform = [
         ">",
@@ -788,7 +788,7 @@ fn an_account_may_import_its_own_service() {
 }
 
 #[test]
-fn a_service_and_a_stream_of_one_subject_do_not_double_messages() {
+fn a_service_and_a_stream_import_of_one_subject_do_not_duplicate_messages() {
     let server = server(
         "{stream: \"DW.>\"}, {service: \"DW.>\"}",
         "{stream: {account: A, subject: \"DW.>\"}, prefix: t}, \
@@ -830,7 +830,7 @@ fn duplicate_imports_fail_startup() {
 }
 
 #[test]
-fn a_service_beside_a_stream_of_everything_gets_each_request_once() {
+fn a_service_gets_each_request_once_if_all_subjects_are_also_imported_as_a_stream() {
     let server = server(
         "{stream: \">\"}, {service: my.service}",
         "{stream: {account: A, subject: \">\"}}, {service: {account: A, subject: my.service}}",

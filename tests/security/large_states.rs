@@ -46,7 +46,7 @@ fn assert_bystander_is_served(server: &Server) {
 }
 
 #[test]
-fn a_trace_counts_the_subscriptions_that_it_has_no_room_for() {
+fn a_truncated_trace_reports_the_number_of_omitted_events() {
     let server = Server::start(ACCOUNTS);
     let _subscriber = subscriber(&server, "s", 1_000);
     let mut tenant = connect(&server, "tenant", "");
@@ -63,7 +63,7 @@ fn a_trace_counts_the_subscriptions_that_it_has_no_room_for() {
 }
 
 #[test]
-fn a_large_header_is_converted_once_for_the_overlapping_filters_of_a_device() {
+fn an_mqtt_client_with_overlapping_filters_gets_one_copy_if_the_header_is_huge() {
     let server = Server::start(
         "server_name: s\njetstream { store_dir: store }\nmqtt { listen: \"127.0.0.1:-1\" }",
     );
@@ -84,7 +84,7 @@ fn a_large_header_is_converted_once_for_the_overlapping_filters_of_a_device() {
 const CONNZ: &str = "$SYS.REQ.ACCOUNT.PING.CONNZ";
 
 #[test]
-fn no_long_filter_is_compared_with_every_subscription() {
+fn connz_refuses_an_overlong_filter_subject() {
     let server = Server::start(ACCOUNTS);
     let _subscriber = subscriber(&server, "s", 1_000);
     let mut tenant = connect(&server, "tenant", "");
@@ -100,7 +100,7 @@ fn no_long_filter_is_compared_with_every_subscription() {
 
 #[test]
 #[ignore = "long"]
-fn connections_are_paged_by_bytes_and_a_pile_of_requests_delays_no_other_account() {
+fn connz_pages_are_limited_in_bytes_and_a_request_flood_delays_no_other_account() {
     let server = Server::start(ACCOUNTS);
     let subject = "s".repeat(3_000);
     let _subscribers = [(); 2].map(|()| subscriber(&server, &subject, 800));

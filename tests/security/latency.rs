@@ -195,7 +195,7 @@ fn is_failure(result: &Value, status: u16, description: &str) {
 }
 
 #[test]
-fn requests_that_are_not_answered_have_a_result_that_says_why() {
+fn unanswered_requests_produce_a_latency_result_with_an_error_status() {
     for share in [false, true] {
         let import = if share { "share: true" } else { "" };
         let mut services = Services::start("latency: results, threshold: \"20ms\"", import);
@@ -233,7 +233,7 @@ fn requests_that_are_not_answered_have_a_result_that_says_why() {
 }
 
 #[test]
-fn a_requestor_that_unsubscribes_from_the_reply_produces_a_result() {
+fn unsubscribing_from_the_reply_subject_produces_a_latency_result() {
     let mut services = Services::start("latency: results", "");
     let mut responder = services.responder();
     let ends: [(&str, &str); 4] = [
@@ -272,7 +272,7 @@ fn a_requestor_that_unsubscribes_from_the_reply_produces_a_result() {
 }
 
 #[test]
-fn headers_of_tracing_systems_ask_for_a_measurement() {
+fn tracing_headers_trigger_a_latency_measurement() {
     for share in [true, false] {
         measured_by_header(share);
     }
@@ -379,7 +379,7 @@ fn a_percentage_of_the_requests_is_measured() {
 }
 
 #[test]
-fn answers_in_another_order_than_requests_have_their_own_results() {
+fn out_of_order_responses_are_matched_to_the_right_latency_results() {
     let mut services = Services::start(
         "latency: {sampling: headers, subject: results}, threshold: \"300ms\"",
         "share: true",
@@ -456,7 +456,7 @@ fn a_trace_only_request_is_measured_as_having_no_responder() {
 }
 
 #[test]
-fn reloads_begin_and_end_measurements() {
+fn a_reload_enables_and_disables_latency_tracking() {
     let server = Server::start(&config("", ""));
     let mut services = Services { results: client(&server, "a"), server };
     services.results.send("SUB results 1\r\n");
@@ -477,7 +477,7 @@ fn reloads_begin_and_end_measurements() {
 }
 
 #[test]
-fn claims_begin_and_end_measurements() {
+fn claim_updates_enable_and_disable_latency_tracking() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let export = |latency: Option<Latency>| Export {

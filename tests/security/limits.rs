@@ -90,7 +90,7 @@ fn long_transforms_are_refused() {
 }
 
 #[test]
-fn a_long_result_refuses_a_publish_but_does_not_block_a_source() {
+fn an_overlong_transformed_subject_fails_a_publish_but_does_not_block_a_source() {
     let mut tenant = Tenant::start("");
     let transform = json!({"src": "*.*", "dest": (["$2"].repeat(20).join("."))});
     let token = "t".repeat(2_000);
@@ -119,7 +119,7 @@ fn long_requests_and_list_filters_are_refused() {
 }
 
 #[test]
-fn large_configurations_are_listed_in_short_pages() {
+fn list_pages_are_shortened_if_configurations_are_large() {
     let mut tenant = Tenant::start("");
     let config = json!({"metadata": {"a": "a".repeat(120_000)}});
     for name in ["S", "T", "U", "V", "W", "X", "Y"] {
@@ -138,7 +138,7 @@ fn large_configurations_are_listed_in_short_pages() {
 
 #[test]
 #[ignore = "long"]
-fn long_message_ids_are_recognized_without_being_kept() {
+fn long_message_ids_are_deduplicated_without_being_stored_in_full() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({"max_msgs": 1}));
     let id = |n: u64| format!("Nats-Msg-Id: {}{n}\r\n", "i".repeat(60_000));
@@ -155,7 +155,7 @@ fn long_message_ids_are_recognized_without_being_kept() {
 /// separate limit for ids.
 #[test]
 #[ignore = "long"]
-fn the_message_ids_of_an_account_may_exceed_its_storage_limit() {
+fn message_ids_do_not_count_against_the_account_storage_limit() {
     let mut tenant = Tenant::start("");
     for name in ["S", "T"] {
         tenant.stream(name, json!({"max_msgs": 1, "duplicate_window": 1_u64 << 60}));
@@ -202,7 +202,7 @@ fn costly_pull_requests_are_refused() {
 }
 
 #[test]
-fn unlimited_pending_messages_become_the_limit_of_the_account() {
+fn an_unlimited_max_ack_pending_is_capped_at_the_account_limit() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({}));
     let created = tenant.consumer("c", json!({"max_ack_pending": -1}));
@@ -211,7 +211,7 @@ fn unlimited_pending_messages_become_the_limit_of_the_account() {
 
 #[test]
 #[ignore = "long"]
-fn consumers_that_claim_to_serve_a_source_are_limited_too() {
+fn consumers_with_the_sourcing_flag_are_limited_in_number() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({}));
     for n in 0..=1_000 {
@@ -278,7 +278,7 @@ fn a_delayed_will_that_does_not_fit_is_published_at_once() {
 }
 
 #[test]
-fn a_delayed_will_is_held_to_the_payload_limit_of_its_account() {
+fn the_max_payload_of_the_account_applies_to_a_delayed_will() {
     let tenant = Tenant::start("limits { max_payload: 10000 }");
     drop(Device::connect(&tenant.server, &with_delayed_will("device", 1)));
     tenant.server.wait_for_log("maximum payload exceeded");
@@ -298,7 +298,7 @@ pub(crate) fn open_leaf_port(server: &Server) -> Wire {
 }
 
 #[test]
-fn an_unauthenticated_peer_cannot_make_the_leafnode_port_decompress_much() {
+fn decompressed_input_on_the_leafnode_port_is_limited_before_login() {
     let server = Server::start(
         "debug: true\nleafnodes { listen: \"127.0.0.1:-1\", authorization { timeout: 600 } }",
     );
@@ -318,7 +318,7 @@ fn an_unauthenticated_peer_cannot_make_the_leafnode_port_decompress_much() {
 }
 
 #[test]
-fn the_limits_of_a_user_hold_on_the_leafnode_port() {
+fn the_limits_of_a_user_apply_on_the_leafnode_port() {
     let (realm, account) = (support::realm::Realm::new(), support::realm::Tenant::new("A"));
     let server = Server::start(&format!("{LEAF_PORT}{}", realm.memory(&[&account])));
     let user = account.user_with(|claims| {

@@ -110,7 +110,7 @@ fn permissions_apply_to_the_mapped_subject() {
 }
 
 #[test]
-fn the_status_of_a_request_without_responders_tells_the_mapped_subject() {
+fn a_no_responders_status_names_the_mapped_subject() {
     let server = Server::start("mappings { foo: bar }");
     let mut client = accepted(&server, "\"headers\":true,\"no_responders\":true");
     client.send("SUB inbox 1\r\nPUB foo inbox 0\r\n\r\n");
@@ -132,7 +132,7 @@ fn mappings_of_one_account_leave_others_alone() {
 }
 
 #[test]
-fn each_function_makes_its_part_of_the_subject() {
+fn each_mapping_function_produces_the_expected_subject() {
     let server = Server::start(
         r#"mappings {
             "w.*.*": "to.{{wildcard(2)}}.{{Wildcard(1)}}", "p.*": "to.{{partition(10,1)}}",

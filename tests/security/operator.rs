@@ -14,7 +14,7 @@ use support::realm::{Credentials, Realm, Tenant, now, reaches};
 use support::{Server, Wire, wait_until};
 
 #[test]
-fn users_with_a_token_of_their_account_are_let_in() {
+fn users_with_a_jwt_signed_by_their_account_are_accepted() {
     let realm = Realm::new();
     let (a, b) = (Tenant::new("A"), Tenant::new("B"));
     let server = realm.server(&[&a, &b]);
@@ -133,7 +133,7 @@ fn an_operator_with_an_invalid_signature_fails_startup() {
 }
 
 #[test]
-fn permissions_and_limits_of_the_token_hold() {
+fn permissions_and_limits_in_the_user_jwt_are_enforced() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.payload = 100;
@@ -170,7 +170,7 @@ fn permissions_and_limits_of_the_token_hold() {
 }
 
 #[test]
-fn a_user_whose_token_allows_no_subscription_is_told_and_closed() {
+fn a_user_with_a_subscription_limit_of_zero_gets_an_error_and_is_closed() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -182,7 +182,7 @@ fn a_user_whose_token_allows_no_subscription_is_told_and_closed() {
 }
 
 #[test]
-fn an_account_has_no_more_connections_than_it_may() {
+fn the_connection_limit_in_account_claims_is_enforced() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.connections = 2;
@@ -287,7 +287,7 @@ fn revoked_users_are_closed_and_come_back_with_newer_tokens() {
 }
 
 #[test]
-fn a_signing_key_decides_what_its_users_may_do() {
+fn a_scoped_signing_key_sets_the_permissions_and_limits_of_its_users() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let signer = KeyPair::new_account();
@@ -336,7 +336,7 @@ fn a_signing_key_decides_what_its_users_may_do() {
 }
 
 #[test]
-fn default_permissions_are_for_users_without_any_and_follow_the_account() {
+fn default_permissions_apply_only_to_users_without_their_own_and_follow_updates() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.default_permissions.publish.deny = Some(vec!["x".to_owned()]);
@@ -800,7 +800,7 @@ fn claims_come_from_a_url() {
 }
 
 #[test]
-fn malformed_tokens_harm_nobody_else() {
+fn malformed_jwts_are_refused_without_affecting_other_clients() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.trace = Some(Trace { destination: "t".to_owned(), sampling: 5 });

@@ -53,7 +53,7 @@ fn publishing_is_allowed_and_denied_by_subject() {
 }
 
 #[test]
-fn users_are_told_what_they_may_do() {
+fn user_info_returns_the_users_permissions() {
     let server = Server::start(
         "no_auth_user: u
         accounts {
@@ -147,7 +147,7 @@ fn subscribing_is_allowed_and_denied_by_subject_and_queue_group() {
 }
 
 #[test]
-fn wide_subscriptions_do_not_get_denied_messages() {
+fn wildcard_subscriptions_do_not_get_denied_messages() {
     let server = server("{subscribe: {deny: [\"foo.secret\", \"jobs q\"]}}");
     let (mut u, mut source) = (user(&server), all(&server));
     u.send("SUB foo.* 1\r\nSUB jobs p 2\r\n");
@@ -199,7 +199,7 @@ fn wildcard_denials_block_the_subjects_that_overlap_a_subscription() {
 }
 
 #[test]
-fn denials_end_with_the_login_they_belong_to() {
+fn a_second_connect_replaces_the_deny_list_of_the_first_user() {
     let server = server("{subscribe: {deny: foo.secret}}");
     let (mut u, mut source) = (user(&server), all(&server));
     u.send("SUB foo.* 1\r\n");
@@ -214,7 +214,7 @@ fn denials_end_with_the_login_they_belong_to() {
 }
 
 #[test]
-fn a_queue_group_moves_on_to_a_member_that_may_have_the_message() {
+fn a_queue_group_skips_a_member_that_is_denied_the_subject() {
     let server = server("{subscribe: {deny: foo.secret}}");
     let (mut u, mut other, mut source) = (user(&server), all(&server), all(&server));
     u.send("SUB foo.* q 1\r\n");
@@ -244,7 +244,7 @@ fn a_denied_delivery_does_not_count_as_a_responder() {
 }
 
 #[test]
-fn answers_are_allowed_as_often_as_configured() {
+fn allow_responses_permits_the_configured_number_of_responses() {
     for (config, uses) in [("true", 1), ("{max: 3, expires: \"1m\"}", 3), ("{max: 2}", 2)] {
         let server = server(&format!("{{subscribe: req, allow_responses: {config}}}"));
         let (mut service, mut requestor) = (user(&server), all(&server));
@@ -269,7 +269,7 @@ fn answers_are_allowed_as_often_as_configured() {
 }
 
 #[test]
-fn answers_without_limit_are_allowed_for_ever() {
+fn allow_responses_with_negative_limits_permits_unlimited_responses() {
     let server = server("{subscribe: req, allow_responses: {max: -1, expires: \"-1s\"}}");
     let (mut service, mut requestor) = (user(&server), all(&server));
     service.send("SUB req 1\r\n");

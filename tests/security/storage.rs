@@ -80,7 +80,7 @@ fn fails(response: &Value, text: &str) {
 }
 
 #[test]
-fn tiers_limit_streams_consumers_and_bytes_and_may_change() {
+fn tier_limits_on_streams_consumers_and_bytes_are_enforced_and_can_be_updated() {
     const STREAMS: &str = "maximum number of streams reached";
     const CONSUMERS: &str = "maximum consumers limit reached";
     const BYTES: &str = "resource limits exceeded for account";
@@ -216,7 +216,7 @@ fn internal_jetstream_clients_do_not_count_as_connections_of_the_account() {
 }
 
 #[test]
-fn an_account_gets_and_loses_its_storage_with_its_claims() {
+fn claim_updates_enable_and_disable_jetstream_for_an_account() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let store = tempfile::tempdir().expect("a directory");
@@ -342,7 +342,7 @@ fn limits_that_exceed_the_servers_capacity_leave_the_previous_limits_in_effect()
 /// Regression test: streams got the messages of imports that existed when they were created, but
 /// not of imports added later.
 #[test]
-fn streams_take_messages_of_imports_that_come_later() {
+fn an_existing_stream_receives_messages_from_imports_added_later() {
     let realm = Realm::new();
     let (mut exporter, mut importer) = (Tenant::new("E"), Tenant::new("I"));
     importer.claims.account.limits.jetstream = UNLIMITED;
@@ -425,7 +425,7 @@ fn delete(realm: &Realm, admin: &mut support::realm::Admin, tenant: &Tenant) {
 /// Regression test: a deleted account still received requests for its streams, and each such
 /// account left a subscription behind.
 #[test]
-fn deleted_accounts_leave_nothing_behind_and_make_room() {
+fn deleting_an_account_frees_its_subscriptions_and_reserved_storage() {
     const MIB: i64 = 1 << 20;
     let realm = Realm::new();
     let store = tempfile::tempdir().expect("a directory");
@@ -501,7 +501,7 @@ fn an_account_with_a_zero_disk_limit_cannot_use_file_storage() {
 }
 
 #[test]
-fn a_deleted_account_has_its_streams_again_with_new_claims() {
+fn a_deleted_account_gets_its_streams_back_when_new_claims_are_pushed() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.jetstream = UNLIMITED;

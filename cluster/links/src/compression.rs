@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_follow_the_thresholds() {
+    fn compression_level_is_chosen_by_the_rtt_thresholds() {
         let ms = Duration::from_millis;
         let table: [(u64, &[u64], Mode); 8] = [
             (5, &[10, 50, 100], Mode::Uncompressed),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_server_does_not_compress_more() {
+    fn auto_level_rises_only_after_several_slow_rtts_on_an_idle_connection() {
         let ms = Duration::from_millis;
         let mut auto = AutoLevel::new(DEFAULT_THRESHOLDS.to_vec(), ms(1));
         assert_eq!(auto.measured(ms(500), false), None);

@@ -348,7 +348,7 @@ mod tests {
     /// Other clusters get only the messages that no member in this cluster takes, and the nearest
     /// cluster is chosen.
     #[test]
-    fn queue_groups_reach_other_clusters_last() {
+    fn queue_member_behind_a_gateway_is_the_last_choice() {
         let far = |distance| Target { distance, ..to_cluster(GATEWAY, b"") };
         let (leaf, members) = (to_cluster(HUB, b"edge"), [far(7), far(3), far(5)]);
         let serve = |from: Side, members: &[Target<'static>]| {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_behind_a_suspect_link_is_chosen_only_if_there_is_no_other() {
+    fn queue_member_behind_a_suspect_link_is_the_last_choice() {
         let sides = [ROUTE, GATEWAY, HUB, SPOKE];
         for from in [LOCAL, ROUTE, GATEWAY, HUB, SPOKE] {
             let serve = |members: &[Target<'static>], start| {
@@ -407,7 +407,7 @@ mod tests {
     /// Regression test: a reply from another cluster missed a queue inbox on a server with a
     /// wildcard subscriber.
     #[test]
-    fn a_message_routed_for_a_plain_subscription_also_serves_that_routes_queue_groups() {
+    fn queue_member_on_an_already_used_route_follows_the_rules_of_plain_subscriptions() {
         let members = [to_cluster(ROUTE, b"")];
         for side in [LOCAL, ROUTE, GATEWAY, HUB] {
             for any_route in [false, true] {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn detours_are_counted_and_no_queue_group_is_mistaken_for_their_mark() {
+    fn detour_marker_counts_detours_and_is_not_confused_with_a_queue_name() {
         let groups = [GROUPS_ONLY_MARK[0]];
         let mut detours = Detours::take(&mut groups.as_slice());
         assert!(!detours.is_groups_only());
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_returns_to_the_leaf_cluster_that_it_came_from() {
+    fn message_is_not_forwarded_back_to_its_origin_leaf_cluster() {
         let other = to_cluster(Side::Leaf { id: 3, hub: true }, b"edge");
         assert!(!takes(&source(HUB, "edge"), &other, false));
         assert!(!takes(&source(ROUTE, "edge"), &other, false));

@@ -144,7 +144,7 @@ mod tests {
     /// Regression test: each pong was treated as the reply to the latest ping, so a slow link
     /// looked fast.
     #[test]
-    fn a_pong_is_timed_from_its_own_ping() {
+    fn rtt_is_measured_from_the_matching_ping_when_pings_overlap() {
         let mut heart = Heartbeat::new(SECOND, 9, 0.0, Time::ZERO);
         let (round_trip, at) = (Duration::from_millis(1_010), |n: u32| n * SECOND);
         heart.pinged(at(0));

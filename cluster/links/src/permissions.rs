@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn interest_needs_an_entry_that_covers_it() {
+    fn interest_is_imported_only_if_an_allow_entry_covers_the_whole_subject() {
         let permissions =
             Permissions { import: lists(&["foo.*", "bar"], &["foo.no"]), export: None };
         for (subject, told) in [

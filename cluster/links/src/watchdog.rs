@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_tolerated_for_as_long_as_the_output_may_take() {
+    fn time_until_a_silent_link_is_suspect_grows_with_the_bytes_sent() {
         assert_eq!(checks_until_suspect(Watchdog::new(true), sent(0)), Some(7));
         assert_eq!(checks_until_suspect(Watchdog::new(false), sent(0)), None);
         assert_eq!(checks_until_suspect(Watchdog::new(false), sent(100)), Some(7));
@@ -190,7 +190,7 @@ mod tests {
     /// Regression test: a burst kept one connection of a dead route open for 26 s, which also
     /// delayed the watchers that used that connection.
     #[test]
-    fn a_burst_hardly_prolongs_the_wait_of_a_route_whose_peer_has_a_watchdog() {
+    fn large_burst_barely_delays_suspicion_if_the_peer_sends_regular_pings() {
         let mut route = Watchdog::new(true);
         assert_eq!(checks_until_suspect(route.clone(), sent(900_000)), Some(232), "a Go server");
         for _ in 0..STEADY_PINGS {
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pong_of_an_earlier_ping_confirms_nothing() {
+    fn pong_for_an_earlier_ping_does_not_confirm_later_output() {
         let mut watchdog = Watchdog::new(false);
         watchdog.check(Traffic { unanswered: 1, ..sent(100) });
         watchdog.pong();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_side_that_receives_part_of_a_message_trusts_the_link_and_sends_pings() {
+    fn watchdog_keeps_sending_pings_while_input_arrives() {
         let mut watchdog = Watchdog::new(true);
         for _ in 0..100 {
             assert!(watchdog.check(Traffic { has_input: true, ..sent(0) }));
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn input_ends_a_suspicion_and_only_uninterrupted_input_is_steady() {
+    fn link_is_no_longer_suspect_after_input_and_steady_after_continuous_input() {
         let mut watchdog = Watchdog::new(true);
         let mut health_after = |checks: u64, has_input| {
             for _ in 0..checks {

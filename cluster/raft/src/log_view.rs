@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_has_its_term() {
+    fn term_lookup_is_correct_before_and_after_compaction_and_truncation() {
         let mut log = log(&[1, 1, 3, 3, 3, 4]);
         let terms = |log: &LogView| {
             (0..8).map(|index| log.term_at(Index(index)).map(|term| term.0)).collect::<Vec<_>>()
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_agree_at_most_up_to_the_last_entry_of_a_common_term() {
+    fn possible_match_point_is_the_last_entry_not_beyond_the_peers_term_and_index() {
         let log = log(&[1, 1, 3, 3, 5, 5]);
         for (theirs, agree) in [
             ((5, 6), (5, 6)),
@@ -339,7 +339,7 @@ mod tests {
     /// another entry in its place. The completion of that sync confirmed the new entry, which was
     /// lost in the next power loss.
     #[test]
-    fn a_sync_that_began_before_a_truncation_confirms_no_later_entry() {
+    fn sync_started_before_a_truncation_does_not_make_replacement_entries_durable() {
         let mut log = log(&[1, 1]);
         let inbox = Inbox(bytes::Bytes::from_static(b"leader"));
         log.synced(WriteId(2));

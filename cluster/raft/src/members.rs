@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_change_is_undone() {
+    fn truncating_the_log_undoes_a_membership_change() {
         let mut members = Members::new(group(2, &[A, B]), Vec::new());
         members.stored(Index(5), &change(EntryKind::AddPeer, C));
         assert_eq!(members.current(), &group(3, &[A, B, C]));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_the_members_as_of_its_last_entry() {
+    fn membership_at_an_index_is_preserved_by_compaction() {
         let mut members = Members::new(group(2, &[A, B]), Vec::new());
         members.stored(Index(5), &change(EntryKind::AddPeer, C));
         members.stored(Index(7), &change(EntryKind::RemovePeer, A));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_expected_does_not_make_the_group_larger() {
+    fn adding_an_expected_member_does_not_increase_the_cluster_size() {
         let mut members = Members::new(group(3, &[A]), Vec::new());
         members.stored(Index(1), &change(EntryKind::AddPeer, B));
         assert_eq!(members.current(), &group(3, &[A, B]));

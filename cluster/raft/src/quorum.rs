@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_members_need_not_vote_while_a_majority_does() {
+    fn election_does_not_wait_for_dropped_members_if_a_majority_has_voted() {
         use Outcome::{Lost, Open, Won};
         use Vote::{Empty, Full, Refused};
         let table: &[(&[Vote], &[u8], Outcome)] = &[
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_common_index_is_that_of_the_slowest_member_of_the_majority() {
+    fn quorum_index_is_the_highest_index_that_a_majority_has_reached() {
         let table: &[(&[u64], usize, u64)] = &[
             (&[7], 1, 7),
             (&[7, 3], 2, 3),

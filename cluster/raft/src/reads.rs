@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_become_readable_in_order_although_later_rounds_keep_arriving() {
+    fn read_rounds_are_released_in_order_while_new_rounds_keep_arriving() {
         let mut reads = Reads { started: 200, ..Reads::new(100) };
         for bad in [100, 201] {
             reads.confirm(bad, Index(0));

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_relieves_only_its_own_zone() {
+    fn new_server_takes_replicas_only_from_servers_in_its_own_zone() {
         let mut world = World::of(&["C az:1", "C az:2", "C az:3", "C az:1", "C"]);
         world.rules.unique_tag = "az:".to_owned();
         world.add(10, &[0, 1, 2], |_, _| {});
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_gets_no_more_than_it_has_room_for() {
+    fn balancing_respects_the_free_space_and_max_ha_assets_of_the_target() {
         use StorageType::{File, Memory};
         for (storage, max_bytes, bytes, max_ha_assets, moved) in [
             (File, 0, 0, 0, 8),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn any_layout_becomes_even_with_one_plan() {
+    fn one_balance_plan_evens_out_any_random_layout() {
         for seed in 0..50 {
             let (mut world, mut random) = (World::of(&["C"; 7]), Random::new(seed));
             for (count, replicas) in [(9, 1), (4, 2), (11, 3), (7, 3), (3, 5)] {

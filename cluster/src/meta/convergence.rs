@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_a_go_meta_leader_began_loses_only_its_list_of_members() {
+    fn reconcile_drops_only_the_members_field_of_a_go_meta_leaders_desired_state() {
         let json = br#"{"name":"S-R1F-x","peers":["aaaaaaaa","bbbbbbbb"],"store":"file",
             "desired":{"id":"i1","term":1,"peers":["bbbbbbbb"],"members":["aaaaaaaa"],"x":1}}"#;
         let begun = Group::decode(json).expect("a group");
@@ -708,14 +708,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_shrinks_to_its_leader() {
+    fn scale_down_to_one_replica_keeps_the_leader() {
         let start = group(&[A, B, C], Some(desired(&[A, B, C], true)));
         let (end, members, own) = converge(start, 1, &[B, A, C]);
         assert_eq!((&*end.peers, &*members, own), (&[B][..], &[B][..], B));
     }
 
     #[test]
-    fn a_stream_moves_and_its_leader_goes_last() {
+    fn moving_a_single_replica_ends_with_the_new_peer_as_only_member_and_leader() {
         let start = group(&[A], Some(DesiredState { is_move: true, ..desired(&[D], false) }));
         let (end, members, own) = converge(start, 1, &[A]);
         assert_eq!((&*end.peers, &*members, own), (&[D][..], &[D][..], D));
@@ -728,7 +728,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_old_leaders_and_about_old_states_change_nothing() {
+    fn reconcile_request_with_an_old_term_or_a_stale_id_is_ignored() {
         let start = group(&[A], Some(DesiredState { term: 5, ..desired(&[A, B], false) }));
         let mut new_id = || "new".to_owned();
         let mut ask = |id: &str, term, peers: &[PeerId]| {
@@ -778,7 +778,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paced_move_waits_for_the_copy_but_not_for_a_pause_of_the_publishers() {
+    fn paced_move_waits_for_the_message_copy_but_not_for_zero_lag() {
         let paced = PacedMove { from: A, to: Some(D), is_evacuation: false, bytes: 0, total: 1 };
         let desired =
             DesiredState { term: 1, paced_move: Some(paced), ..desired(&[B, C, D], false) };
@@ -836,7 +836,7 @@ mod tests {
     }
 
     #[test]
-    fn no_change_leaves_only_a_copy_that_may_be_damaged() {
+    fn scale_down_or_evacuation_never_keeps_only_an_unverified_or_unreadable_replica() {
         let all = || desired(&[A, B, C], true);
         assert_eq!(unverified_step(1, all(), &[]), MigrationAction::Verify);
         let step = unverified_step(2, all(), &[A]);
@@ -881,7 +881,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_newcomer_is_removed_unless_it_has_become_a_configured_replica() {
+    fn unresponsive_new_member_is_removed_unless_already_a_configured_replica() {
         for (target, is_adding, is_removed) in [
             (vec![B], true, true),
             (vec![B], false, true),
@@ -899,7 +899,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_member_stays_assigned_while_it_has_a_consumer() {
+    fn former_member_stays_assigned_while_hosting_a_consumer() {
         for (host, assigned) in [(B, vec![A, B]), (A, vec![A])] {
             let step = step_without_b(&[A], &[A], false, &[host]);
             let MigrationAction::Ask(request) = &step else { panic!("{step:?}") };

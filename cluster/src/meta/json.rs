@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_match_in_any_case_and_the_last_of_several_counts() {
+    fn field_names_are_case_insensitive_and_the_last_duplicate_wins() {
         let mut fields =
             Fields::of(br#" {"A":1,"b":"x","a":2,"c":null,"D":[1, 2]} "#).expect("JSON");
         assert_eq!(fields.take::<u64>("a").expect("number"), 2);

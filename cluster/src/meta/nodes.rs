@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_reachable_by_the_kind_of_link_that_has_led_to_it() {
+    fn reachability_of_a_server_depends_on_its_most_direct_known_link_kind() {
         let (route, indirect) = (Some(Link::Route), Some(Link::Indirect));
         for steps in [
             &[(None, true), (indirect, true), (None, false), (indirect, true)],

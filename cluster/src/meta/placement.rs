@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_given_in_the_order_of_the_go_server() {
+    fn placement_error_lists_its_reasons_in_the_go_servers_order() {
         let mut servers = Servers::new([
             node("a", "C", &["!jetstream"], 0),
             node("b", "C", &["ssd"], 10 << 30),

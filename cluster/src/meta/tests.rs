@@ -147,7 +147,7 @@ fn a_snapshot_replaces_the_existing_assignments() {
 }
 
 #[test]
-fn loads_count_all_streams_and_replicated_streams() {
+fn peer_load_counts_total_and_replicated_streams_separately() {
     let mut state = Assignments::default();
     state.apply(Op::AssignStream(stream("A", "G1")));
     let mut single = stream("B", "G2");
@@ -160,7 +160,7 @@ fn loads_count_all_streams_and_replicated_streams() {
 }
 
 #[test]
-fn a_snapshot_that_keeps_no_client_fields_is_unchanged_by_a_restore() {
+fn snapshot_of_an_assignment_without_client_info_round_trips() {
     let json = STREAM
         .replace(r#""acc":"APP","#, "")
         .replace(r#","cluster":"rec"},"created""#, r#"},"created""#);

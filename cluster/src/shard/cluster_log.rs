@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stream_that_keeps_none_of_its_peers_is_reported_as_empty() {
+    fn stream_is_logged_as_recreated_empty_only_if_all_peers_are_replaced() {
         assert!(lines(&["a"], &["a"]).is_empty());
         let moved = lines(&["a", "b"], &["b", "c"]);
         assert!(moved.len() == 2 && moved[0].contains("'A > S' added peers: c"), "{moved:?}");

@@ -352,7 +352,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_assignment_that_would_be_offline_is_not_proposed() {
+    fn assignment_that_requires_an_unsupported_api_level_is_not_proposed() {
         let mut servers = TestCluster::with_stream(json!({}));
         let mut stream = servers.assignment("S");
         let mut config = stream.stream.config;

@@ -201,7 +201,7 @@ mod tests {
     const MIN: usize = MIN_BYTES as usize;
 
     #[test]
-    fn acknowledgements_open_the_window_for_a_while() {
+    fn ack_enlarges_the_send_window_temporarily() {
         let windows = PeerWindows::default();
         let place = windows.enqueue(PEER, 1);
         let first = windows.send(PEER, MIN / 2, ms(0));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_message_grants_only_its_share_of_the_horizon() {
+    fn slow_ack_enlarges_the_send_window_in_proportion_to_the_measured_rate() {
         let windows = PeerWindows::default();
         let end = windows.send(PEER, 16 * MIN, ms(0));
         windows.acknowledge(PEER, end, 16 * MIN, ms(2_000));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn transfers_take_turns_and_continue_without_acknowledgements() {
+    fn transfers_get_the_window_in_order_and_resume_after_a_timeout_without_acks() {
         let windows = PeerWindows::default();
         windows.send(PEER, 2 * MIN, ms(0));
         let [first, second] = [MIN, 1].map(|bytes| windows.enqueue(PEER, bytes));

@@ -119,7 +119,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_leader_that_cannot_serve_tries_a_go_successor_only_in_a_retry() {
+    fn failing_leader_considers_a_go_server_as_successor_only_on_a_retry() {
         let mut cluster = mixed_with_consumers(1);
         cluster.seconds(1);
         let id = cluster.group_id(0, "S.c0").expect("a group");

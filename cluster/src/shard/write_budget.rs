@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_larger_than_the_budget_is_granted_alone_and_in_order() {
+    fn write_larger_than_the_budget_waits_its_turn_and_is_granted_exclusively() {
         let budget = Arc::new(WriteBudget::default());
         let [before, large, after] = [1, 2 * MAX_BYTES, 1].map(|bytes| budget.reserve(bytes));
         assert!(before.is_granted() && !large.is_granted() && !after.is_granted());

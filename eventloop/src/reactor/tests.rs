@@ -147,7 +147,7 @@ fn a_paused_connection_keeps_its_input_and_its_timers_until_it_is_resumed() {
 }
 
 #[test]
-fn a_closed_connection_stays_until_its_output_is_taken_and_its_token_is_not_reused() {
+fn a_closed_connection_is_freed_after_its_output_is_sent_and_its_token_becomes_stale() {
     let mut rig = Rig::new();
     let client = rig.connect();
     rig.reactor.core().inject(client, b"close bye\nignored\n");
@@ -164,7 +164,7 @@ fn a_closed_connection_stays_until_its_output_is_taken_and_its_token_is_not_reus
 }
 
 #[test]
-fn a_publisher_is_held_until_its_destination_drains_but_not_for_a_reader_that_has_stopped() {
+fn a_publisher_stalls_until_the_reader_drains_unless_the_reader_has_stopped() {
     let mut rig = Rig::new();
     let (publisher, reader) = (rig.connect(), rig.connect_target());
     let flood = format!("flood {}\nnext\n", 2 * HOLD_ABOVE_BYTES);
@@ -182,7 +182,7 @@ fn a_publisher_is_held_until_its_destination_drains_but_not_for_a_reader_that_ha
 }
 
 #[test]
-fn a_reader_beyond_its_limit_is_closed_and_its_publisher_is_not() {
+fn exceeding_max_pending_closes_the_reader_but_not_the_publisher() {
     let mut rig = Rig::new();
     let (publisher, reader) = (rig.connect(), rig.connect_target());
     rig.ask(publisher, &format!("flood {}\n", LIMITS.max_pending_bytes + 1));

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn work_without_output_ends_a_turn_too() {
+    fn a_connection_that_works_too_long_without_output_also_yields() {
         let start = Instant::now();
         let mut turn = Turn::default();
         for (now, is_over) in [(start, false), (start + TURN, true)] {

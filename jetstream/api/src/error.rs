@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_another_server_reads_back() {
+    fn unknown_error_code_of_another_server_is_decoded() {
         let error: ApiError =
             serde_json::from_str(r#"{"code":500,"err_code":20000,"description":"x","more":1}"#)
                 .expect("readable");

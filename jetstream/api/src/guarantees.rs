@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_metadata_overrides_the_server_and_invalid_metadata_does_not() {
+    fn stream_metadata_overrides_the_server_guarantees_only_if_valid() {
         let lazy = |seconds| Commit::Lazy(Duration::from_secs(seconds));
         let server = Guarantees {
             commit: lazy(120),

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn status_is_taken_off_the_first_line() {
+    fn without_status_removes_the_status_from_the_first_line() {
         assert_eq!(without_status(b"NATS/1.0\r\nA: b\r\n\r\n"), None);
         assert_eq!(without_status(b""), None);
         assert_eq!(
@@ -192,7 +192,7 @@ mod tests {
     const BLOCK: &[u8] = b"NATS/1.0\r\nNats-TTL:  1s\r\nX-Nats-TTL: 2\r\nEmpty:\r\n\r\n";
 
     #[test]
-    fn values_are_found_by_whole_names() {
+    fn header_lookup_matches_the_whole_name_case_sensitively() {
         assert_eq!(value(BLOCK, "Nats-TTL"), Some(&b"1s"[..]));
         assert_eq!(value(BLOCK, "X-Nats-TTL"), Some(&b"2"[..]));
         assert_eq!(value(BLOCK, "Empty"), Some(&b""[..]));
@@ -221,7 +221,7 @@ mod tests {
     /// Regression test: a megabyte of such fields took seconds, because the rest of the block was
     /// moved for each field.
     #[test]
-    fn removing_many_fields_moves_the_rest_once() {
+    fn removing_many_fields_takes_linear_time() {
         let mut block = b"NATS/1.0\r\n".to_vec();
         (0..1000).for_each(|_| block.extend_from_slice(b"A: 1\r\nB: 2\r\n"));
         block.extend_from_slice(b"\r\n");
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_leaves_longer_names_alone() {
+    fn removing_a_field_keeps_fields_whose_names_have_the_same_prefix() {
         let mut block = b"NATS/1.0\r\nAB: 1\r\nA: 2\r\nB: A: 3\r\n\r\n".to_vec();
         remove(&mut block, "A");
         assert_eq!(block, b"NATS/1.0\r\nAB: 1\r\nB: A: 3\r\n\r\n");

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn level_is_overwritten_and_dynamic_keys_are_not_stored() {
+    fn required_level_is_overwritten_and_dynamic_keys_are_not_stored() {
         let mut metadata = map(&[(REQUIRED_LEVEL, "9"), (VERSION, "x"), (LEVEL, "y"), ("a", "b")]);
         set_required(&mut metadata, 2);
         assert_eq!(metadata, map(&[(REQUIRED_LEVEL, "2"), ("a", "b")]));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_level_is_copied_before_comparing() {
+    fn copy_required_takes_the_stored_level_and_drops_dynamic_keys() {
         let mut metadata = map(&[(REQUIRED_LEVEL, "2"), (VERSION, "x")]);
         copy_required(&map(&[(REQUIRED_LEVEL, "1")]), &mut metadata);
         assert_eq!(metadata, map(&[(REQUIRED_LEVEL, "1")]));

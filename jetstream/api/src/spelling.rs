@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_resemble_an_extension_are_described_and_others_are_not() {
+    fn misspelled_or_misplaced_extension_key_gets_a_hint() {
         let (consumer, stream) = (CONSUMER_KEYS, STREAM_KEYS);
         for (key, effective, advice) in [
             ("dead_leter_subject", consumer, Some(r#"did you mean "dead_letter_subject"?"#)),

@@ -175,7 +175,7 @@ fn pages_are_clamped_to_the_list() {
 }
 
 #[test]
-fn a_wrong_offset_is_named_as_part_of_a_paged_request() {
+fn type_error_for_offset_names_the_api_paged_request_field() {
     use super::shapes::{
         CONSUMERS_REQUEST, STREAM_INFO_REQUEST, STREAM_LIST_REQUEST, STREAM_NAMES_REQUEST,
     };

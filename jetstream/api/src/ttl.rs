@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_is_whole_seconds_after_storing() {
+    fn expiry_time_is_the_store_time_plus_the_ttl() {
         let stored = Timestamp::from_nanos(1_500_000_000);
         assert_eq!(
             MessageTtl::Seconds(2).expiry(stored),

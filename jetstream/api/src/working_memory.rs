@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn each_use_gets_its_share_and_keeps_a_reserve_in_a_full_meter() {
+    fn each_memory_use_is_capped_and_keeps_a_reserve_when_the_limit_is_reached() {
         let memory = WorkingMemory::default();
         memory.set_limit(Some(64 * MIB), &(0..=u64::MAX));
         assert_eq!(Use::ALL.map(|it| fill(&memory, it).1), [64, 64, 64, 16, 16, 16, 16, 16]);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_follows_the_storage_limit_within_the_bounds_of_the_server() {
+    fn working_memory_limit_is_the_storage_limit_clamped_to_the_server_bounds() {
         let memory = WorkingMemory::default();
         for (storage, bounds, limit) in [
             (Some(8), 256..=4_000, 256),

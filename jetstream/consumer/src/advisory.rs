@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn every_advisory_has_its_subject_and_form() {
+    fn every_advisory_has_the_expected_subject_and_json() {
         let delivery = DeliveryInfo { consumer_seq: 3, stream_seq: 2, deliveries: 1 };
         let until = DateTime::parse("2030-01-01T00:00:00Z").expect("a date");
         for (event, place, kind, rest) in [
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn pins_name_account_and_group() {
+    fn pin_advisories_contain_the_account_and_the_group() {
         let (account, group) = ("$G".to_owned(), "A".to_owned());
         let pinned =
             Event::Pinned { account: account.clone(), group: group.clone(), id: "P".to_owned() };

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_beyond_the_window_after_a_request_are_confirmed_by_its_reply() {
+    fn flow_control_reply_also_confirms_bytes_sent_beyond_the_window() {
         let mut flow = FlowControl::new();
         assert!(flow.sent(MIB + 1, false));
         flow.requested(Bytes::from_static(b"r"));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_due_when_acknowledgements_are_wanted() {
+    fn flow_control_request_is_due_at_once_when_acks_are_needed() {
         let mut flow = FlowControl::new();
         assert!(flow.sent(1, true));
         flow.requested(Bytes::from_static(b"r"));

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_is_accepted_only_from_an_import_and_only_for_an_importing_account() {
+    fn imported_inbox_requires_an_import_reply_subject_and_an_importing_account() {
         assert!(
             inbox("_R_.a.b", "B", "_INBOX.x", true)
                 .is_some_and(|it| it.is_closed(&Importer(false)))
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inbox_is_closed_only_after_it_was_open() {
+    fn inbox_counts_as_closed_only_after_having_had_interest() {
         for opens_late in [false, true] {
             let mut inbox = inbox("_R_.a.b", "B", "_INBOX.x", false).expect("an importer");
             assert!(inbox.deadline(Timestamp::default()).is_some());

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_keeps_the_distance_between_messages() {
+    fn original_replay_preserves_the_intervals_between_messages() {
         let mut pacing = Pacing::default();
         pacing.replay_until(3.into());
         assert!(pacing.admit(1.into(), after(0), 1, after(50_000)));

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_counts_once_and_the_end_of_the_stream_corrects_a_wrong_count() {
+    fn each_message_is_counted_once_and_the_count_resets_at_the_end_of_the_stream() {
         let mut pending =
             NumPending { count: 2, counted_through: 5.into(), ..NumPending::default() };
         (4..=6).for_each(|sequence| pending.stored(sequence.into()));

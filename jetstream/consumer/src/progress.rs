@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_waits_for_the_gap_to_close() {
+    fn ack_floor_advances_only_when_all_earlier_messages_are_acked() {
         let mut progress = progress(&[(1, 10), (2, 20), (3, 30)], (4, 41), (0, 9));
         progress.pending.remove(&20.into());
         progress.raise_floor(2.into(), 20.into());
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_deliveries_do_not_count() {
+    fn failed_delivery_does_not_increase_the_delivery_count() {
         let mut progress = progress(&[(1, 1)], (2, 2), (0, 0));
         let sequence = StreamSequence::new(1);
         assert_eq!(progress.next_count(sequence), 2);

@@ -141,7 +141,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn queue_agrees_with_a_list(operations in prop::collection::vec((0_u8..5, 1_u64..12), 0..200)) {
+        fn redelivery_queue_matches_a_list_model(operations in prop::collection::vec((0_u8..5, 1_u64..12), 0..200)) {
             let mut queue = RedeliveryQueue::default();
             let mut model: Vec<u64> = Vec::new();
             for (operation, number) in operations {

@@ -403,14 +403,14 @@ mod tests {
     }
 
     #[test]
-    fn queue_has_a_bound() {
+    fn full_queue_refuses_a_request() {
         let mut queue = WaitingQueue::new(1, false);
         assert_eq!(queue.add(request("a", 1, None)), Ok(()));
         assert_eq!(queue.add(request("b", 1, None)), Err(QueueFull));
     }
 
     #[test]
-    fn deadline_is_never_late() {
+    fn queue_deadline_is_no_later_than_the_earliest_expiry_or_heartbeat() {
         let mut queue = WaitingQueue::new(8, false);
         let at = Timestamp::from_nanos;
         queue.add(WaitingRequest { expires: Some(at(50)), ..request("a", 2, None) }).expect("room");

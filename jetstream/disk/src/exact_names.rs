@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn no_call_reaches_a_directory_through_an_alias() {
+    fn no_disk_call_reaches_a_directory_through_a_name_in_different_case() {
         let sim = SimDisk::ignoring_case(1);
         let (own, spare) = (Path::new("/js/a/s"), Path::new("/js/spare"));
         for dir in [own, spare] {

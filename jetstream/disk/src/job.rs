@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_done_once_and_survives_a_power_loss() {
+    fn job_runs_only_once_and_its_writes_survive_a_power_loss() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         disk.sync_dir(Path::new("/")).expect("synced");
@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_abandoned_without_waiting_for_its_sync_and_then_changes_nothing() {
+    fn abandoning_a_job_during_its_sync_does_not_block_and_skips_later_steps() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         let (file, mut job) = (Arc::new(SlowFile(Barrier::new(2))), DiskJob::default());
@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn no_step_changes_a_file_behind_a_closed_gate() {
+    fn every_step_fails_without_changing_files_once_the_gate_is_closed() {
         let sim = SimDisk::new(3);
         sim.create_dir_all(Path::new("/d")).expect("made");
         sim.write_atomic(Path::new("/d/a"), b"kept", Durability::Lazy).expect("written");
@@ -680,7 +680,7 @@ mod tests {
 
     /// The earlier job may be queued separately, for example a sync that a purge has taken over.
     #[test]
-    fn an_earlier_job_is_abandoned_too() {
+    fn abandoning_a_job_also_abandons_the_job_it_depends_on() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         let (earlier, mut outer) = (Arc::new(job(&disk)), DiskJob::default());

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shown_path_has_neither_store_nor_account() {
+    fn displayed_path_omits_the_store_directory_and_the_account() {
         for (path, shown) in [
             ("/data/jetstream/A/streams/S/msgs/1.blk", "streams/S/msgs/1.blk"),
             ("/jetstream/data/jetstream/A/streams", "streams"),
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn any_name_gets_an_entry_of_its_own_in_a_real_directory() {
+    fn every_name_maps_to_a_distinct_valid_file_name() {
         let dir = tempfile::tempdir().expect("a directory");
         let (longest, too_long) = ("x".repeat(255), "x".repeat(256));
         let names =

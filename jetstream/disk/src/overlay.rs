@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_sees_what_is_written_after_it_has_opened_its_file() {
+    fn open_reader_sees_later_writes_to_its_file() {
         let (lower, path) = (overlay(), Path::new("/file"));
         write_new(&*lower, path, b"one").unwrap();
         let disk = lower.layer();

@@ -146,7 +146,7 @@ fn full_disk_refuses_growth_and_recovers_when_space_is_freed() {
 }
 
 #[test]
-fn faults_happen_at_their_call_and_no_other() {
+fn injected_fault_hits_only_the_chosen_disk_call() {
     let (disk, path) = sim_with_file(5, b"");
     let file = disk.open(&path, OpenMode::ReadWrite).unwrap();
     disk.set_fault(disk.calls() + 1, Fault::Fail);
@@ -167,7 +167,7 @@ fn faults_happen_at_their_call_and_no_other() {
 }
 
 #[test]
-fn flipped_bit_is_seen_and_stays() {
+fn flipped_bit_is_visible_and_survives_a_power_loss() {
     let (disk, path) = sim_with_file(5, b"aaaa");
     assert!(disk.flip_bit(&path, 2, 1));
     assert!(!disk.flip_bit(&path, 4, 1));
@@ -179,7 +179,7 @@ fn flipped_bit_is_seen_and_stays() {
 }
 
 #[test]
-fn the_removal_of_a_directory_does_not_remove_the_files_of_its_successor() {
+fn removed_and_recreated_directory_keeps_its_new_files_after_a_power_loss() {
     let (disk, path) = sim_with_file(1, b"old");
     disk.remove_dir_all(&dir()).unwrap();
     disk.create_dir_all(&dir()).unwrap();
@@ -200,7 +200,7 @@ fn rename_and_hard_link_to_a_denied_path_fail() {
 }
 
 #[test]
-fn subdirectories_include_links_and_hide_no_error() {
+fn subdirectory_listing_includes_links_and_reports_errors() {
     let (disk, _) = sim_with_file(1, b"");
     for (name, is_link) in [(".hidden", false), ("bad", true), ("link", true), ("plain", false)] {
         disk.create_dir_all(&dir().join(name)).unwrap();

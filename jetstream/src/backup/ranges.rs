@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_overlap_overflow_or_are_cut_are_refused() {
+    fn overlapping_overflowing_or_truncated_ranges_are_refused() {
         let overflow = [&[2][..], &[0xff; 9], &[1]].concat();
         for bytes in [&[0, 0][..], &[1, 1, 0, 1], &[1], &overflow] {
             assert!(SequenceRanges::try_from(BASE64.encode(bytes)).is_err(), "{bytes:?}");

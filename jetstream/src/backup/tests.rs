@@ -114,7 +114,7 @@ fn a_backup_can_be_read_in_pieces_of_any_size() {
 
 /// The stream keeps growing while the states of its consumers are collected.
 #[test]
-fn consumers_are_never_ahead_of_the_stream() {
+fn consumer_state_in_a_backup_is_clamped_to_the_streams_last_sequence() {
     let backup = written(&[message(1, "", "")], vec![consumer(3, 2)], 1);
     let (items, _) = read(&backup, usize::MAX);
     let Some(BackupItem::Consumer(found)) = items.get(1) else { panic!("{items:?}") };
@@ -129,7 +129,7 @@ fn consumers_are_never_ahead_of_the_stream() {
 }
 
 #[test]
-fn a_backup_that_was_cut_is_not_complete() {
+fn truncated_backup_fails_with_an_eof_error() {
     let backup = written(&[message(1, "", "payload")], Vec::new(), 1);
     let mut decoder = StreamDecoder::default();
     decoder.feed(&backup);

@@ -543,7 +543,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_replicas_that_are_still_elected_get_their_start() {
+    fn elected_queue_skips_consumers_that_were_removed_or_are_no_longer_elected() {
         let (mut set, ids) = (ConsumerSet::default(), [1, 2, 3].map(ConsumerId::new));
         for (id, name) in ids.into_iter().zip(["a", "b", "c"]) {
             set.insert(entry(id.get(), name, false));

@@ -112,7 +112,7 @@ mod tests {
     use jetstream_disk::Fault;
 
     #[test]
-    fn a_write_that_fails_stops_one_stream_only() {
+    fn failed_write_stops_only_the_affected_stream() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("S", "");
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denied_write_stops_one_stream_only() {
+    fn denied_write_stops_only_the_affected_stream() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("S", "");
@@ -147,7 +147,7 @@ mod tests {
     /// Regression test: a sync that has found the disk full cannot be retried, but was treated as a
     /// transient error.
     #[test]
-    fn stream_recovers_or_asks_for_a_restart_whichever_call_finds_the_disk_full() {
+    fn stream_recovers_or_requires_a_restart_after_a_full_disk_at_any_call() {
         let needs_restart = |call: u64| {
             let disk = Arc::new(SimDisk::new(1));
             let mut bench = Bench::on(disk.clone());

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gatherings_are_bounded_and_complete_in_order() {
+    fn cross_shard_queries_are_limited_in_number_and_complete_in_order() {
         let mut exchange = Exchange::new(ShardId { index: 0, count: 2, first: 0 });
         (0..=MAX_ACTIVE).for_each(|_| exchange.gather(1, |_, _, _| (), |_, _, _, _| {}));
         assert_eq!(std::iter::from_fn(|| exchange.poll()).count(), MAX_ACTIVE);

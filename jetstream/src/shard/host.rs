@@ -298,7 +298,7 @@ mod tests {
     use crate::shard::tests::World;
 
     #[test]
-    fn a_shared_payload_is_sent_without_its_line_end_and_not_at_all_if_it_has_none() {
+    fn shared_payload_must_end_with_crlf_and_is_sent_without_it() {
         let mut world = World::default();
         assert!(!world.send_shared("A", ClientId::API, b"to", b"", &"cut".into()));
         assert!(world.send_shared("A", ClientId::API, b"to", b"", &"whole\r\n".into()));

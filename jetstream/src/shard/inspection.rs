@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn discarding_is_a_problem_only_in_a_work_queue() {
+    fn discarded_messages_are_reported_only_for_a_work_queue() {
         for (retention, found) in [("workqueue", &[Kind::JobsDiscarded][..]), ("limits", &[][..])] {
             let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
             bench.create("S", &format!(r#","max_msgs":1,"retention":"{retention}""#));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_findings_of_one_account_are_bounded_and_leave_room_for_others() {
+    fn findings_are_limited_per_account() {
         let mut inspection = Inspection::default();
         for account in std::iter::repeat_n("A", 2 * MAX_OF_KIND).chain(["B"]) {
             inspection.add(Finding::new(Kind::ConsumerBacklog, "").of([account, "S", "C"]));

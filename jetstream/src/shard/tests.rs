@@ -321,7 +321,7 @@ pub(crate) fn code(response: &Value) -> u64 {
 }
 
 #[test]
-fn a_stream_stores_what_is_published_and_answers() {
+fn stream_supports_create_publish_get_purge_and_delete() {
     let mut bench = Bench::new();
     let created = bench.create("S", r#","subjects":["s.*"]"#);
     assert_eq!(created["did_create"], true);
@@ -341,7 +341,7 @@ fn a_stream_stores_what_is_published_and_answers() {
 }
 
 #[test]
-fn nothing_is_acknowledged_before_the_commit() {
+fn publishes_are_acknowledged_only_after_the_commit() {
     let mut bench = Bench::new();
     bench.create("S", "");
     for reply in ["a", "b"] {
@@ -355,7 +355,7 @@ fn nothing_is_acknowledged_before_the_commit() {
 }
 
 #[test]
-fn lazy_commits_are_made_durable_by_the_interval() {
+fn lazy_commit_acknowledges_without_a_sync_and_syncs_after_the_interval() {
     let disk = Arc::new(SimDisk::new(1));
     let interval = std::time::Duration::from_secs(120);
     let settings = lazy_settings(interval);
@@ -370,7 +370,7 @@ fn lazy_commits_are_made_durable_by_the_interval() {
 }
 
 #[test]
-fn everything_comes_back_after_a_restart() {
+fn file_streams_and_consumers_are_recovered_after_a_restart() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", r#","subjects":["s.*"],"metadata":{"a":"b"}"#);
@@ -415,7 +415,7 @@ fn acknowledged_messages_survive_a_power_loss() {
 }
 
 #[test]
-fn interest_streams_keep_only_what_somebody_needs() {
+fn interest_stream_keeps_only_messages_that_a_consumer_needs() {
     let mut bench = Bench::new();
     bench.create("I", r#","retention":"interest""#);
     bench.request("I", "nobody");
@@ -440,7 +440,7 @@ fn interest_streams_keep_only_what_somebody_needs() {
 }
 
 #[test]
-fn push_consumers_deliver_while_somebody_listens() {
+fn push_consumer_delivers_only_once_it_has_a_subscriber() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.consumer("S", "p", r#","deliver_subject":"out""#);

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_that_are_ready_wait_for_the_next_turn_when_this_one_is_over() {
+    fn ready_consumers_wait_for_the_next_turn_when_the_turn_budget_is_spent() {
         let mut bench = Bench::new();
         bench.create("S", r#","storage":"memory""#);
         for name in ["a", "b", "c"] {

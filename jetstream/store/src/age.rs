@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expired_message_is_proposed_once_and_not_removed_locally() {
+    fn expiry_is_proposed_once_and_the_message_is_not_removed_locally() {
         let at = Timestamp::from_seconds;
         let mut age = AgeExpiry::new(AgeRule::Keep);
         assert_eq!(age.decide(1), AgeDecision::Stop);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn ttl_expiry_follows_the_age_rule() {
+    fn ttl_expiry_is_proposed_withheld_or_applied_according_to_the_age_rule() {
         let mut wheel = TimeWheel::new();
         wheel.insert(1, Timestamp::from_seconds(105));
         wheel.insert(2, Timestamp::from_seconds(10));

@@ -233,7 +233,7 @@ pub(crate) fn raw_message_must_have_the_next_sequence(make: Maker<'_>) {
     assert_eq!(message.timestamp(), Timestamp::from_nanos(7));
 }
 
-pub(crate) fn discard_new_refuses_but_followers_accept(make: Maker<'_>) {
+pub(crate) fn discard_new_refuses_publishes_but_accepts_replicated_messages(make: Maker<'_>) {
     let full = |change: fn(&mut StreamConfig)| {
         let mut config = StreamConfig { discard: DiscardPolicy::New, ..config() };
         change(&mut config);
@@ -305,7 +305,7 @@ pub(crate) fn lowering_limits_removes_no_message_with_discard_new(make: Maker<'_
     }
 }
 
-pub(crate) fn discard_new_lets_rollups_through(make: Maker<'_>) {
+pub(crate) fn discard_new_per_subject_accepts_a_rollup(make: Maker<'_>) {
     let mut bench = Bench::new(
         make,
         StreamConfig {
@@ -391,7 +391,7 @@ pub(crate) fn deleted_sequences_are_those_between_first_and_last(make: Maker<'_>
     assert!(bench.state().deleted.is_empty());
 }
 
-pub(crate) fn removing_everything_leaves_first_one_past_last(make: Maker<'_>) {
+pub(crate) fn removing_all_messages_sets_first_seq_to_last_seq_plus_one(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 10);
     bench.remove(1..=10);
@@ -434,7 +434,7 @@ pub(crate) fn purge_keeps_the_last_sequence(make: Maker<'_>) {
     assert_eq!(bench.state().num_deleted, 0);
 }
 
-pub(crate) fn purge_of_an_unused_store_sets_first_to_one(make: Maker<'_>) {
+pub(crate) fn purge_of_an_unused_store_sets_first_seq_to_one(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     assert_eq!(bench.store.purge(), Ok(0));
     assert_eq!(bench.ends(), (1, 0, 0));
@@ -442,7 +442,7 @@ pub(crate) fn purge_of_an_unused_store_sets_first_to_one(make: Maker<'_>) {
     assert_eq!(bench.ends(), (1, 0, 0));
 }
 
-pub(crate) fn purge_up_to_one_does_nothing(make: Maker<'_>) {
+pub(crate) fn purge_up_to_sequence_one_removes_no_message(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for _ in 0..5 {
         bench.put("foo");
@@ -491,7 +491,7 @@ pub(crate) fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages(make: 
     assert_eq!(bench.ends(), (10, 10, 1));
 }
 
-pub(crate) fn compact_moves_first_past_deletes(make: Maker<'_>) {
+pub(crate) fn compact_advances_first_seq_past_deleted_messages(make: Maker<'_>) {
     for (to, purged) in [(2, 1), (3, 1), (4, 2)] {
         let mut bench = Bench::new(make, config());
         bench.put_many("foo", 3);
@@ -550,7 +550,7 @@ pub(crate) fn truncate_removes_everything_above(make: Maker<'_>) {
     assert_eq!(bench.put("foo"), 2);
 }
 
-pub(crate) fn truncate_to_zero_resets(make: Maker<'_>) {
+pub(crate) fn truncate_to_zero_resets_the_store(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 1000);
     let bytes = bench.state().bytes;
@@ -602,7 +602,7 @@ pub(crate) fn skip_uses_up_sequences(make: Maker<'_>) {
     assert!(bench.effects().iter().all(|effect| matches!(effect, StoreEffect::Added { .. })));
 }
 
-pub(crate) fn skip_keeps_the_last_time_unless_there_is_none(make: Maker<'_>) {
+pub(crate) fn skip_sets_the_last_timestamp_only_if_it_is_unset(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     assert!(bench.state().last_time.is_zero());
     bench.store.skip(sequence(0), bench.now).expect("next");
@@ -640,7 +640,7 @@ pub(crate) fn skip_without_interest_sets_the_last_time(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn next_message_of_a_union_of_filters(make: Maker<'_>) {
+pub(crate) fn load_next_finds_messages_that_match_any_of_several_filters(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in 0..1000 {
         bench.put(&format!("foo.{subject}"));
@@ -675,7 +675,7 @@ pub(crate) fn next_message_of_a_wildcard_is_found_after_many_other_messages(make
     assert_eq!(bench.next(&SubjectFilter::new("baz.*"), 1), Lookup::Exhausted(sequence(301)));
 }
 
-pub(crate) fn next_message_of_a_literal_and_its_bounds(make: Maker<'_>) {
+pub(crate) fn load_next_finds_the_first_match_at_or_after_the_start_sequence(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for (subject, count) in
         [("job.new", 6), ("log.start", 1), ("job.new", 14), ("log.stop", 2), ("job.new.retry", 9)]
@@ -707,7 +707,7 @@ pub(crate) fn next_message_of_a_literal_and_its_bounds(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn previous_message_by_filter(make: Maker<'_>) {
+pub(crate) fn load_previous_finds_the_last_match_at_or_before_the_start_sequence(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in ["bus.1", "cab.1", "bus.2", "cab.2", "bus.3"] {
         bench.put(subject);
@@ -762,7 +762,9 @@ pub(crate) fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal(
     check(&mut bench, 11, 11, 1);
 }
 
-pub(crate) fn last_sequences_of_filters(make: Maker<'_>) {
+pub(crate) fn multi_last_sequences_returns_the_last_sequence_of_each_matching_subject(
+    make: Maker<'_>,
+) {
     let mut bench = Bench::new(make, config());
     for first in ["eu", "us"] {
         for _ in 0..40 {
@@ -813,7 +815,7 @@ pub(crate) fn last_sequences_above_the_allowed_number_are_refused(make: Maker<'_
     assert_eq!(found(100).map(|found| found.len()), Ok(100));
 }
 
-pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
+pub(crate) fn last_message_of_a_subject_is_updated_by_removals(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 3);
     assert_eq!(bench.last_sequences(&["foo"], 0), [3]);
@@ -839,7 +841,7 @@ pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
     assert_eq!(found.sequence().get(), 2);
 }
 
-pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
+pub(crate) fn num_pending_matches_a_full_scan(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let tokens = ["oak", "elm", "fir"];
     let mut mix = 88_172_645_463_325_252_u64;
@@ -944,7 +946,7 @@ pub(crate) fn sequence_from_time_steps_over_deletes(make: Maker<'_>) {
     assert_eq!(found.get(), 2);
 }
 
-pub(crate) fn a_sealed_store_expires_ttls_only_when_its_log_says_so(make: Maker<'_>) {
+pub(crate) fn sealed_store_expires_ttl_messages_only_on_a_committed_expiry(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { allow_msg_ttl: true, ..config() });
     for _ in 0..2 {
         let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";
@@ -964,7 +966,7 @@ pub(crate) fn a_sealed_store_expires_ttls_only_when_its_log_says_so(make: Maker<
     assert_eq!(bench.ends(), (2, 2, 1));
 }
 
-pub(crate) fn message_ttl_removes_only_while_allowed(make: Maker<'_>) {
+pub(crate) fn message_ttl_applies_only_while_allow_msg_ttl_is_set(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";
     let ttl = MessageTtl::Seconds(1);
@@ -1062,7 +1064,7 @@ pub(crate) fn last_expired_message_of_a_subject_becomes_a_marker(make: Maker<'_>
     assert_eq!(bench.effects(), [StoreEffect::ProposeRemoval { sequence: sequence(4) }]);
 }
 
-pub(crate) fn a_new_leader_proposes_a_marker_again(make: Maker<'_>) {
+pub(crate) fn delete_marker_is_proposed_again_after_a_leader_change(make: Maker<'_>) {
     let second = 1_000_000_000;
     let markers = StreamConfig { max_age: second, subject_delete_marker_ttl: second, ..config() };
     let mut bench = Bench::new(make, markers);
@@ -1166,7 +1168,7 @@ pub(crate) fn closed_store_refuses_calls(make: Maker<'_>) {
 
 /// When a quick read has used up its allowance, a long subject is reported as not matching. That
 /// false result must not be cached in any cursor, count or subject bound.
-pub(crate) fn read_that_gives_up_changes_no_later_answer(make: Maker<'_>) {
+pub(crate) fn read_aborted_at_its_work_limit_does_not_affect_later_reads(make: Maker<'_>) {
     type Read = fn(&mut dyn Store, &SubjectFilter) -> Option<u64>;
     let reads: [(Read, u64); 5] = [
         (|store, filter| Some(store.load_next(filter, sequence(2)).ok()?.sequence().get()), 70),

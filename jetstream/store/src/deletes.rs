@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn state_with_sources_has_a_version_of_its_own() {
+    fn state_with_sources_is_encoded_as_version_2() {
         let position =
             SourcePosition { sequence: 300, identity: "ident".to_owned(), ..Default::default() };
         let sources = BTreeMap::from([(b"O > >".to_vec(), position)]);

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn two_lists_share_the_sequences_up_to_their_last_common_epoch() {
+    fn two_epoch_lists_share_the_sequences_up_to_their_last_common_epoch() {
         for (copy, last, origin, shared) in [
             ("a:1", 8, "a:1", 8),
             ("a:1,b:4", 8, "a:1,b:4,c:9", 8),
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_keeps_the_epochs_of_its_own_messages() {
+    fn continued_epoch_list_keeps_the_epochs_of_already_copied_messages() {
         for (copy, last, origin, continued) in [
             ("a:1,b:9", 8, "a:1,c:9", "a:1,c:9"),
             ("a:1", 8, "c:1,d:20", "a:1,c:9,d:20"),

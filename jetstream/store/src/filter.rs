@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_take_the_cheapest_form() {
+    fn filters_are_normalized_to_their_simplest_variant() {
         assert_eq!(SubjectFilter::new(""), SubjectFilter::All);
         assert_eq!(SubjectFilter::new(">"), SubjectFilter::All);
         assert_eq!(SubjectFilter::new("foo"), SubjectFilter::Literal((*b"foo").into()));
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn index_is_visited_once_for_each_matching_subject() {
+    fn filter_visits_each_matching_subject_of_the_tree_once() {
         let mut tree = SubjectTree::new();
         for subject in ["a.1", "a.2", "b.1", "b.2", "c"] {
             tree.insert(subject.as_bytes(), ());

@@ -150,7 +150,7 @@ mod tests {
     use jetstream_util::time::Timestamp;
 
     #[test]
-    fn sources_that_turn_one_message_into_several_jobs_are_not_kept_as_predecessors() {
+    fn removed_source_is_not_remembered_if_another_source_copied_the_same_messages() {
         let queue = |destinations: &[&str]| {
             let sources = destinations.iter().map(|to| {
                 let destination = (*to).to_owned();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_entries_are_kept() {
+    fn only_the_most_recent_former_sources_are_kept() {
         let mut former = FormerSources::default();
         for number in 1..=300 {
             let stored = Timestamp::from_nanos(number);

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_messages_no_longer_count() {
+    fn removing_a_message_clears_its_marker_proposal() {
         let mut proposals = MarkerProposals::new();
         assert_eq!(proposals.propose(1, b"a", 2, at(0)), Some(false));
         proposals.remove(1, b"a");

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_that_frees_nothing_is_repeated_only_after_growth_or_a_pause() {
+    fn fruitless_eviction_round_is_repeated_only_after_growth_or_a_pause() {
         let at = |milliseconds: i64| Timestamp::from_nanos(milliseconds * 1_000_000);
         let budget = MemoryBudget::new(1_600);
         let mut charge = budget.charge(Purpose::Blocks);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn loads_share_a_quarter_of_the_limit_and_a_larger_load_runs_alone() {
+    fn concurrent_block_loads_share_a_quarter_of_the_limit_unless_one_runs_alone() {
         let budget = MemoryBudget::new(400);
         drop([budget.begin_load(50), budget.begin_load(50)]);
 
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_gives_up_the_excess_but_keeps_an_equal_share() {
+    fn store_releases_excess_memory_only_down_to_its_equal_share() {
         let budget = MemoryBudget::new(1_000);
         let mut holders = [budget.holder(), budget.holder(), budget.holder()];
         holders.iter_mut().for_each(|holder| holder.set(1));

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_read_back() {
+    fn message_built_from_parts_returns_the_same_parts() {
         let message = StoredMessage::from_parts(
             b"foo",
             b"NATS/1.0\r\n\r\n",
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_past_the_buffer_is_refused() {
+    fn layout_that_exceeds_the_buffer_is_refused() {
         let layout = MessageLayout {
             subject_start: 0,
             subject_len: 4,

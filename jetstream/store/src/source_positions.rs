@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_position_outlives_a_snapshot_and_a_restart() {
+    fn position_timestamp_survives_being_set_again_and_an_encoding_round_trip() {
         let position = SourcePosition { stored: Timestamp::from_seconds(5), ..at(7, "ident") };
         let mut known = positions();
         known.set("B b.* >", position.clone());
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_headers_leave_a_bounded_state() {
+    fn forged_source_headers_cannot_grow_the_state_without_bound() {
         let mut positions = positions();
         let long = "x".repeat(30_000);
         for number in 0..100 {

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_due_expires_in_order() {
+    fn only_due_entries_expire_and_in_order_of_expiry() {
         let mut wheel = TimeWheel::new();
         for (sequence, expiry) in [(4, 4), (1, 1), (3, 3), (2, 2)] {
             wheel.insert(sequence, at(expiry));
@@ -290,7 +290,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_file_reads_back(
+        fn encoded_wheel_round_trips(
             entries in prop::collection::btree_set((any::<i64>(), any::<u64>()), 0..50),
             high in any::<u64>(),
         ) {

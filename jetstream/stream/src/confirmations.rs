@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_confirmations_are_charged_and_released_only_by_their_own_job() {
+    fn held_confirmations_count_as_working_memory_until_their_job_is_removed() {
         let memory = WorkingMemory::default();
         let mut held = HeldConfirmations::new(&memory);
         let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_add_up() {
+    fn increments_are_added_to_the_stored_total() {
         let mut counter = Counter::default();
         let header = b"NATS/1.0\r\nNats-Incr: 5\r\n\r\n";
         let (stored, payload) = counter.add(number("5"), None, b"a", header, b"").expect("added");
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn null_origin_is_filled_in_when_its_first_message_arrives() {
+    fn null_source_entry_is_replaced_when_that_source_sends_its_first_message() {
         let header = b"NATS/1.0\r\nNats-Counter-Sources: {\"O\":null}\r\n\r\n";
         let mut counter = Counter::of_message(header, br#"{"val":"1"}"#).expect("a counter");
         let (kept, _) = counter.add(number("1"), None, b"a", header, b"").expect("added");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_count_once_each_behind_a_transform_with_a_space() {
+    fn sourced_subjects_are_counted_separately_when_the_transform_contains_a_space() {
         let header = b"NATS/1.0\r\nNats-Counter-Sources: {\"O\":{\"1)}}\":\"4\"}}\r\n\r\n";
         let misfiled = Counter::of_message(header, br#"{"val":"4"}"#).expect("a counter");
         for mut counter in [Counter::default(), misfiled] {

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_has_one_form() {
+    fn zero_has_a_single_representation() {
         for text in ["0", "-0", "+000000000000000000000000000"] {
             assert_eq!(number(text), Decimal::default(), "{text}");
         }
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn carries_go_through_all_groups() {
+    fn carry_and_borrow_propagate_through_all_digit_groups() {
         let nines = "9".repeat(100);
         let sum = number(&nines).plus(&number("1"));
         assert_eq!(sum.to_string(), format!("1{}", "0".repeat(100)));

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_window_nothing_is_remembered() {
+    fn no_id_is_remembered_with_a_zero_duplicate_window() {
         let mut dedupe = Dedupe::new(0);
         dedupe.insert(b"a", sequence(1), at(10));
         assert_eq!((dedupe.find(b"a", at(10)), dedupe.len()), (None, 0));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn id_stored_again_outlives_its_first_entry() {
+    fn id_stored_twice_expires_by_its_later_timestamp() {
         let mut dedupe = Dedupe::new(2 * SECOND);
         dedupe.insert(b"a", sequence(1), at(10));
         dedupe.insert(b"a", sequence(5), at(11));

@@ -248,7 +248,7 @@ mod tests {
 
     /// Runs long enough to split the index, fill pages, and empty the log in between.
     #[test]
-    fn behaves_like_a_queue_with_a_map() {
+    fn id_log_matches_a_queue_and_map_model() {
         let (mut log, mut queue, mut latest) = (IdLog::default(), VecDeque::new(), HashMap::new());
         let mut number = 0_u64;
         for (pushes, pops) in
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_tables_do_not_grow_at_the_same_time() {
+    fn hash_tables_resize_at_different_times() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
         // Tables of equal size would double at about 229,000 ids, and move some 24,000 in one
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn forgetting_visits_only_pages_with_later_sequences() {
+    fn forget_above_visits_only_pages_with_higher_sequences() {
         let (mut log, id) = (IdLog::default(), u64::to_le_bytes);
         // Sequences repeat after a truncation.
         for (number, sequence) in (0..).zip([9_999].into_iter().chain(1..10_000)) {

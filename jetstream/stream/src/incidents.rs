@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_is_reported_until_shortly_after_a_message_is_stored_or_publishers_give_up() {
+    fn refusal_report_clears_soon_after_a_successful_publish_or_after_a_timeout() {
         let full = ErrorKind::StreamStoreFailed.with(StoreError::MaxBytes);
         for (last, after, remaining) in [
             (7, REFUSAL_KEPT / 2, 1),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn every_error_of_a_publish_is_counted_or_exempt_with_a_reason() {
+    fn every_publish_error_is_reported_as_a_problem_or_exempt_with_a_reason() {
         let taken = ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject);
         let lost_race = ErrorKind::StreamWrongLastSequence.with(5);
         assert!([&taken, &lost_race].iter().all(|error| exemptions::of_error(error).is_some()));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_reported_despite_new_messages_and_updates_until_it_expires() {
+    fn data_loss_stays_reported_until_its_timeout_despite_publishes_and_updates() {
         let mut incidents = Incidents::default();
         incidents.insert(Finding::new(Kind::MessagesLost, ""), DAMAGE_KEPT, None);
         kinds(&mut incidents, 1, Duration::ZERO);

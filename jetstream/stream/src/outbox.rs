@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_wait_for_their_sequence_and_keep_their_order() {
+    fn replies_wait_for_the_commit_of_their_sequence_and_keep_their_order() {
         let mut outbox = Outbox::new(StreamSequence::new(4));
         for (after, subject) in [(4, "a"), (5, "b"), (5, "c"), (7, "d")] {
             outbox.hold(StreamSequence::new(after), message(subject), OnFailure::Drop);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_paced_thread_makes_offers() {
+    fn only_a_paced_thread_yields_the_processor() {
         paced(|| {
             let first = NEXT_OFFER.get().expect("paced");
             offer_processor();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_offer_delays_the_next_offer_by_its_own_duration() {
+    fn slow_yield_delays_the_next_yield_by_its_own_duration() {
         let (began, long) = (Instant::now(), Duration::from_millis(20));
         assert_eq!(next_offer(began, began), began + INTERVAL);
         assert_eq!(next_offer(began, began + long), began + 2 * long);

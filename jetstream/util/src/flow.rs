@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flow_is_steady_after_a_second_and_outlasts_a_shorter_pause() {
+    fn flow_becomes_steady_after_one_second_and_stays_steady_across_a_short_pause() {
         let at = |millis: i64| Timestamp::from_nanos((60_000 + millis) * 1_000_000);
         let mut flow = Flow::default();
         for millis in [100, 300, 900, 1_099] {

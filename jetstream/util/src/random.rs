@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence_of_different_names() {
+    fn ids_are_distinct_and_determined_by_the_seed() {
         let (mut one, mut other) = (Random::new(7), Random::new(7));
         let first = one.id();
         assert_eq!(first, other.id());
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn inboxes_and_times_stay_within_their_bounds() {
+    fn random_inbox_has_a_fixed_length_and_random_duration_is_below_its_bound() {
         let inbox = Random::new(1).inbox("$JSC.R");
         assert!(inbox.starts_with("$JSC.R."));
         assert_eq!(inbox.len(), "$JSC.R.".len() + 8);

@@ -50,7 +50,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn a_list_has_ranges_and_single_seeds_and_is_not_empty() {
+    fn seed_list_accepts_ranges_and_single_seeds_and_rejects_malformed_input() {
         assert_eq!(parse("3..6,40"), Some(vec![3, 4, 5, 40]));
         for malformed in ["", "3..", "3-6", "6..3", "3,"] {
             assert_eq!(parse(malformed), None, "{malformed}");

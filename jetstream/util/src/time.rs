@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn utc_stays_within_the_years_that_can_be_read() {
+    fn conversion_to_utc_is_clamped_to_years_0_through_9999() {
         for (text, utc) in [
             ("9999-12-31T23:59:59-05:00", "9999-12-31T23:59:59Z"),
             ("2024-01-01T00:00:00.1234567899Z", "2024-01-01T00:00:00.123456789Z"),

@@ -67,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_read_back(unsigned in any::<u64>(), shift in 0_u32..64, signed in any::<i64>()) {
+        fn varints_round_trip(unsigned in any::<u64>(), shift in 0_u32..64, signed in any::<i64>()) {
             let (unsigned, signed) = (unsigned >> shift, signed >> shift);
             let mut out = Vec::new();
             put_uvarint(&mut out, unsigned);

@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_duration_reads_back(nanos in any::<i64>(), shift in 0_u32..63) {
+        fn every_duration_round_trips_through_its_text(nanos in any::<i64>(), shift in 0_u32..63) {
             let nanos = nanos >> shift;
             prop_assert_eq!(parse(format(nanos).as_bytes()).ok(), Some(nanos));
         }

@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_bounded_and_costs_no_stack() {
+    fn excessive_nesting_is_rejected_without_a_stack_overflow() {
         let nested = |depth| format!("{{\"a\":{}{}}}", "[".repeat(depth), "]".repeat(depth));
         assert_eq!(decoded(nested(MAX_DEPTH - 1)).0, Ok(()));
         let error = "invalid character '[' exceeded max depth";

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn printable_text_stays_and_the_rest_is_escaped() {
+    fn quoting_escapes_only_quotes_backslashes_and_unprintable_text() {
         for (text, quoted) in [
             (&b""[..], r#""""#),
             (b"ORDERS", r#""ORDERS""#),

@@ -326,7 +326,7 @@ fn topic_filter_wildcards_convert_to_subject_wildcards() {
 }
 
 #[test]
-fn every_short_topic_has_a_literal_subject_of_its_own() {
+fn short_topics_round_trip_through_valid_literal_subjects() {
     let pieces = ["/", ".", " ", "*", ">", "%20", "%2A", "\u{fc}"];
     let mut names = vec![String::new()];
     for _ in 0..5 {

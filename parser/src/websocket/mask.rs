@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zero_key_only_moves_the_bytes() {
+    fn masking_with_a_zero_key_moves_the_bytes_without_changing_them() {
         let mut bytes = b"..hello".to_vec();
         assert_eq!(mask_into(&mut bytes, 2, 0, 5, [0; 4]), [0; 4]);
         assert_eq!(&bytes[..5], b"hello");

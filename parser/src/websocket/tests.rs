@@ -69,7 +69,7 @@ fn frames_of_all_lengths_are_decoded_however_the_input_is_split() {
 }
 
 #[test]
-fn unmasked_frames_are_read_where_that_was_agreed_on() {
+fn unmasked_frames_are_accepted_if_no_masking_was_negotiated() {
     let mut stream = Vec::new();
     write_frame(&mut stream, FINAL | BINARY, b"PING\r\n", None);
     write_frame(&mut stream, FINAL | BINARY, &[7; 130], None);
@@ -94,7 +94,7 @@ fn control_frames_may_appear_between_fragments() {
 }
 
 #[test]
-fn a_compressed_message_is_compressed_in_all_its_frames() {
+fn the_compression_flag_of_the_first_frame_applies_to_the_whole_message() {
     let stream =
         frames(&[(COMPRESSED | BINARY, b"a"), (FINAL | CONTINUATION, b""), (FINAL | BINARY, b"b")]);
     let got = read_all(&Decoder::new(true, true), &stream);
@@ -102,7 +102,7 @@ fn a_compressed_message_is_compressed_in_all_its_frames() {
 }
 
 #[test]
-fn violations_are_reported_in_the_order_of_the_checks() {
+fn each_framing_violation_is_reported_in_order_of_precedence() {
     let too_long = [0; 126];
     let mut unmasked = Vec::new();
     write_frame(&mut unmasked, FINAL | BINARY, b"x", None);

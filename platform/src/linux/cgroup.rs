@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_all_groups_counts() {
+    fn the_memory_limit_is_the_lowest_limit_in_the_cgroup_hierarchy() {
         let mounted = tempfile::tempdir().expect("a temporary directory");
         let limit = |group: &str, file: &str, text: &str| {
             let group = mounted.path().join(group);

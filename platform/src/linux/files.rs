@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_writes_message_blocks_is_found_and_one_that_reads_is_not() {
+    fn other_writer_finds_a_process_that_writes_message_blocks_but_not_a_reader() {
         let store = tempfile::tempdir().expect("a directory");
         let blocks = store.path().join("$G/streams/S/msgs");
         fs::create_dir_all(&blocks).expect("made");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_locked_a_directory_is_told() {
+    fn lock_holder_returns_the_pid_that_locked_a_directory() {
         let store = tempfile::tempdir().expect("a directory");
         assert_eq!(lock_holder(store.path()), None);
         let directory = File::open(store.path()).expect("opened");

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn without_proc_the_clocks_tell_the_same_processor_time() {
+    fn the_portable_fallback_reports_the_same_cpu_time_as_proc() {
         let read = || process_stat().expect("proc is mounted").cpu_ticks;
         while read() < 10 {}
         let before = read();

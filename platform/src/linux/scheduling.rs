@@ -48,13 +48,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_process_without_a_filter_asks() {
+    fn a_seccomp_filter_is_detected_in_the_process_status() {
         assert!(is_unfiltered("Name:\tx\nSeccomp:\t0\nSeccomp_filters:\t0\n"));
         assert!(!is_unfiltered("Name:\tx\nSeccomp:\t2\nSeccomp_filters:\t1\n"));
     }
 
     #[test]
-    fn the_slice_is_long_only_meanwhile_and_niceness_stays() {
+    fn setting_and_resetting_the_time_slice_keeps_the_nice_value() {
         let look = || attributes().map(|found| (found.sched_runtime, found.sched_nice));
         if !*IS_ALLOWED {
             return;

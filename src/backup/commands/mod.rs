@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origins_precede_their_copies() {
+    fn origin_streams_are_sorted_before_their_mirrors_and_sourcing_streams() {
         let configs = json!({
             "A": {"mirror": {"name": "B"}},
             "B": {"sources": [{"name": "C"}, {"name": "ELSEWHERE"}]},

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_is_whole_and_stays_in_its_folder() {
+    fn a_listing_rejects_incomplete_pages_and_keys_outside_the_prefix() {
         let parse = |content: &str| {
             let xmlns = "http://s3.amazonaws.com/doc/2006-03-01/";
             let body = format!(

@@ -30,7 +30,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_ack_floor_goes_below_the_first_unacknowledged_message() {
+    fn the_ack_floor_is_lowered_below_the_first_unacknowledged_message() {
         let consumer = |floor: [u64; 2], pending: &str| {
             let state = json!({
                 "delivered": {"consumer_seq": 9, "stream_seq": 26},

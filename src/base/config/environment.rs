@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_variable_names_are_unset() {
+    fn invalid_environment_variable_names_are_treated_as_unset() {
         for name in ["", "a=b", "a\0"] {
             assert_eq!(ProcessEnvironment.variable(name), None);
         }

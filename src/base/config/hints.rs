@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_of_the_top_level_are_known() {
+    fn the_hint_list_contains_every_top_level_key() {
         // Take the keys from the match arms that parse them.
         let source = include_str!("options/top.rs");
         let arms = source.lines().filter(|line| line.starts_with("            \""));

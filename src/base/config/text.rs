@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_quoted_with_the_escapes_operators_know() {
+    fn quoting_escapes_special_and_unprintable_characters() {
         for (text, quoted) in [
             ("", r#""""#),
             ("a b", r#""a b""#),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_name_the_function_and_the_reason() {
+    fn integer_parse_errors_name_the_function_and_the_reason() {
         assert_eq!(parse_integer("Atoi", "-12"), Ok(-12));
         assert_eq!(
             parse_integer("Atoi", "1x"),

@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_redacted_and_nothing_else() {
+    fn redaction_hides_only_the_password_of_a_url() {
         for (text, redacted) in [
             ("tls://edge:edge@hub:7422", "tls://edge:xxxxx@hub:7422"),
             ("tls://edge@hub:7422", "tls://edge@hub:7422"),

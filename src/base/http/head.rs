@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_found_wherever_the_last_search_stopped() {
+    fn the_end_of_an_http_head_is_found_when_the_search_resumes_at_any_offset() {
         for head in ["GET /\r\nA: b\r\n\r\n", "GET /\nA: b\n\n", "GET /\nA: b\n\r\n"] {
             let input = format!("{head}body\r\n\r\n").into_bytes();
             for searched in 0..head.len() {

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_named_by_their_kind() {
+    fn the_server_id_starts_with_n_and_the_xkey_with_x() {
         let identity = ServerIdentity::from_seeds([1; 32], [2; 32]).expect("keys");
         assert!(identity.id().starts_with('N'));
         assert!(identity.xkey_public().starts_with('X'));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seeds_make_the_same_server() {
+    fn the_same_seeds_give_the_same_server_id_and_xkey() {
         let first = ServerIdentity::from_seeds([1; 32], [2; 32]).expect("keys");
         let again = ServerIdentity::from_seeds([1; 32], [2; 32]).expect("keys");
         let other = ServerIdentity::from_seeds([3; 32], [4; 32]).expect("keys");

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_runs_out_draws_a_new_prefix() {
+    fn a_counter_overflow_generates_a_new_prefix() {
         let mut nuid = Nuid::new(counting(3));
         let before = nuid.prefix;
         nuid.sequence = MAX_SEQUENCE - 1;

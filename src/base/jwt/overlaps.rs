@@ -131,7 +131,7 @@ mod tests {
 
     /// Regression test: claims with 8,000 exports blocked all other work for seconds.
     #[test]
-    fn the_work_grows_with_the_number_of_subjects_and_not_with_its_square() {
+    fn the_overlap_check_takes_linear_time_in_the_number_of_subjects() {
         let subjects: Vec<String> =
             (0..8000).map(|n| format!("service.{}.*.{n}.>", n % 10)).collect();
         let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();

@@ -248,7 +248,7 @@ fn all_account_claims_survive_a_round_trip() {
 }
 
 #[test]
-fn issues_of_account_claims_are_named() {
+fn validation_reports_each_error_in_account_claims() {
     let key = KeyPair::new_account();
     type Edit = fn(&mut account::Account);
     let cases: [(Edit, &str); 22] = [
@@ -404,7 +404,7 @@ fn a_token_is_valid_from_its_start_time_until_it_expires() {
 }
 
 #[test]
-fn issues_of_user_claims_are_named() {
+fn validation_reports_each_error_in_user_claims() {
     let mut claims = UserClaims::new(&KeyPair::new_user().public_key());
     claims.user.sources = Some(vec!["1.2.3.4".to_owned(), "10.0.0.0/8".to_owned()]);
     let range = |start: &str, end: &str| TimeRange { start: start.to_owned(), end: end.to_owned() };
@@ -505,7 +505,7 @@ fn templates_are_filled_with_user_specific_values() {
 }
 
 #[test]
-fn users_connect_from_their_networks_only() {
+fn users_may_connect_only_from_their_allowed_networks() {
     let allows = |sources: &[&str], from: &str| {
         let sources = Some(sources.iter().map(|&s| s.to_owned()).collect());
         let user = UserPermissions { sources, ..UserPermissions::default() };
@@ -526,7 +526,7 @@ fn users_connect_from_their_networks_only() {
 }
 
 #[test]
-fn users_connect_at_their_times_only() {
+fn users_may_connect_only_within_their_allowed_time_ranges() {
     // 2023-11-14T22:13:20 UTC.
     let now = Timestamp::from_second(NOW).unwrap();
     let allows = |ranges: &[(&str, &str)], location: &str| {

@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_to_close_doubles_the_limit_until_a_rotation_works() {
+    fn a_failed_close_doubles_the_size_limit_until_a_rotation_succeeds() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("nats.log");
         let mut file = RotatingFile::open(&path, 1000, 0, open_failing_close).expect("opened");
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_the_directory_loses_no_later_lines() {
+    fn logging_resumes_after_a_deleted_log_directory_is_recreated() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let logs = dir.path().join("logs");
         fs::create_dir(&logs).expect("made");

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_its_tag() {
+    fn each_connection_kind_has_its_own_id_prefix() {
         let table = [
             (ConnectionKind::Client, "127.0.0.1:51000 - cid:7"),
             (ConnectionKind::WebSocket, "127.0.0.1:51000 - wid:7"),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_websocket_proxy_shows_the_client_first() {
+    fn a_proxied_websocket_label_shows_the_client_address_before_the_proxy_address() {
         let v4 = Some("10.1.2.3".parse().expect("an address"));
         let v6 = Some("2001:db8::1".parse().expect("an address"));
         let label = |kind, ip| ConnectionLabel::new(kind, remote(), ip, 1).to_string();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn connect_appends_library_and_owner() {
+    fn connect_adds_the_client_library_account_and_user_to_the_label() {
         let table = [
             (("1.0.0", "go", "test"), Some("user:joe"), r#" - "v1.0.0:go:test" - "$G/user:joe""#),
             (("1.0.0", "go", ""), None, r#" - "v1.0.0:go""#),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn limited_statements_end_with_account_and_user() {
+    fn rate_limited_log_lines_end_with_account_and_user() {
         let mut label = client();
         assert_eq!(label.limited_key("maximum subscriptions"), "maximum subscriptions");
         label.set_account_and_user(Some("A"), Some("user:joe"));

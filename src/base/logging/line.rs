@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_labels_follow_the_table() {
+    fn each_log_level_has_a_plain_label() {
         let mut format = LineFormat::new(None, false, false, false);
         let table = [
             (Level::Notice, "[INF] foo\n"),
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn colored_labels_follow_the_table() {
+    fn each_log_level_has_a_colored_label() {
         let mut format = LineFormat::new(None, false, false, true);
         let table = [
             (Level::Notice, "[\x1b[32mINF\x1b[0m] foo\n"),

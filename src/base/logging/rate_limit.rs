@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded() {
+    fn the_number_of_tracked_log_statements_is_bounded() {
         let limiter = StatementLimiter::new();
         let start = Instant::now();
         let logged = (0..MAX_STATEMENTS * 2).filter(|n| limiter.allow(&n.to_string(), start));

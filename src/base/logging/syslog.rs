@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_a_host_is_this_machine() {
+    fn an_address_without_a_host_resolves_to_localhost() {
         assert_eq!(resolve("udp", ":514"), Ok(vec![SocketAddr::from(([127, 0, 0, 1], 514))]));
     }
 
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_peer_that_closes_is_reconnected() {
+    fn a_closed_stream_socket_is_reconnected() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("log");
         let daemon = std::os::unix::net::UnixListener::bind(&path).expect("bound");

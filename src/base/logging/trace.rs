@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_only_shows_the_block_without_its_end() {
+    fn headers_only_tracing_omits_the_body_and_the_header_terminator() {
         let message = "NATS/1.0\r\nFoo: 1\r\n\r\npayload";
         assert_eq!(
             payload(message, 20, 0, true).as_deref(),

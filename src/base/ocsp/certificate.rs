@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_request_feature_is_found_among_others_only_if_well_formed() {
+    fn must_staple_is_detected_only_in_a_well_formed_tls_feature_extension() {
         for (value, want) in [
             (&[0x30, 3, 2, 1, 5][..], true),
             (&[0x30, 6, 2, 1, 17, 2, 1, 5], true),

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn without_responders_there_is_nothing_to_ask() {
+    fn a_fetch_fails_if_there_are_no_responders() {
         let fetcher = Fetcher::default();
         let got = fetcher.get_from_any(&[], b"", Duration::ZERO, &|_| {});
         assert_eq!(got.unwrap_err(), "no available OCSP servers");

@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_garbage_are_named() {
+    fn error_statuses_and_malformed_responses_have_specific_error_texts() {
         let certificate = own_certificate();
         let error =
             |raw: &[u8]| Response::parse(raw, &certificate, &certificate).unwrap_err().to_string();
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn status_names_are_those_of_the_cache() {
+    fn a_status_round_trips_through_its_name() {
         for status in [Status::Good, Status::Revoked, Status::Unknown] {
             assert_eq!(Status::of(status.name()), status);
         }

@@ -109,7 +109,7 @@ fn audience_and_times_are_checked() {
 }
 
 #[test]
-fn claims_fill_in_single_tokens_and_never_widen_a_permission() {
+fn claims_expand_to_single_subject_tokens_and_never_widen_a_permission() {
     let claims = json!({
         "sub": "ann", "teams": ["a", "b.c", "*", ">", "d e", "", 7], "realm": {"role": "$SYS"},
         "scope": "read write", "many": (0..40).collect::<Vec<_>>(), "trick": "{{sub}}",

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn head_of_a_plain_server() {
+    fn the_startup_banner_shows_version_name_and_id() {
         let facts = HeadFacts { name: "N1", id: "NABC", build: "rust", ..HeadFacts::default() };
         let lines = head(&facts);
         let expected = [
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn head_of_a_clustered_jetstream_server() {
+    fn the_banner_of_a_clustered_jetstream_server_shows_cluster_and_node() {
         let facts = HeadFacts {
             git: "abcdefg",
             cluster: Some("C1"),
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn jetstream_banner_ends_with_the_promise_of_durability() {
+    fn the_jetstream_banner_ends_with_the_durability_guarantee() {
         let promise = |sync_interval| {
             let lines = jetstream(&JetStreamFacts { sync_interval, ..JetStreamFacts::default() });
             texts(&lines).last().expect("a line").to_string()
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn handshake_first_makes_tls_required_whatever_else_is_allowed() {
+    fn handshake_first_logs_tls_as_required_even_with_allow_non_tls() {
         let facts = |allow_non_tls, handshake_first_only| ClientListenerFacts {
             proxy_protocol: true,
             tls: true,
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn only_bcrypt_hashes_are_not_plain_text() {
+    fn bcrypt_hashes_are_distinguished_from_plaintext_passwords() {
         let table = [
             ("$2a$11$kpz", true),
             ("$2y$04$", true),

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_others_can_reach_are_global_unicast() {
+    fn loopback_link_local_and_multicast_addresses_are_not_global_unicast() {
         let table = [
             ("10.0.0.1", true),
             ("192.168.1.1", true),

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_limit_of_go_has_binary_units() {
+    fn gomemlimit_accepts_only_bytes_and_binary_units() {
         let valid = [("1024", 1 << 10), ("5B", 5), ("256MiB", 256 << 20), ("2TiB", 2 << 40)];
         for (value, bytes) in valid {
             assert_eq!(parse_go_memory_limit(value), Ok(Some(bytes)), "{value}");

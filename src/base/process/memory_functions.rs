@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_different_byte_decides_a_comparison() {
+    fn the_first_differing_byte_determines_the_result_of_compare() {
         for len in 0..40 {
             for at in 0..=len {
                 // Later bytes differ in the other direction. The byte at `len` must be ignored.

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_the_number_alone_and_replaces_a_longer_one() {
+    fn the_pid_file_is_overwritten_with_only_the_pid() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("nats.pid");
         write(&path, 1_234_567).expect("written");
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_names_operation_and_path() {
+    fn a_write_error_names_the_operation_and_the_path() {
         let error = write(Path::new("/nonexistent/nats.pid"), 1).expect_err("no such directory");
         assert_eq!(error.to_string(), "open /nonexistent/nats.pid: no such file or directory");
     }

@@ -240,20 +240,20 @@ mod tests {
     }
 
     #[test]
-    fn no_process_is_an_error() {
+    fn signalling_fails_if_no_server_is_running() {
         fails("stop", &table(Some("")), "no nats-server processes running");
         fails("stop", &table(Some("999\n")), "no nats-server processes running");
         fails("stop=*", &table(Some("999\n")), "no nats-server processes running");
     }
 
     #[test]
-    fn several_processes_need_an_expression() {
+    fn signalling_without_a_pid_fails_if_several_servers_are_running() {
         let expected = "multiple nats-server processes running:\n123\n456";
         fails("stop", &table(Some("123\n456\n999\n")), expected);
     }
 
     #[test]
-    fn a_lone_star_reaches_all_but_the_caller() {
+    fn a_star_as_pid_signals_all_servers_except_the_caller() {
         let processes = Table { refuses: Some(Errno::ESRCH), ..table(Some("123\n456\n999\n")) };
         let expected =
             "\nsignal \"stop\" 123: no such process\nsignal \"stop\" 456: no such process";
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_are_named() {
+    fn errors_name_the_invalid_signal_or_pid() {
         fails("invalid=123", &table(None), "unknown signal \"invalid\"");
         fails("stop=abc", &table(None), "invalid pid: abc");
         fails("stop=abc*", &table(Some("1\n")), "invalid pid: abc");

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_signal_reaches_the_callback_and_none_kills() {
+    fn handled_signals_reach_the_callback_and_do_not_kill_the_process() {
         let (sender, receiver) = mpsc::channel();
         let thread = SignalThread::spawn(move |signal| {
             let _ = sender.send(signal);

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_covers_the_time_since_the_last_reading() {
+    fn cpu_usage_is_measured_since_the_previous_sample() {
         let mut meter = CpuMeter::default();
         let stat = |cpu_ticks| ProcessStat { cpu_ticks, start_ticks: 1000, ..Default::default() };
         // Started 10 s after boot; 3 s of processor time in the first 10 s.

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_is_loaded_whatever_its_algorithm() {
+    fn ecdsa_and_ed25519_key_pairs_are_loaded() {
         for algorithm in [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
             let (chain, key) = made(algorithm);
             let loaded = load(chain.as_bytes(), key.as_bytes()).unwrap();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_that_does_not_match_is_refused() {
+    fn a_key_that_does_not_match_its_certificate_is_refused() {
         let (chain, _) = made(&PKCS_ECDSA_P256_SHA256);
         let (_, other) = made(&PKCS_ECDSA_P256_SHA256);
         assert_eq!(error(&chain, &other), "tls: private key does not match public key");

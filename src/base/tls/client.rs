@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dialing_side_offers_only_what_its_block_allows() {
+    fn the_tls_client_offers_only_the_configured_ciphers_curves_and_versions() {
         let all = TlsOptions::default;
         assert!(has_common_algorithms(all()));
 

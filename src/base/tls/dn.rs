@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn several_values_are_joined_and_the_last_common_name_counts() {
+    fn a_printed_subject_joins_repeated_attributes_and_keeps_the_last_common_name() {
         let made = subject(&[&[(OU, "b"), (OU, "a")], &[(CN, "first")], &[(CN, "last")]]);
         let (_, name) = X509Name::from_der(&made).unwrap();
         assert_eq!(regrouped(&name), "CN=last,OU=b+OU=a");
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_matches_its_parts_from_the_last_to_the_first() {
+    fn a_certificate_subject_equals_a_dn_that_lists_its_rdns_in_reverse_order() {
         let made = subject(&[&[(DC, "com")], &[(DC, "example")], &[(O, "x")], &[(CN, "Jim")]]);
         let (_, name) = X509Name::from_der(&made).unwrap();
         let name = DistinguishedName::from_subject(&name).unwrap();
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_equal_part_by_part() {
+    fn distinguished_names_are_compared_rdn_by_rdn() {
         // Two names are equal exactly if they are in the same row.
         let rows: [&[&str]; 11] = [
             &["", "  "],
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_of_one_part_have_no_order() {
+    fn attribute_order_within_an_rdn_is_ignored() {
         assert!(parsed("CN=a+OU=b,O=c").equals(&parsed("OU=b+CN=a,O=c")));
         assert!(!parsed("CN=a+OU=b").equals_in_any_order(&parsed("CN=a,OU=b")));
     }

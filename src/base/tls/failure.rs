@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_the_ones_operators_know() {
+    fn tls_errors_are_mapped_to_the_expected_log_texts() {
         let table = [
             (
                 Error::AlertReceived(AlertDescription::BadCertificate),

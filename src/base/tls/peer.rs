@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn candidates_come_in_the_order_of_the_specification() {
+    fn user_name_candidates_are_ordered_by_email_dns_uri_and_subject() {
         let peer = peer(
             vec![
                 SanType::URI("spiffe://localhost/a".try_into().unwrap()),
@@ -226,12 +226,12 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_without_names_is_nameless() {
+    fn a_certificate_without_subject_or_alt_names_has_no_user_name() {
         assert!(peer(Vec::new(), "").is_nameless());
     }
 
     #[test]
-    fn pins_are_fingerprints_of_the_peers_key() {
+    fn pinned_certs_are_matched_against_the_sha256_of_the_peers_public_key() {
         let pins = |pins: &[&str]| pins.iter().map(|p| (*p).to_owned()).collect::<BTreeSet<_>>();
         let mut state = TlsState::default();
         assert_eq!(state.check_pins(&pins(&[])), Ok(()));

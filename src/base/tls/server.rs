@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_offer_everything_without_a_warning() {
+    fn default_cipher_suites_and_curves_are_offered_without_a_warning() {
         let mut o = options();
         o.cipher_suites = CipherSuite::defaults();
         o.curve_preferences = Curve::ALL.to_vec();
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_that_do_not_match_are_named_by_their_number() {
+    fn a_key_mismatch_error_gives_the_number_of_the_certificate_pair() {
         let mut o = options();
         let mut wrong = pair();
         wrong.key = pair().key;

@@ -292,7 +292,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     #[test]
-    fn every_way_to_a_trusted_certificate_is_a_chain() {
+    fn verification_returns_a_chain_for_each_path_to_a_trusted_certificate() {
         let params = |name: &str| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, name);

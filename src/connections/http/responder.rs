@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_key_and_a_missing_quorum_keep_their_status() {
+    fn jetstream_errors_404_and_503_keep_their_status_and_others_become_502() {
         let statuses = [404, 503, 400].map(|code| {
             let json = format!(r#"{{"error":{{"code":{code}}}}}"#);
             stored_message(json.as_bytes()).err().map(|failure| failure.status)

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_ack_reply_subject_carries_a_shown_subject() {
+    fn the_original_subject_is_extracted_only_from_ack_reply_subjects() {
         let ack = "$JS.ACK.S.C.1.2.3.4.5";
         let shown = |reply: &str| {
             shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))

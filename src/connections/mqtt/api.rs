@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_saved_as_other_servers_expect() {
+    fn a_session_is_saved_with_the_expected_subject_and_sequence_header() {
         let hash = IdHash::of("sub");
         let first = save_session(hash, "", 0, b"{}".to_vec());
         assert_eq!((first.kind, first.session), ("SP", Some(hash)));

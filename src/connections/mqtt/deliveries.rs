@@ -964,7 +964,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_that_wait_take_bounded_memory() {
+    fn packets_waiting_for_the_window_use_bounded_memory() {
         let mut deliveries = Deliveries::new(1, false);
         deliveries.offer(at(FOO, 1), QOS, 1, b"1");
         for sequence in 2..100 {
@@ -1001,7 +1001,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_once_goes_through_all_its_steps() {
+    fn a_qos_2_delivery_proceeds_through_pubrec_pubrel_and_pubcomp() {
         let mut deliveries = Deliveries::new(10, false);
         let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"publish"));
         assert_eq!(deliveries.received(first).as_deref(), Some(&b"publish"[..]));
@@ -1030,7 +1030,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_subscriptions_make_room_but_keep_their_ids() {
+    fn an_ended_subscription_frees_its_window_slots_but_not_its_packet_ids() {
         let mut deliveries = Deliveries::new(1, false);
         let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         deliveries.wait(at(FOO, 2), b"2", waiting(vec![0; 3]));
@@ -1133,7 +1133,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_prefer_the_same_id_keep_their_ids_in_any_redelivery_order() {
+    fn messages_with_colliding_packet_ids_keep_their_ids_in_any_redelivery_order() {
         let mut messages = [at(FOO, 2), at(FOO + 1, 1), at(FOO, 65_537)];
         let mut first = Deliveries::new(4, false).resumable(true);
         assert_eq!(messages.map(|it| deferred(&mut first, it, QOS)), [103, 104, 105]);
@@ -1214,7 +1214,7 @@ mod tests {
     /// Regression test: a client reserved nearly all ids, and a shard scanned them for each
     /// delivery.
     #[test]
-    fn unsolicited_pubrecs_reserve_no_more_than_a_window() {
+    fn unsolicited_pubrecs_reserve_at_most_one_window_of_packet_ids() {
         let mut deliveries = Deliveries::new(10, false);
         assert!((1..1_000).all(|number| deliveries.received(id(number)).is_none()));
         let source = at(0, 0);

@@ -386,7 +386,7 @@ impl World {
 /// of one connection. The next connection gave a held id to whichever message came first, and the
 /// client discarded that message.
 #[test]
-fn a_client_that_holds_ids_gets_each_message_exactly_once() {
+fn a_client_that_deduplicates_by_packet_id_gets_each_message_exactly_once() {
     for seed in jetstream_util::seeds::chosen(0..200) {
         let mut world = World::new(seed);
         world.connect();

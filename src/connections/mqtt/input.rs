@@ -84,7 +84,7 @@ mod tests {
     /// Regression test: one account kept the thread busy parsing large messages that the thread had
     /// never requested.
     #[test]
-    fn only_a_response_to_an_own_request_may_be_large() {
+    fn large_messages_are_parsed_only_if_they_answer_a_request_of_this_server() {
         let (replies, hash) = (Replies::new("OWN"), IdHash::of("id"));
         let signed = |parts: &str| replies.subject(&[parts.as_bytes()]).to_vec();
         let unsigned = |rest: &str| format!("$MQTT.JSA.{rest}").into_bytes();

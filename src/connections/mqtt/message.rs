@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_and_publisher_are_headers() {
+    fn message_expiry_and_publisher_id_are_stored_in_headers() {
         with_properties(&[Property::MessageExpiryInterval(7)], |properties| {
             let mut header = Vec::new();
             let extra =

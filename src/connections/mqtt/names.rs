@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn held_ids_are_stored_beside_the_record() {
+    fn packet_ids_are_stored_under_the_session_subject_with_an_ids_suffix() {
         let hash = IdHash::parse(b"SESSION0").unwrap();
         assert_eq!(hash.held_ids_subject(""), "$MQTT.sess.SESSION0-ids");
         for domain in ["hub", "hub."] {

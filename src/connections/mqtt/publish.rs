@@ -1181,7 +1181,7 @@ mod tests {
     use nats_base::config::options::account::{MapDestination, Mapping};
 
     #[test]
-    fn a_weighted_mapping_chooses_for_each_message() {
+    fn a_weighted_mapping_picks_a_destination_for_each_message() {
         let rare = MapDestination { subject: "rare".to_owned(), weight: 10, ..Default::default() };
         let mapping = Mapping { source: "usual".to_owned(), destinations: vec![rare] };
         let mappings = Mappings::new(&[mapping], "").unwrap().map(Arc::new);

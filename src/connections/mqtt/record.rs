@@ -399,7 +399,7 @@ mod tests {
 
     /// Regression test: the server created and deleted whatever consumer a record described.
     #[test]
-    fn a_forged_record_is_reduced_to_what_a_subscribe_could_have_stored() {
+    fn decoding_a_forged_session_record_drops_invalid_subscriptions_and_consumers() {
         let hash = IdHash::of("sub");
         let genuine = SETTINGS.messages(hash, ["D", "S"].map(str::to_owned), "ok");
         for (field, value, is_kept) in [

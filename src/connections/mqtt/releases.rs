@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recent_releases_are_remembered_and_old_ones_forgotten() {
+    fn only_recent_qos_2_releases_are_remembered_as_duplicates() {
         let (releases, mut staged) = (Releases::default(), StoredMessage::default());
         let mut release = |account, sequence: usize| {
             staged.seq = sequence as u64;

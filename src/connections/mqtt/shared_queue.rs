@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_returned_after_a_delay_that_depends_on_its_size_and_long_before_ack_wait() {
+    fn queued_shared_messages_return_to_the_group_after_a_size_dependent_delay() {
         for (len, ack_wait_ms, expected_ms) in
             [(3, 30_000, 1_000), (3, 800, 200), (1 << 20, 30_000, 2_000), (8 << 20, 30_000, 7_500)]
         {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_and_other_messages_take_the_window_in_stream_order() {
+    fn shared_and_ordinary_messages_are_sent_in_stream_order() {
         let mut deliveries = Deliveries::new(4, true);
         for job in [5, 3, 1] {
             deliveries.wait_shared(source(job), &[job], packet(job, 3));

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_requests_for_the_console_are_answered() {
+    fn the_console_answers_only_get_requests_without_a_websocket_upgrade() {
         for (line, headers, status) in [
             ("GET /console?a", "", Some("200")),
             ("GET /console/runbook", "", Some("200")),

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_blocks_use_up_the_budget() {
+    fn empty_deflate_blocks_count_against_the_work_budget() {
         let mut inflating = CompressedMessage::new([0, 0, 0, 0xff, 0xff].repeat(10_000), 1 << 20);
         let mut budget = 1000;
         assert_eq!(inflating.read(&mut [0; 100], &mut budget), Ok(0));

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn close_codes_follow_the_reason() {
+    fn each_close_reason_maps_to_a_websocket_close_code() {
         let table = [
             (ClosedState::ClientClosed, 1000),
             (ClosedState::ServerShutdown, 1001),

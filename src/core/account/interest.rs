@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_read_existing_interest_and_are_woken_once_for_new_interest() {
+    fn interest_readers_see_existing_interest_and_are_woken_once_per_batch_of_changes() {
         let account = account();
         let (a, b) = (subscription(&account, "a"), subscription(&account, "b"));
         account.subscribe(&a).expect("a subject");
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn following_can_begin_while_connections_subscribe_and_unsubscribe() {
+    fn interest_counts_are_correct_if_a_reader_starts_during_subscription_changes() {
         let account = Arc::new(account());
         let subject = |n: usize| format!("s.{}", n % 64);
         let churn: Vec<_> = (0..2)
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_reaches_a_later_follower_and_gets_no_messages() {
+    fn announced_interest_is_reported_to_readers_but_matches_no_messages() {
         let account = account();
         let announced = subscription(&account, "a");
         account.set_announced(&announced, true);

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_follow_the_subjects_of_streams() {
+    fn a_stream_rate_limit_applies_to_the_current_subjects_of_the_stream() {
         let limits = RateLimits::default();
         let set = |subject: &str, limit| {
             limits.set_stream_limit("S", &[subject.to_owned()].into(), limit);

@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_system_account_alone_gets_a_user_for_clients_without_credentials() {
+    fn an_anonymous_user_is_generated_if_only_a_system_account_is_configured() {
         let user = |o: &Options| Accounts::new(o, 0x1234_5678_9abc).unwrap().internal_user;
         let name = user(&options(&["$SYS"])).expect("a user");
         assert!(name.starts_with("nats-") && name.len() == 13, "{name}");
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mappings_of_claims_follow_the_name_of_the_cluster() {
+    fn mappings_from_claims_use_the_new_cluster_name_after_a_rename() {
         let mut o = options(&[]);
         let accounts = Accounts::new(&o, 1).unwrap();
         let account = accounts.get_or_make("A");

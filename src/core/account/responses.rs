@@ -402,7 +402,7 @@ mod tests {
     /// Regression test: an account that kept sending requests made the service unavailable to all
     /// other accounts.
     #[test]
-    fn an_account_that_waits_for_very_many_answers_leaves_room_for_others() {
+    fn one_account_cannot_fill_the_table_of_pending_responses() {
         let (greedy, other, responder) = (account(), account(), account());
         let table = Responses { max: 100, ..table() };
         let (now, export) = (Instant::now(), export(ResponseType::Singleton));
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn interest_in_a_response_is_the_original_requesters_interest_across_accounts() {
+    fn a_response_subject_has_interest_only_while_the_original_requester_subscribes() {
         let (near, middle, far) = (account(), account(), account());
         let (export, now) = (export(ResponseType::Streamed), Instant::now());
         let to_far = Response::new(&far, &middle, b"inbox", &export, now);
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn long_reply_subjects_are_bounded_by_their_bytes() {
+    fn pending_responses_are_limited_by_the_total_size_of_their_reply_subjects() {
         let (greedy, table) = (account(), table());
         let (now, export) = (Instant::now(), export(ResponseType::Singleton));
         let reply = vec![b'r'; MAX_AWAITED_BYTES / 32];

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_fields_keep_their_value() {
+    fn fields_missing_from_a_second_connect_keep_their_values() {
         let mut o = ConnectOptions::default();
         assert!(o.verbose && o.pedantic && o.echo && !o.headers);
         o.update(br#"{"verbose":false,"user":"edith","protocol":1}"#).unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn null_changes_nothing() {
+    fn null_fields_keep_their_default_values() {
         let o = decoded(r#"{"verbose":null,"name":null}"#).unwrap();
         assert!(o.verbose && o.name.is_empty());
         assert!(decoded("null").is_ok());

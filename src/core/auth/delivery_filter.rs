@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_delivery_uses_a_valid_grant_and_renews_an_exhausted_grant() {
+    fn a_second_delivery_consumes_a_reply_permission_or_renews_an_exhausted_one() {
         let now = Instant::now();
         let mut s = delivery_filter(responses(1, Some(120)), &[], &[]);
         s.delivered(b"inbox", now);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn spent_and_expired_replies_are_forgotten() {
+    fn used_and_expired_reply_permissions_are_pruned() {
         let start = Instant::now();
         let mut s = delivery_filter(responses(1, Some(10)), &[], &[]);
         for n in 0..100 {

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_does_not_wait_behind_clients_at_its_address() {
+    fn password_checks_of_servers_alternate_with_those_of_clients_at_the_same_address() {
         let mut queue = JobQueue::default();
         queue.peers.push(address("10.0.0.1"), 0, 0);
         queue.peers.push(address("10.0.0.1"), 1, 1);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_ipv6_network_share_a_turn() {
+    fn addresses_in_one_ipv6_network_count_as_one_address_for_round_robin() {
         let mut turns = Turns::default();
         turns.push(address("2001:db8::1"), 1, 1);
         turns.push(address("2001:db8::2"), 2, 2);

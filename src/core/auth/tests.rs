@@ -80,7 +80,7 @@ fn check(a: &Authenticator, table: &[(&str, &str)]) {
 const FAIL: &str = "Authentication Failure";
 
 #[test]
-fn without_configuration_everybody_is_let_in() {
+fn all_clients_are_accepted_if_no_authentication_is_configured() {
     let a = authenticator(&Options::default());
     assert!(!a.required() && !a.announced() && !a.needs_nonce());
     check(&a, &[("{}", "ok"), (r#"{"user":"x","pass":"y","auth_token":"z"}"#, "ok")]);
@@ -122,7 +122,7 @@ fn a_single_user_needs_name_and_password() {
 }
 
 #[test]
-fn hashed_secrets_are_left_to_the_pool() {
+fn hashed_passwords_and_tokens_are_passed_to_the_hash_pool() {
     let token = authenticator(&Options { authorization: HASH.into(), ..Options::default() });
     check(&token, &[(r#"{"auth_token":"x"}"#, "hash")]);
     let single = Options { username: "u".into(), password: HASH.into(), ..Options::default() };
@@ -161,7 +161,7 @@ fn users_are_found_by_name() {
 }
 
 #[test]
-fn nkeys_sign_the_nonce() {
+fn an_nkey_login_requires_a_valid_signature_of_the_nonce() {
     let (known, other) = (key(), key());
     let o = Options {
         users: vec![user("u", "p")],
@@ -197,7 +197,7 @@ fn nkeys_sign_the_nonce() {
 }
 
 #[test]
-fn a_signature_without_a_nonce_proves_nothing() {
+fn a_signature_of_an_empty_nonce_is_refused() {
     let key = key();
     let signature = BASE64URL_NOPAD.encode(&key.sign(b"").unwrap());
     assert!(verify_signature(&key.public_key(), "", &signature).is_err());
@@ -359,7 +359,7 @@ fn users_may_be_restricted_to_trusted_proxies() {
 }
 
 #[test]
-fn the_user_added_for_a_lone_system_account_is_not_announced() {
+fn info_still_requires_auth_with_the_generated_anonymous_user() {
     let system = Options { users: vec![user("sys", "p")], ..Options::default() };
     let account = account();
     let a = Authenticator::new(&system, |_| account.clone(), Some("nats-ABCDEFGH"));

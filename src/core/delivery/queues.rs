@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_chosen_groups_are_found_through_an_index() {
+    fn queue_group_lookups_use_an_index_only_for_many_groups() {
         for count in [MAX_SEARCHED_NAMES, MAX_SEARCHED_NAMES + 1] {
             let names: Vec<String> = (0..count).map(|number| number.to_string()).collect();
             let chosen: Vec<&[u8]> = names.iter().map(String::as_bytes).collect();

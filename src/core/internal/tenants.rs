@@ -115,7 +115,7 @@ mod tests {
     const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 
     #[test]
-    fn uncounted_work_keeps_its_place_in_a_full_queue() {
+    fn a_full_queue_accepts_uncounted_items_in_order() {
         let (mut queues, now) = (TenantQueues::new(ITEM_BYTES), Instant::now());
         assert!(queues.push(1, "reply", 0, now) && !queues.push(1, "dropped", 0, now));
         queues.push_uncounted(1, "command", now);

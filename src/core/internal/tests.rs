@@ -87,7 +87,7 @@ fn messages_arrive_whole_and_in_order() {
 }
 
 #[test]
-fn a_batch_is_handed_over_with_one_wake_for_the_owner() {
+fn messages_staged_together_arrive_as_one_batch() {
     let server = server();
     let to = client(&server, Kind::JetStream);
     let interest = to.subscribe(b"orders.>", None, 1).expect("subscribes");
@@ -135,7 +135,7 @@ fn one_member_of_a_queue_group_gets_the_message() {
 }
 
 #[test]
-fn large_messages_share_the_block_they_arrived_in() {
+fn large_messages_are_delivered_without_copying() {
     let server = server();
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -157,7 +157,7 @@ fn large_messages_share_the_block_they_arrived_in() {
 }
 
 #[test]
-fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_copied() {
+fn large_internal_messages_arrive_intact_and_shared_payloads_are_not_copied() {
     let server = server();
     let (from, to) = (client(&server, Kind::Account), client(&server, Kind::JetStream));
     let options = SubscribeOptions::of(Receiver::Stream);
@@ -218,7 +218,7 @@ fn a_full_inbox_signals_backpressure_and_refuses_only_senders_that_cannot_be_pau
 }
 
 #[test]
-fn an_unsubscribed_client_is_no_responder() {
+fn unsubscribing_an_internal_client_removes_its_interest() {
     let server = server();
     let to = client(&server, Kind::System);
     let before = server.global_account().sublist().count();
@@ -333,7 +333,7 @@ fn an_inbox_ignores_a_sink_batch_of_another_type() {
 }
 
 #[test]
-fn no_work_is_lost_when_several_owners_take_turns() {
+fn no_work_is_lost_when_several_threads_take_turns_on_an_inbox() {
     let inbox = Inbox::new();
     let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
@@ -362,7 +362,7 @@ fn no_work_is_lost_when_several_owners_take_turns() {
 }
 
 #[test]
-fn an_idle_owner_stops_waiting_and_leaves_later_work_to_others() {
+fn a_wait_on_an_idle_inbox_times_out_and_later_work_is_still_taken() {
     let inbox = Inbox::new();
     assert_eq!(inbox.wait_for_turn(Some(Duration::ZERO)), Turn::Idle);
     assert_eq!(inbox.asleep(), 0);
@@ -373,7 +373,7 @@ fn an_idle_owner_stops_waiting_and_leaves_later_work_to_others() {
 /// Regression test: owners were woken in the order in which they had fallen asleep, so messages
 /// that arrived one at a time passed through the CPU caches of all owners.
 #[test]
-fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
+fn an_inbox_wakes_the_thread_that_went_to_sleep_last() {
     const OWNERS: usize = 3;
     let inbox = Inbox::new();
     let mail = CommandQueue::new(inbox.clone());
@@ -437,7 +437,7 @@ fn sleeping_owners_exit_when_the_last_turn_of_a_closed_inbox_ends() {
 }
 
 #[test]
-fn messages_of_a_turn_arrive_whole() {
+fn messages_taken_from_an_inbox_keep_their_body_and_tag() {
     let server = server();
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 7).expect("subscribes");
@@ -529,7 +529,7 @@ fn priority_messages_are_read_while_the_others_are_deferred() {
 /// Regression test: a hit in a thread's cache cloned the sublist's result, so all threads wrote to
 /// the same reference count.
 #[test]
-fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
+fn a_match_cache_hit_does_not_touch_the_shared_reference_count() {
     let server = server();
     let account = server.global_account();
     client(&server, Kind::System).subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -543,7 +543,7 @@ fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
 }
 
 #[test]
-fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
+fn an_inbox_flooded_over_a_route_refuses_only_the_flooding_account() {
     let options = Arc::new(Options::with_defaults());
     let server = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
     let flooder = server.global_account();

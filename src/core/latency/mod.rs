@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_has_a_status_and_no_times() {
+    fn the_measurement_of_a_failed_request_has_a_status_and_zero_durations() {
         let tracked = TrackedRequest::new(None, false, HeaderMap::new());
         let (status, description) = MissingReply::Timeout.status();
         let json = json_write::to_vec(&tracked.measurement(status, description)).unwrap();

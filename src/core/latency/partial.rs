@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_is_scanned_once_per_interval() {
+    fn a_full_table_is_scanned_for_expired_measurements_once_per_interval() {
         let start = Instant::now();
         let mut waiting = OpenMeasurements::<()>::default();
         for n in 0..MAX_REQUESTS {

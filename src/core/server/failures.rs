@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_violation_without_a_connect_is_not_counted() {
+    fn protocol_and_auth_violations_before_connect_are_not_counted_as_problems() {
         for (state, expected) in [
             (ClosedState::ProtocolViolation, 0),
             (ClosedState::AuthenticationViolation, 0),

@@ -126,7 +126,7 @@ mod tests {
 
     /// Regression test: a new key file owned by root was not loaded after `chown` made it readable.
     #[test]
-    fn a_failed_renewal_is_repeated_and_reported_once() {
+    fn a_failed_certificate_renewal_is_retried_and_reported_only_once() {
         let mut files = CertificateFiles::default();
         let (mut attempts, mut reports) = (0, Vec::new());
         for _ in 0..5 {

@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_chosen_by_the_system_stays() {
+    fn a_reload_keeps_a_randomly_assigned_port() {
         let mut old = Options::with_defaults();
         old.port = Port::RANDOM;
         let mut new = old.clone();
@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_system_account_may_become_unset_but_no_other() {
+    fn a_reload_may_unset_the_system_account_only_if_it_is_the_default() {
         let mut old = Options::with_defaults();
         old.accounts.push(AccountOptions::new("$SYS"));
         let new = Options::with_defaults();
@@ -697,7 +697,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_jetstream_may_only_grow_while_it_runs() {
+    fn jetstream_limits_can_only_be_raised_while_jetstream_is_running() {
         let running = RunningServer { jetstream: true, ..RUNNING };
         let edit = |memory: i64, new_memory: i64, enabled: bool| {
             let mut old = Options::with_defaults();

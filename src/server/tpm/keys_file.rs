@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn other_content_is_corrupt() {
+    fn a_malformed_keys_file_is_rejected() {
         for text in [
             "",
             "{}",

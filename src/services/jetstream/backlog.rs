@@ -312,7 +312,7 @@ mod tests {
 
     /// Regression test: a message waited behind up to 8 MiB from another account.
     #[test]
-    fn accounts_take_turns() {
+    fn messages_of_different_accounts_are_processed_round_robin() {
         let mut rig = Rig::new();
         rig.send(&["a1 a2 a3", "a4 a5 a6 a7 a8", "b1"]);
         assert_eq!([rig.pass(), rig.pass()], ["a1 a2", "b1 a3"]);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn other_messages_of_the_system_account_keep_their_place() {
+    fn system_account_messages_that_are_not_relayed_requests_are_not_reordered() {
         for middle in ["s1:s s2:unknown", "s1 s2"] {
             let mut rig = Rig::new();
             rig.send(&["a1 a2 a3 a4", middle, "b2"]);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn later_batches_do_not_prolong_a_round() {
+    fn batches_that_arrive_during_a_round_wait_for_the_next_round() {
         let mut rig = Rig::new();
         rig.send(&["a1 a2 a3"]);
         assert_eq!(rig.pass(), "a1 a2");

@@ -688,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_round_trip_through_their_tags() {
+    fn delivery_targets_round_trip_through_subscription_tags() {
         let targets = |number| {
             let (stream, consumer) = (StreamId::new(number), ConsumerId::new(number));
             [

@@ -458,7 +458,7 @@ mod tests {
     use nats_base::config::url::Url;
 
     #[test]
-    fn only_an_interval_above_zero_acknowledges_before_the_sync() {
+    fn only_a_positive_sync_interval_allows_acks_before_fsync() {
         let minute = std::time::Duration::from_secs(60);
         let of = |sync_interval| {
             commit(&JetStreamOptions { sync_interval, ..JetStreamOptions::default() })
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_meta_group_expects_its_routes_and_the_gateways_of_other_clusters() {
+    fn the_expected_meta_group_size_counts_routes_and_remote_gateway_urls() {
         let three = |host: &str| -> Vec<Url> {
             let url = |port| Url::parse(&format!("nats://{host}:{port}")).expect("a URL");
             (6222..6225).map(url).collect()

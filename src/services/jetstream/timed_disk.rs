@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_stalls_later_on_a_slow_disk_and_only_while_it_lasts() {
+    fn the_stall_threshold_of_a_running_disk_call_is_higher_on_a_slow_disk() {
         let times = DiskTimes::new();
         let stalls = || times.is_stalled(Instant::now() + Duration::from_secs(6));
         assert!(times.watch(stalls));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn every_sync_is_counted_and_nothing_else() {
+    fn file_and_directory_syncs_are_counted_but_writes_are_not() {
         let dir = tempfile::tempdir().expect("a directory");
         let times = Arc::new(DiskTimes::new());
         let (disk, syncs) = (TimedDisk::new(&times), times.syncs());

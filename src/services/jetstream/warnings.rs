@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_warnings_of_one_kind_are_summed_up_and_hide_no_other_kind() {
+    fn repeated_warnings_are_summarised_without_suppressing_other_kinds() {
         let (mut warnings, now) = (Warnings::default(), Instant::now());
         let text = |n| format!("RAFT [C-{}] 'A > S > c{n}' lacks {n}", "x".repeat(n));
         assert_eq!((0..100).filter(|n| warnings.admit(&text(*n), now)).count(), 25);

@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_read() {
+    fn connz_query_parameters_are_parsed() {
         let o = from(
             "sort=subs&auth=1&subs=detail&offset=2&limit=3&cid=4&state=ANY&user=u&acc=a&mqtt_client=m",
         );
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_parameters_are_named() {
+    fn errors_name_the_invalid_parameter() {
         let boolean = |name: &str| {
             Err(format!(
                 "Error decoding boolean for '{name}': strconv.ParseBool: parsing \"xxx\": invalid syntax"
@@ -782,7 +782,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_are_cut_to_microseconds_below_a_millisecond() {
+    fn an_rtt_below_one_millisecond_is_truncated_to_microseconds() {
         let table = [
             (0, "0s"),
             (999, "999ns"),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_kept_for_a_while() {
+    fn the_history_keeps_a_fixed_number_of_rate_samples() {
         let history = History::default();
         let start = Instant::now();
         for n in 0..=2 {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_went_back_has_no_rate() {
+    fn a_decreased_counter_gives_a_rate_of_zero() {
         assert_eq!(per_second(5, 3, INTERVAL), 0.0);
         assert_eq!(per_second(0, 3, Duration::ZERO), 3000.0);
     }

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_found_however_the_input_is_cut() {
+    fn pipelined_requests_are_parsed_however_the_input_is_split() {
         let all = requests(&format!("{OK}{OK}HEAD /varz?a=b HTTP/1.1\r\nhost:x\r\n\r\n"));
         assert_eq!(all.len(), 3);
         assert_eq!(all[1].path, "/healthz");
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_body_that_is_skipped_keeps_the_connection() {
+    fn a_body_of_the_maximum_size_is_skipped_and_the_connection_stays_open() {
         let body = "x".repeat(256 << 10);
         let input =
             format!("POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 262144\r\n\r\n{body}{OK}");
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unfinished_head_has_a_deadline() {
+    fn the_header_timeout_applies_only_while_a_request_head_is_incomplete() {
         let (mut connection, start) = connection();
         assert_eq!(connection.deadline(), Some(start + HEAD_TIMEOUT));
         connection.receive(OK.as_bytes(), start);

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_parsed() {
+    fn boolean_integer_and_subs_parameters_are_parsed() {
         let query = Query::parse("b=True&n=-5&p=%2B5&u=18446744073709551615&subs=DeTail");
         assert_eq!(bool(&query, "b"), Ok(true));
         assert_eq!(int(&query, "n"), Ok(-5));

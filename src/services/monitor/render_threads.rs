@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_do_not_wait_for_documents() {
+    fn health_probes_do_not_wait_behind_slow_monitoring_requests() {
         let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
         let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
         let server = ServerServices::new(ServerConnections::new(core).unwrap());

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn query_pairs_decode_and_the_first_wins() {
+    fn query_parameters_are_decoded_and_the_first_duplicate_wins() {
         let query = Query::parse("a=1&a=2&b=x+y%3E&bad=%zz&semi=1;x=2&&flag&c%3d=3");
         assert_eq!(query.get("a"), "1");
         assert_eq!(query.get("b"), "x y>");

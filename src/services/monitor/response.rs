@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn large_bodies_are_chunked_or_end_with_the_connection() {
+    fn large_bodies_are_chunked_in_http_1_1_and_close_the_connection_in_http_1_0() {
         let body = |length| Response::json(Status::Ok, vec![b'x'; length]);
         let (text, _) = encode(&body(2048), &request(Method::Get, true, true));
         assert!(text.contains("Content-Length: 2048\r\n"));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_paths_get_a_page_that_must_not_be_sniffed() {
+    fn unknown_paths_get_a_404_with_the_nosniff_header() {
         let (text, _) = encode(&Response::not_found(), &request(Method::Get, true, true));
         let expected = format!(
             "HTTP/1.1 404 Not Found\r\nContent-Type: text/plain; charset=utf-8\r\n\

@@ -81,12 +81,12 @@ mod tests {
     }
 
     #[test]
-    fn the_page_says_which_server_this_is() {
+    fn the_root_page_shows_the_server_version() {
         assert!(text("/").contains(&format!("nats-server in Rust {}, speaks as", own_version())));
     }
 
     #[test]
-    fn the_scripts_elements_exist_and_it_loads_no_external_resources() {
+    fn the_page_has_every_element_that_its_script_uses_and_no_external_resources() {
         let page = text("/");
         let ids = SCRIPT.split("byId(\"").skip(1).filter_map(|rest| rest.split('"').next());
         let ids: Vec<&str> = ids.collect();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_path_cannot_leave_its_attribute() {
+    fn a_base_path_cannot_inject_html() {
         let plain = text("/").matches("<script>").count();
         assert_eq!(text("/a\"><script>").matches("<script>").count(), plain);
     }

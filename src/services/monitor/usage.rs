@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_load_stays_the_same_within_a_second() {
+    fn cpu_usage_is_cached_for_one_second() {
         let usage = Usage::default();
         let now = Instant::now();
         let first = usage.look(now);

@@ -491,7 +491,7 @@ mod tests {
 
     /// Regression test: an activation for `p.*` allowed an import of `p.>`.
     #[test]
-    fn an_activation_admits_an_import_only_if_it_matches_all_its_messages() {
+    fn an_activation_allows_an_import_only_if_it_covers_the_whole_import_subject() {
         use ::sublist::subject::match_literal;
         const FILTERS: [&str; 9] = [">", "*", "p", "p.>", "p.*", "p.a", "*.*", "p.*.>", "p.*.*"];
         const LITERALS: [&str; 8] = ["p", "q", "p.a", "p.b", "q.a", "p.a.b", "q.a.b", "p.a.b.c"];

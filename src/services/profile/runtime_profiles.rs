@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threads_are_in_the_profile_of_threads() {
+    fn the_threadcreate_profile_has_samples() {
         // Other tests' threads come and go meanwhile.
         let profile = SnapshotProfile::ThreadCreate.profile();
         assert_eq!(fields(&profile, 2).1.is_empty(), platform::is_portable());

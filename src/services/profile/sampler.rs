@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_ends_where_nothing_was_written() {
+    fn samples_that_do_not_fit_the_buffer_are_dropped() {
         let record = Record {
             words: (0..6).map(|_| AtomicUsize::new(0)).collect(),
             next: AtomicUsize::new(0),

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_killed_server_is_found_by_the_first_check_after_its_silence() {
+    fn a_silent_server_is_detected_by_the_first_check_after_the_timeout() {
         let start = Instant::now();
         let mut others = RemoteServers::new(start);
         others.servers.insert("killed".to_owned(), start);

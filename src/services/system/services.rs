@@ -866,7 +866,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_round_trip_to_their_service() {
+    fn each_service_is_listed_at_the_index_of_its_tag() {
         for (index, service) in SERVICES.into_iter().enumerate() {
             assert_eq!(service as usize, index);
         }

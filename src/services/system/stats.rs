@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interval_doubles_up_to_ten_seconds() {
+    fn the_statsz_interval_doubles_up_to_ten_seconds() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
         let mut at = start;
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn broadcasts_are_a_second_apart_unless_asked_for() {
+    fn statsz_broadcasts_are_at_least_a_second_apart_unless_requested() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut schedule = Schedule::new(start);

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_requestor_is_the_account_the_request_came_through() {
+    fn the_requesting_account_is_read_from_svc_and_otherwise_from_acc() {
         assert_eq!(requestor(br#"{"acc":"A","svc":"B"}"#).as_deref(), Some("B"));
         assert_eq!(requestor(br#"{"acc":"A"}"#).as_deref(), Some("A"));
         assert_eq!(requestor(b"{}"), None);

@@ -89,7 +89,7 @@ fn remove_literal_ends_interest() {
 }
 
 #[test]
-fn remove_wildcards_one_by_one() {
+fn removing_filters_one_by_one_removes_only_their_matches() {
     let subjects = ["hall.fan.7", "*.fan.*", "hall.>"];
     let mut list = list_of(subjects);
     assert_eq!(matched(&list, "hall.fan.7"), [0, 1, 2]);
@@ -115,7 +115,7 @@ fn remove_prunes_empty_levels() {
 }
 
 #[test]
-fn invalid_subjects_are_refused_without_a_trace() {
+fn invalid_subjects_are_refused_and_leave_the_list_unchanged() {
     let mut list = GenericSublist::new();
     for subject in
         ["", ".hall", "hall.", "hall..lamp", "yard..gate.2", "hall.>.7", ">.hall", "a.b..d"]
@@ -162,7 +162,7 @@ fn subjects_with_empty_tokens_match_nothing() {
 }
 
 #[test]
-fn interest_follows_each_kind_of_subject() {
+fn literal_and_wildcard_filters_match_only_until_they_are_removed() {
     let mut list = GenericSublist::new();
     let cases: [(&str, &[&str], &[&str]); 6] = [
         ("*", &["hall", "yard"], &["hall.fan"]),

@@ -92,7 +92,7 @@ fn is_bare(list: &List) -> bool {
 }
 
 #[test]
-fn insert_counts_and_new_list_is_empty() {
+fn count_starts_at_zero_and_grows_with_each_insert() {
     with_and_without_cache(|list| {
         assert_eq!(list.count(), 0);
         insert_all(list, &["foo", "bar", "foo.bar"]);
@@ -183,7 +183,7 @@ fn subject_with_empty_token_matches_nothing() {
 }
 
 #[test]
-fn remove_takes_exactly_that_subscription() {
+fn remove_deletes_only_the_given_subscription() {
     with_and_without_cache(|list| {
         let subs =
             insert_all(list, &["eu.oslo.pier.7", "eu.oslo.*.7", "eu.oslo.>", "eu.oslo.pier.7"]);
@@ -208,7 +208,7 @@ fn remove_takes_exactly_that_subscription() {
 }
 
 #[test]
-fn removing_the_last_subscription_leaves_nothing_behind() {
+fn removing_the_last_subscription_frees_all_trie_nodes() {
     with_and_without_cache(|list| {
         for subject in ["a.b.c.d.e.f", "a.b.*.d.e.>", ">", "*", "*.*.>", "a.*"] {
             assert!(is_bare(list));
@@ -224,7 +224,7 @@ fn removing_the_last_subscription_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_node_stays_while_others_need_it() {
+fn a_trie_node_is_kept_while_other_subscriptions_use_it() {
     with_and_without_cache(|list| {
         let subs = insert_all(list, &["a.*.c.*", "a.*", "a.*.c.>", "a.*.x"]);
         assert_eq!(list.index.read().trie.node_count(), 5);
@@ -341,7 +341,7 @@ fn thousands_of_tokens_are_matched_without_deep_recursion() {
 }
 
 #[test]
-fn inserting_twice_keeps_one() {
+fn inserting_a_subscription_twice_stores_it_once() {
     with_and_without_cache(|list| {
         for sub in [plain("foo"), plain("foo.*"), member("foo", "q")] {
             list.insert(Arc::clone(&sub)).unwrap();
@@ -356,7 +356,7 @@ fn inserting_twice_keeps_one() {
 }
 
 #[test]
-fn batch_removes_what_it_can_and_returns_the_first_error() {
+fn batch_removal_continues_after_errors_and_returns_the_first_error() {
     with_and_without_cache(|list| {
         let subs = insert_all(list, &["foo", "bar", "baz"]);
         let batch = [plain("not.there"), plain("a..b"), Arc::clone(&subs[0]), Arc::clone(&subs[2])];
@@ -369,7 +369,7 @@ fn batch_removes_what_it_can_and_returns_the_first_error() {
 }
 
 #[test]
-fn batch_larger_than_one_step_removes_all() {
+fn a_large_batch_removal_removes_every_subscription() {
     with_and_without_cache(|list| {
         let subs: Vec<_> = (0..1000).map(|i| plain(&format!("foo.{i}"))).collect();
         subs.iter().for_each(|s| list.insert(Arc::clone(s)).unwrap());
@@ -399,7 +399,7 @@ fn a_batch_removal_clears_the_cache_and_keeps_it_enabled_or_disabled() {
 }
 
 #[test]
-fn switching_the_cache_off_drops_it_and_on_fills_it_again() {
+fn disabling_the_cache_clears_it_and_enabling_resumes_caching() {
     let list = List::with_cache();
     insert_all(&list, &["foo"]);
     list.match_subject(b"foo");
@@ -439,7 +439,7 @@ fn cached_results_follow_inserts_and_removes() {
 }
 
 #[test]
-fn a_result_handed_out_does_not_change_afterwards() {
+fn a_returned_result_is_not_changed_by_later_inserts() {
     let list = List::with_cache();
     insert_all(&list, &["foo"]);
     let before = list.match_subject(b"foo");
@@ -486,7 +486,7 @@ fn cache_over_its_maximum_is_reduced() {
 
 /// Regression test: one protocol line of a leafnode added 2 MiB to each of 1,024 results.
 #[test]
-fn heavy_weights_do_not_fill_the_cache_beyond_its_bytes() {
+fn large_queue_weights_do_not_grow_the_cache_beyond_its_byte_limit() {
     let list = List::with_cache();
     list.match_subject(b"before");
     list.insert(remote(">", "q", 1 << 18)).unwrap();
@@ -535,7 +535,7 @@ fn a_long_token_is_read_once_however_many_branches_reach_it() {
 }
 
 #[test]
-fn every_kind_of_match_counts_its_nodes_and_its_slots() {
+fn matching_counts_visited_nodes_and_queue_slots_as_work() {
     let list = List::without_cache();
     list.insert(plain(&("*.".repeat(100) + "z"))).unwrap();
     list.insert(remote("wide", "q", 1_000)).unwrap();
@@ -702,7 +702,7 @@ fn weight_zero_takes_no_slot_and_makes_no_group() {
 }
 
 #[test]
-fn absurd_weights_do_not_exhaust_memory_and_leave_everyone_a_slot() {
+fn huge_queue_weights_are_capped_and_local_members_keep_a_slot() {
     with_and_without_cache(|list| {
         for _ in 0..3 {
             list.insert(remote("foo", "bar", u32::MAX)).unwrap();
@@ -773,7 +773,7 @@ fn interest_is_found_beside_a_dead_end_in_the_trie() {
 }
 
 #[test]
-fn interest_queries_count_hits_but_no_matches() {
+fn interest_queries_count_as_cache_hits_but_not_as_matches() {
     let list = List::with_cache();
     let sub = plain("foo");
     list.insert(Arc::clone(&sub)).unwrap();
@@ -823,7 +823,7 @@ fn match_into_reuses_a_buffer_and_bypasses_the_cache() {
 }
 
 #[test]
-fn generation_grows_with_every_change_only() {
+fn the_generation_increases_only_when_the_list_changes() {
     with_and_without_cache(|list| {
         let mut last = list.generation();
         let mut grew = || {
@@ -853,7 +853,7 @@ fn generation_grows_with_every_change_only() {
 }
 
 #[test]
-fn all_and_filtered_list_subscriptions_wherever_they_are() {
+fn all_returns_every_subscription_and_filtered_applies_its_predicate() {
     let list = List::without_cache();
     let subs = insert_all(&list, &["foo.bar.baz", "foo", "a.*", "a.>", ">", "foo"]);
     list.insert(member("a.*", "q")).unwrap();
@@ -865,7 +865,7 @@ fn all_and_filtered_list_subscriptions_wherever_they_are() {
 }
 
 #[test]
-fn statistics_show_counts_and_fan_out_under_their_names() {
+fn statistics_serialize_counts_and_fan_out_with_the_expected_field_names() {
     let list = List::with_cache();
     let subs = insert_all(&list, &["foo", "foo", "bar", "*"]);
     list.insert(remote("foo", "q", 3)).unwrap();
@@ -895,7 +895,7 @@ fn statistics_of_an_uncached_list_have_no_cache_figures() {
 }
 
 #[test]
-fn added_statistics_derive_rates_from_the_sums() {
+fn merged_statistics_compute_rates_from_the_summed_counters() {
     let mut total = SublistStats::default();
     for (subject, copies) in [("foo", 1), ("bar", 3)] {
         let list = List::with_cache();

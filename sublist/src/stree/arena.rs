@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_within_a_granule_keeps_the_place() {
+    fn a_replacement_of_the_same_size_class_reuses_the_block() {
         let mut arena = Arena::default();
         let at = arena.store(b"12345");
         assert_eq!(arena.replace(at, 5, b"1234567"), at);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_larger_than_a_chunk_get_and_return_their_own() {
+    fn an_oversized_block_gets_its_own_chunk_which_is_freed_on_release() {
         let mut arena = Arena::default();
         let small = arena.store(b"small");
         let record = vec![7u8; CHUNK_BYTES + 1];
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_of_a_full_chunk_is_not_lost() {
+    fn free_space_at_the_end_of_an_earlier_chunk_is_reused() {
         let mut arena = Arena::default();
         let record = vec![1u8; CHUNK_BYTES - 8];
         arena.store(&record);

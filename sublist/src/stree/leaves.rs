@@ -198,14 +198,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_costs_eight_bytes_over_its_value() {
+    fn a_slot_is_eight_bytes_larger_than_its_value() {
         assert_eq!(size_of::<Slot<u64>>(), 16);
         assert_eq!(size_of::<Slot<[u64; 2]>>(), 24);
         assert_eq!(size_of::<Slot<()>>(), 8);
     }
 
     #[test]
-    fn suffixes_survive_the_change_between_slot_and_arena() {
+    fn short_suffixes_are_stored_inline_and_longer_ones_in_the_arena() {
         let mut arena = Arena::default();
         let mut leaves = Leaves::default();
         let id = leaves.insert(&mut arena, b"123456", 1u64);

@@ -24,7 +24,7 @@ fn matches<V>(tree: &SubjectTree<V>, filter: &str) -> Vec<String> {
 }
 
 #[test]
-fn insert_find_and_update() {
+fn inserted_subjects_can_be_found_and_updated() {
     let mut tree = SubjectTree::new();
     assert_eq!(tree.len(), 0);
     assert_eq!(tree.insert(b"hall.lamp", 5), None);
@@ -153,7 +153,7 @@ proptest! {
 }
 
 #[test]
-fn wildcards_by_position_match_a_single_entry() {
+fn wildcards_at_any_position_match_a_single_entry() {
     let tokens = ["home", "hall", "lamp", "7"];
     let tree = tree_of(["home.hall.lamp.7"]);
     for mask in 0..16 {
@@ -220,7 +220,7 @@ fn nodes_grow_and_shrink_to_any_fanout() {
 }
 
 #[test]
-fn the_last_remaining_member_replaces_its_node() {
+fn a_node_with_one_remaining_leaf_is_replaced_by_that_leaf() {
     let mut tree = tree_of(["hall.lamp.on", "hall.lamp.dim", "hall.lamp.hue"]);
     assert_eq!(tree.delete(b"hall.lamp.hue"), Some(2));
     assert_eq!(tree.delete(b"hall.lamp.dim"), Some(1));
@@ -267,7 +267,7 @@ fn tree_is_built_from_shared_prefixes_and_rejoins_on_delete() {
 }
 
 #[test]
-fn filters_match_literals_and_wildcards_over_nodes() {
+fn literal_and_wildcard_filters_match_across_tree_nodes() {
     let six = &SEVEN[..6];
     let cases: [(&str, usize, usize); 13] = [
         (">", 6, 7),
@@ -363,7 +363,7 @@ fn values_can_be_changed_without_their_subjects() {
 }
 
 #[test]
-fn subjects_without_a_shared_prefix() {
+fn subjects_without_a_shared_prefix_are_children_of_the_root() {
     let mut tree = SubjectTree::new();
     for key in b'A'..=b'Z' {
         assert_eq!(tree.insert(&[key], key), None);
@@ -376,13 +376,13 @@ fn subjects_without_a_shared_prefix() {
 }
 
 #[test]
-fn terminal_wildcard_matches_the_rest_of_a_split_token() {
+fn a_final_wildcard_matches_a_token_that_is_split_across_nodes() {
     let subjects = ["building-north.floor-12.temp_max", "building-north.floor-12.temp_min"];
     assert_eq!(matches(&tree_of(subjects), "building-north.floor-12.*"), subjects);
 }
 
 #[test]
-fn wildcards_around_short_tokens_find_what_a_scan_finds() {
+fn wildcard_matches_on_short_tokens_agree_with_a_linear_scan() {
     let subjects: Vec<String> = (1..=10_000u32)
         .map(|n| format!("foo.{}.{n}", n.wrapping_mul(0x9e37_79b9) >> 16 & 0xf))
         .collect();
@@ -418,7 +418,7 @@ fn scattered_subjects_stay_findable_after_every_insert() {
 }
 
 #[test]
-fn partial_literals_after_a_wildcard_are_compared_to_their_end() {
+fn a_literal_token_after_a_wildcard_must_match_completely() {
     let tree = tree_of([
         "eu.a.port.in",
         "eu.a.portal.in",
@@ -493,7 +493,7 @@ fn trailing_nulls_are_part_of_a_subject() {
 }
 
 #[test]
-fn subjects_with_byte_127_are_left_out() {
+fn subjects_with_byte_127_are_not_stored() {
     let mut tree = SubjectTree::new();
     for subject in [&b"foo.bar.baz.\x7f"[..], b"foo\x7fbar", b"\x7f"] {
         assert_eq!(tree.insert(subject, 1), None);
@@ -505,14 +505,14 @@ fn subjects_with_byte_127_are_left_out() {
 }
 
 #[test]
-fn entries_are_made_when_missing_only() {
+fn entry_or_insert_with_inserts_only_missing_subjects() {
     let mut tree = SubjectTree::new();
     assert_eq!(tree.entry_or_insert_with(b"foo", || 1), Some((&mut 1, true)));
     assert_eq!(tree.entry_or_insert_with(b"foo", || panic!("it is there")), Some((&mut 1, false)));
 }
 
 #[test]
-fn odd_filters_match_nothing() {
+fn filters_with_empty_tokens_match_nothing() {
     let tree = tree_of(["foo", "foo.bar"]);
     for filter in ["", ".", "..", "foo.", ".foo", "foo.bar."] {
         assert!(matches(&tree, filter).is_empty(), "{filter}");
@@ -582,7 +582,7 @@ fn a_subject_longer_than_any_block_is_kept() {
 
 #[test]
 #[ignore = "long"]
-fn an_entry_costs_less_than_half_of_what_the_go_server_takes() {
+fn an_entry_uses_less_than_half_the_memory_of_the_go_server() {
     // The Go server retains 58.5 bytes per entry for these subjects and an eight-byte value.
     let mut tree = SubjectTree::new();
     for n in 0..250_000u64 {

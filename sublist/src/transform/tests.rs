@@ -100,7 +100,7 @@ fn invalid_destination_tokens_are_reported_with_the_reason() {
 }
 
 #[test]
-fn source_and_destination_must_fit_each_other() {
+fn invalid_subjects_and_mismatched_wildcards_are_refused() {
     for (source, destination) in [
         ("log.>", "archive"),
         ("log", "archive.>"),
@@ -147,7 +147,7 @@ fn strict_transforms_use_all_wildcards_and_no_other_function() {
 }
 
 #[test]
-fn accepted_transforms() {
+fn a_destination_may_omit_or_repeat_wildcards_of_the_source() {
     // Functions of the whole subject need no wildcard, and no wildcard has to be used.
     for source in ["log", "log.*", "*.log.*"] {
         make(source, "archive");
@@ -166,7 +166,7 @@ fn accepted_transforms() {
 }
 
 #[test]
-fn transforms_of_matching_subjects() {
+fn matching_subjects_are_transformed_to_the_expected_destination() {
     for (source, destination, subject, expected) in [
         ("log", "archive", "log", "archive"),
         ("", "old.>", "log.eu", "old.log.eu"),
@@ -226,7 +226,7 @@ fn subjects_that_do_not_match_are_refused() {
 }
 
 #[test]
-fn transform_appends_and_leaves_the_buffer_alone_on_refusal() {
+fn match_into_appends_on_a_match_and_otherwise_leaves_the_buffer_unchanged() {
     let transform = make("foo.*", "bar.$1");
     let mut out = b"keep:".to_vec();
     transform.match_into(b"foo.x", || 0, &mut out).unwrap();
@@ -236,7 +236,7 @@ fn transform_appends_and_leaves_the_buffer_alone_on_refusal() {
 }
 
 #[test]
-fn random_stays_below_its_ceiling() {
+fn the_random_function_returns_a_value_below_its_argument() {
     let transform = make("*", "lane.{{random(9)}}");
     let drawn = |bits: u32| transform.match_subject(b"car", || bits).unwrap();
     assert_eq!(drawn(0), b"lane.0");
@@ -248,14 +248,14 @@ fn random_stays_below_its_ceiling() {
 }
 
 #[test]
-fn tokens_that_a_subject_lacks_are_empty() {
+fn missing_subject_tokens_expand_to_empty_strings() {
     assert_eq!(make("foo.*", "id.{{wildcard(1)}}").transform(b"foo", || 0), b"id.");
     assert_eq!(make("foo.*", "a.{{left(1,2)}}.b").transform(b"foo", || 0), b"a..b");
     assert_eq!(make("foo.*.>", "a.$1.>").transform(b"foo", || 0), b"a..");
 }
 
 #[test]
-fn destinations_turn_into_filters_and_back() {
+fn placeholders_convert_to_wildcards_and_back() {
     let untokenized = |destination: &str| {
         let (filter, placeholders) = transform_untokenize(destination.as_bytes());
         let texts = placeholders.into_iter().map(|p| String::from_utf8(p).unwrap());
@@ -293,7 +293,7 @@ fn the_reverse_transform_restores_the_original_subject() {
 }
 
 #[test]
-fn mapping_destinations_are_validated_more_narrowly() {
+fn mapping_destinations_are_validated_more_strictly_than_transforms() {
     let check = |destination: &str| {
         validate_mapping(b"foo.*", destination.as_bytes()).map_err(|error| error.to_string())
     };
@@ -421,7 +421,7 @@ fn first_matching_mapping_applies_and_can_be_replaced() {
 }
 
 #[test]
-fn literal_mapping_at_the_head_partitions_the_empty_key() {
+fn partition_hashes_an_empty_key_only_for_the_first_literal_mapping() {
     let mut mappings = SubjectMappings::default();
     mappings.insert(mapping("foo.bar", &[("x.{{partition(10)}}", 100, "")]).unwrap());
     mappings.insert(mapping("foo.baz", &[("x.{{partition(10)}}", 100, "")]).unwrap());
@@ -444,7 +444,7 @@ proptest! {
     })]
 
     #[test]
-    fn no_input_breaks_a_transform(
+    fn arbitrary_transforms_and_subjects_cause_no_panic(
         source in "([a*]\\.){0,3}[a*>]?",
         function in "(wildcard|Partition|split|random|left|sliceFromRight|right|x)",
         arguments in "[-0-9, )(}\\{é]{0,8}",
@@ -492,7 +492,7 @@ fn unclosed_functions_are_parsed_in_linear_time() {
 }
 
 #[test]
-fn results_and_the_work_for_them_are_bounded() {
+fn a_transform_whose_result_is_too_long_fails_with_bounded_memory() {
     let subject = "a".repeat(30_000);
     let repeated = |token: &str| [token].repeat(1_000).join(".");
     let one_partition = format!("{{{{partition(2{})}}}}", ",1".repeat(1_000));

@@ -49,7 +49,7 @@ fn a_subscription_ends_with_its_last_message_or_an_unsub() {
 }
 
 #[test]
-fn messages_from_another_connection_count_the_same() {
+fn messages_from_all_publishers_count_towards_the_limit() {
     let server = Server::start("");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\nUNSUB 1 5\r\n");

@@ -13,7 +13,7 @@ fn serves(server: &Server) {
 }
 
 #[test]
-fn a_malformed_peer_disturbs_nobody() {
+fn malformed_input_does_not_affect_other_clients() {
     let server = Server::start("");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -92,7 +92,7 @@ fn a_payload_of_64_mebibytes_is_delivered_where_it_is_allowed() {
 }
 
 #[test]
-fn endless_lines_cost_no_memory() {
+fn ignored_bytes_of_very_long_lines_are_not_buffered() {
     let server = Server::start("");
     let before = server.resident_bytes();
     let block = vec![b'x'; 1024 * 1024];
@@ -118,7 +118,7 @@ fn endless_lines_cost_no_memory() {
 }
 
 #[test]
-fn peers_that_send_byte_by_byte_and_stop_anywhere_are_waited_for() {
+fn a_client_can_pause_at_any_byte_of_a_command_and_continue() {
     let server = Server::start("");
     let script = b"CONNECT {\"verbose\":false}\r\nPUB foo 5\r\nhello\r\nSUB foo 1\r\n";
     // One peer stops after every byte of the script.
@@ -158,7 +158,7 @@ fn a_half_closed_peer_still_gets_its_pending_output() {
 
 #[test]
 #[ignore = "long"]
-fn a_flood_of_connects_is_answered_one_by_one() {
+fn a_flood_of_connects_is_answered_with_bounded_memory() {
     let server = Server::start("");
     let before = server.resident_bytes();
     let mut client = server.connect();
@@ -188,7 +188,7 @@ fn a_flood_of_commands_whose_answers_are_not_read_is_bounded() {
 }
 
 #[test]
-fn long_names_in_connect_are_kept_within_the_control_line() {
+fn a_client_name_is_limited_only_by_max_control_line() {
     let server = Server::start("http: \"127.0.0.1:-1\"");
     let name = "n".repeat(4000);
     let mut client = server.connect();

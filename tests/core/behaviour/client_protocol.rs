@@ -47,7 +47,7 @@ fn payload_must_end_in_cr_lf() {
 }
 
 #[test]
-fn anything_may_follow_ping_pong_and_ok_on_their_line() {
+fn trailing_text_after_ping_pong_and_ok_is_ignored() {
     let server = Server::start("");
     let mut client = server.client("");
     let long = "x".repeat(9000);
@@ -88,7 +88,7 @@ fn empty_payloads_are_messages() {
 }
 
 #[test]
-fn sid_and_queue_are_opaque() {
+fn sids_and_queue_names_may_contain_arbitrary_bytes() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send(&b"SUB foo a-sid.\xff\"\r\nSUB bar q\x01\xfe s\r\n"[..]);
@@ -358,7 +358,7 @@ fn a_short_payload_consumes_the_bytes_of_the_next_command() {
 }
 
 #[test]
-fn verbose_clients_get_ok_for_all_but_ping() {
+fn verbose_clients_get_ok_for_every_command_except_ping_and_pong() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true,\"pedantic\":false}\r\n");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use support::{Server, Wire, wait_until};
 
 #[test]
-fn connections_without_descriptors_wait_and_are_served_later() {
+fn connections_beyond_the_descriptor_limit_wait_and_are_accepted_later() {
     let server = Server::start_with_open_files(40, "");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -93,7 +93,7 @@ fn a_thousand_connections_are_served_with_little_memory() {
 
 #[test]
 #[ignore = "long"]
-fn connections_that_come_and_go_leave_nothing_behind() {
+fn closed_connections_leak_no_memory_subscriptions_or_descriptors() {
     let server =
         Server::start("http: \"127.0.0.1:-1\"\nmax_closed_clients: 10\nno_system_account: true");
     let round = || {

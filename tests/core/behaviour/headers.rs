@@ -102,7 +102,7 @@ fn a_request_that_reaches_nobody_is_answered_with_503() {
 }
 
 #[test]
-fn no_503_is_sent_if_the_request_had_a_receiver_or_the_reply_has_none() {
+fn no_503_is_sent_if_there_is_a_responder_or_no_plain_reply_subscription() {
     let server = Server::start("");
     let mut service = server.client("");
     service.send("SUB foo 1\r\n");
@@ -122,7 +122,7 @@ fn no_503_is_sent_if_the_request_had_a_receiver_or_the_reply_has_none() {
 }
 
 #[test]
-fn a_subscription_of_another_client_is_not_told_of_missing_responders() {
+fn a_503_is_not_sent_to_reply_subscriptions_of_other_clients() {
     let server = Server::start("");
     let mut other = server.client("\"headers\":true");
     other.send("SUB rep 7\r\n");

@@ -45,7 +45,7 @@ fn clients_that_support_async_info_are_told_of_lame_duck_mode() {
 }
 
 #[test]
-fn no_new_clients_are_taken_while_the_present_ones_are_served() {
+fn lame_duck_mode_refuses_new_clients_and_keeps_serving_existing_ones() {
     let server = Server::start("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"20s\"");
     let mut client = informed(&server);
     server.signal("USR2");
@@ -75,7 +75,7 @@ fn no_new_clients_are_taken_while_the_present_ones_are_served() {
 /// See also `clients_that_support_async_info_are_told_of_lame_duck_mode` and the URLs in tests/links/route_mesh.rs.
 #[test]
 #[ignore = "long"]
-fn clients_are_closed_one_after_the_other() {
+fn lame_duck_mode_closes_clients_gradually() {
     let mut server = Server::start(QUICK);
     let mut clients: Vec<Wire> = (0..3).map(|_| informed(&server)).collect();
     let start = Instant::now();

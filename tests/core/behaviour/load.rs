@@ -44,7 +44,7 @@ fn many_publishers_and_subscribers_lose_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn requests_and_replies_cross_many_connections() {
+fn concurrent_requests_to_a_queue_group_all_get_their_replies() {
     let server = Server::start("");
     let mut services: Vec<Wire> = (0..4).map(|_| server.client("")).collect();
     for service in &mut services {
@@ -112,7 +112,7 @@ fn a_publisher_that_outpaces_its_readers_does_not_exhaust_memory() {
 }
 
 #[test]
-fn many_subscriptions_come_and_go() {
+fn twenty_thousand_subscriptions_can_be_added_and_removed() {
     let server = Server::start("http: \"127.0.0.1:-1\"\nno_system_account: true");
     let mut client = server.client("");
     let total = 20_000;

@@ -13,7 +13,7 @@ fn traced(server: &Server, direction: &str) -> Vec<String> {
 }
 
 #[test]
-fn labels_have_address_and_id_and_after_connect_the_identity() {
+fn log_labels_show_address_and_cid_and_after_connect_the_client_identity() {
     let server = Server::start("debug: true");
     let mut client = server.connect();
     let id = client.info["client_id"].clone();
@@ -240,7 +240,7 @@ fn deliveries_are_traced_as_the_receiver_gets_them() {
 }
 
 #[test]
-fn errors_are_counted_once_and_close_reasons_are_kept() {
+fn connz_keeps_closed_connections_with_their_close_reasons() {
     let server = Server::start("debug: true\nhttp: \"127.0.0.1:-1\"\nmax_payload: 100");
     let mut client = server.client("\"name\":\"greedy\"");
     client.send("SUB foo 1\r\nPUB foo 101\r\n");

@@ -121,7 +121,7 @@ fn a_trace_records_the_path_of_a_message() {
 }
 
 #[test]
-fn only_one_of_a_queue_group_is_reached() {
+fn a_trace_shows_one_delivery_per_queue_group() {
     let server = Server::start("");
     let mut publisher = tracer(&server, "");
     let mut one = client(&server, "");
@@ -179,7 +179,7 @@ fn a_refused_message_is_traced_with_the_reason() {
 }
 
 #[test]
-fn a_message_that_does_not_reach_a_subscriber_says_why() {
+fn a_trace_reports_why_a_subscriber_did_not_get_the_message() {
     for only in [true, false] {
         let server = Server::start(ERRORS);
         let mut sees = tracer(&server, &user("a"));
@@ -481,7 +481,7 @@ fn traces_are_compressed_on_request() {
 }
 
 #[test]
-fn a_stream_is_traced_into_other_accounts_where_the_import_allows_it() {
+fn a_trace_follows_a_stream_import_only_if_the_import_has_allow_trace() {
     let accounts = |allow: bool| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{
@@ -540,7 +540,7 @@ fn a_stream_is_traced_into_other_accounts_where_the_import_allows_it() {
 }
 
 #[test]
-fn a_request_is_traced_into_other_accounts_where_the_export_allows_it() {
+fn a_trace_follows_a_service_import_only_if_the_export_has_allow_trace() {
     let accounts = |allow: bool| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{

@@ -6,7 +6,7 @@ const TOKEN: &str = "authorization { token: s3cret }\ndebug: true";
 const USER: &str = "authorization { user: edith, password: fooled }\ndebug: true";
 
 #[test]
-fn the_right_credentials_are_let_in() {
+fn a_correct_password_or_token_is_accepted() {
     for (config, right) in
         [(TOKEN, "\"auth_token\":\"s3cret\""), (USER, "\"user\":\"edith\",\"pass\":\"fooled\"")]
     {
@@ -43,7 +43,7 @@ fn wrong_credentials_are_refused_and_closed() {
 }
 
 #[test]
-fn anything_but_connect_is_refused_on_its_first_byte() {
+fn a_command_other_than_connect_is_refused_at_its_first_byte_before_login() {
     let server = Server::start(USER);
     for bytes in ["P", "PING\r\n", "PUB foo 2\r\nok\r\n", "SUB foo 1\r\n", "G", "\r\n", "{"] {
         let mut client = server.connect();

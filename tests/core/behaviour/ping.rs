@@ -31,7 +31,7 @@ fn a_client_that_never_says_connect_is_stale_too() {
 }
 
 #[test]
-fn a_client_that_answers_stays() {
+fn a_client_that_answers_pings_stays_connected() {
     let server = Server::start("ping_interval: \"100ms\"\nping_max: 5");
     let mut client = connected(&server);
     for _ in 0..10 {
@@ -60,7 +60,7 @@ fn unsolicited_pongs_have_no_effect() {
 }
 
 #[test]
-fn a_pong_answers_all_pings_before_it() {
+fn one_pong_resets_the_count_of_outstanding_pings() {
     let server = Server::start("ping_interval: \"300ms\"\nping_max: 3");
     let mut client = connected(&server);
     client.expect("PING\r\nPING\r\n");
@@ -101,7 +101,7 @@ fn pings_are_postponed_while_the_client_is_active() {
 }
 
 #[test]
-fn an_active_client_need_not_answer() {
+fn a_publishing_client_stays_connected_without_answering_pings() {
     // A client that publishes is alive, whether it answers the first PING or not.
     let server = Server::start("ping_interval: \"500ms\"\nping_max: 1\ndebug: true");
     let mut client = connected(&server);

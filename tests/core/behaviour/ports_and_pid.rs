@@ -36,7 +36,7 @@ fn a_wildcard_address_serves_ipv4_and_ipv6() {
 }
 
 #[test]
-fn the_pid_file_holds_the_pid_and_stays() {
+fn the_pid_file_contains_the_pid_and_remains_after_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("nats.pid");
     let mut server = Server::start(&format!("pid_file: \"{}\"", path.display()));
@@ -74,7 +74,7 @@ fn the_ports_file_lists_the_listeners_and_is_removed_on_shutdown() {
 }
 
 #[test]
-fn the_log_says_what_is_started() {
+fn the_startup_log_shows_version_name_config_file_and_listener_in_order() {
     let server = Server::start("server_name: named");
     let id = server.connect().info["server_id"].as_str().unwrap().to_owned();
     let log = server.log_lines();
@@ -144,7 +144,7 @@ fn the_log_file_is_reopened_on_a_signal() {
 }
 
 #[test]
-fn as_many_logs_are_kept_as_configured() {
+fn logfile_max_num_limits_the_number_of_log_files() {
     for (limits, max) in [
         ("logfile_size_limit: 100\nlogfile_max_num: 1", 1),
         ("log_size_limit: 100\nlog_max_num: 5", 5),

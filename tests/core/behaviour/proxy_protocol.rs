@@ -188,7 +188,7 @@ fn a_peer_that_closes_within_the_header_is_logged() {
 }
 
 #[test]
-fn silent_peers_are_closed_and_disturb_nobody() {
+fn peers_that_send_no_complete_header_time_out_without_blocking_others() {
     let server = server();
     let mut silent = server.connect();
     let mut begun = server.connect();

@@ -15,7 +15,7 @@ fn tally(client: &mut Wire) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn one_member_of_a_group_gets_each_message_and_all_get_some() {
+fn each_message_reaches_one_queue_member_and_the_load_is_balanced() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo g1 1\r\nSUB foo g1 2\r\n");
@@ -28,7 +28,7 @@ fn one_member_of_a_group_gets_each_message_and_all_get_some() {
 }
 
 #[test]
-fn every_group_gets_every_message_and_plain_subscriptions_too() {
+fn each_queue_group_and_each_plain_subscription_gets_every_message() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo g1 1\r\nSUB foo g1 2\r\nSUB foo g2 3\r\nSUB foo g2 4\r\nSUB foo 5\r\n");

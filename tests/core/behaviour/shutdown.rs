@@ -23,7 +23,7 @@ fn terminate_and_interrupt_end_with_exit_code_0() {
 }
 
 #[test]
-fn connections_are_closed_for_the_shutdown() {
+fn connections_are_closed_with_the_reason_server_shutdown() {
     let server = Server::start("debug: true");
     let _client = server.client("");
     server.signal("TERM");

@@ -61,7 +61,7 @@ fn messages_to_the_end(sub: &mut Wire) -> usize {
 }
 
 #[test]
-fn too_many_pending_bytes_close_the_connection() {
+fn exceeding_max_pending_closes_the_connection() {
     let server = Server::start(
         "max_payload: 65536\nmax_pending: 500000\ndebug: true\nhttp: \"127.0.0.1:-1\"",
     );
@@ -86,7 +86,7 @@ fn too_many_pending_bytes_close_the_connection() {
 }
 
 #[test]
-fn a_write_that_takes_too_long_closes_the_connection() {
+fn exceeding_write_deadline_closes_the_connection() {
     let server = Server::start("write_deadline: \"100ms\"\ndebug: true\nhttp: \"127.0.0.1:-1\"");
     let mut slow = subscriber(&server);
     let mut publisher = server.client("");
@@ -137,7 +137,7 @@ fn a_steady_reader_of_a_large_backlog_is_not_a_slow_consumer() {
 }
 
 #[test]
-fn under_retry_a_reader_that_makes_progress_is_kept() {
+fn write_timeout_retry_keeps_a_reader_that_makes_progress() {
     let server = Server::start("write_deadline: \"3s\"\nwrite_timeout: retry\ndebug: true");
     let mut slow = subscriber(&server);
     let mut publisher = server.client("");
@@ -180,7 +180,7 @@ fn a_failed_write_is_logged() {
 }
 
 #[test]
-fn under_retry_a_reader_that_takes_nothing_is_closed() {
+fn write_timeout_retry_closes_a_reader_that_makes_no_progress() {
     let server = Server::start("write_deadline: \"100ms\"\nwrite_timeout: retry\ndebug: true");
     let slow = subscriber(&server);
     let mut publisher = server.client("");
@@ -218,7 +218,7 @@ fn a_reader_that_is_slow_for_a_while_loses_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn a_backlog_larger_than_one_write_deadline_covers_is_delivered_completely() {
+fn a_backlog_above_64_mebibytes_is_delivered_completely() {
     const SIZE: usize = 16 * 1024 * 1024;
     let server = Server::start(
         "max_payload: 16777216\nmax_pending: 146800640\nwrite_deadline: \"30s\"\n\
@@ -286,7 +286,7 @@ fn a_reader_that_resumes_while_the_publisher_is_stalled_loses_nothing() {
 }
 
 #[test]
-fn without_stalling_messages_for_a_nearly_full_client_are_dropped() {
+fn no_fast_producer_stall_drops_messages_for_a_client_near_max_pending() {
     let server = Server::start(
         "no_fast_producer_stall: true\nmax_payload: 65536\nmax_pending: 2000000\ndebug: true",
     );
@@ -323,7 +323,7 @@ fn without_stalling_messages_for_a_nearly_full_client_are_dropped() {
 
 #[test]
 #[ignore = "long"]
-fn without_stalling_a_nearly_full_queue_member_is_skipped() {
+fn no_fast_producer_stall_skips_a_queue_member_near_max_pending() {
     let server = Server::start(
         "no_fast_producer_stall: true\nmax_payload: 65536\nmax_pending: 500000\n\
          write_deadline: \"10m\"",
@@ -362,7 +362,7 @@ fn without_stalling_a_nearly_full_queue_member_is_skipped() {
 }
 
 #[test]
-fn a_producer_is_held_back_and_counted() {
+fn a_stalled_producer_is_counted_in_stalled_clients() {
     let server = Server::start("max_payload: 65536\nmax_pending: 8000000\nhttp: \"127.0.0.1:-1\"");
     let slow = subscriber(&server);
     let mut publisher = server.client("");

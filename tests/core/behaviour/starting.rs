@@ -14,7 +14,7 @@ fn checked(config: &str) -> (Option<i32>, Vec<String>) {
 
 /// Regression test: `-t` accepted all of these, and startup refused each.
 #[test]
-fn a_check_reports_every_startup_error_with_its_position() {
+fn a_config_check_reports_every_startup_error_with_its_position() {
     let config = "port: 70000\n\
                   http: 'localhost:8222'\n\
                   prof_port: 8222\n\
@@ -46,7 +46,7 @@ fn a_check_reports_every_startup_error_with_its_position() {
 }
 
 #[test]
-fn a_check_covers_the_ports_of_links() {
+fn a_config_check_finds_port_conflicts_of_routes_gateways_and_leafnodes() {
     for block in [
         "cluster { name: c, port: 4000 }",
         "gateway { name: c, port: 4000 }",
@@ -60,7 +60,7 @@ fn a_check_covers_the_ports_of_links() {
 }
 
 #[test]
-fn a_check_of_a_good_file_leaves_nothing_behind() {
+fn a_config_check_of_a_valid_file_succeeds_and_creates_no_store_directory() {
     let (code, lines) =
         checked("jetstream { store_dir: './js' }\npid_file: './nats.pid'\nport: 4222");
     assert_eq!((code, lines.len()), (Some(0), 1), "{lines:?}");
@@ -72,7 +72,7 @@ fn a_check_of_a_good_file_leaves_nothing_behind() {
 
 /// The configuration of the official image also has a cluster without routes.
 #[test]
-fn a_cluster_without_routes_waits_for_others() {
+fn a_clustered_server_without_routes_starts_and_listens_for_routes() {
     let config = "cluster { name: c, listen: \"127.0.0.1:-1\", authorization { user: r, password: p }, \
                   routes: [] }";
     let server = Server::start(config);
@@ -93,7 +93,7 @@ fn a_port_in_use_is_reported_with_a_hint() {
 }
 
 #[test]
-fn an_unknown_flag_is_named_last_and_fails() {
+fn an_unknown_flag_fails_startup_with_a_suggestion() {
     let (code, output) = Server::launch(None, &["--prot", "4333"]).wait_for_exit();
     assert_eq!(code, Some(1));
     let last: Vec<&str> = output.lines().rev().take(2).collect();
@@ -140,7 +140,7 @@ fn lines_in_json_have_fields_for_connection_account_user_and_subject() {
 }
 
 #[test]
-fn a_check_tells_whether_a_reload_can_change_to_another_file() {
+fn the_test_reload_flag_reports_whether_a_new_config_file_can_be_reloaded() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("new.conf").display().to_string();
     for (new, flags, status, text) in [

@@ -91,7 +91,7 @@ fn subjects_may_hold_any_bytes() {
 }
 
 #[test]
-fn a_sid_in_use_keeps_its_subscription() {
+fn a_sub_with_a_sid_in_use_does_not_replace_the_existing_subscription() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true,\"pedantic\":false}\r\n");
@@ -102,7 +102,7 @@ fn a_sid_in_use_keeps_its_subscription() {
 }
 
 #[test]
-fn several_subscriptions_of_a_client_are_served_each() {
+fn each_subscription_of_a_client_gets_its_own_copy() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo 1\r\nSUB foo 2\r\nSUB foo 3\r\nPUB foo 2\r\nok\r\nUNSUB 2\r\n");
@@ -173,7 +173,7 @@ fn the_reserved_system_queue_group_is_refused() {
 }
 
 #[test]
-fn reserved_subjects_are_refused_and_dropped() {
+fn publishes_to_reserved_subjects_are_refused() {
     let server = Server::start("");
     let mut all = server.client("");
     all.send("SUB > 1\r\n");

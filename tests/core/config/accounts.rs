@@ -174,7 +174,7 @@ fn nkey_users_are_checked() {
 }
 
 #[test]
-fn connection_types_are_known_words_in_any_case() {
+fn connection_types_are_case_insensitive_and_unknown_types_are_refused() {
     let options = load(
         "authorization { users [ {user: a, allowed_connection_types: [standard, WebSocket]},
            {user: b, connection_types: MQTT}, {user: c} ] }",
@@ -192,7 +192,7 @@ fn connection_types_are_known_words_in_any_case() {
 }
 
 #[test]
-fn single_credentials_do_not_mix() {
+fn conflicting_credentials_and_duplicate_users_are_refused() {
     check_problems(&[
         ("authorization { user: u, token: t }", ":1:0: Cannot have a user/pass and token"),
         ("authorization { pass: p, token: t }", ":1:0: Cannot have a user/pass and token"),
@@ -313,7 +313,7 @@ fn authorization_callout_needs_issuer_and_users() {
 }
 
 #[test]
-fn accounts_are_names_or_maps() {
+fn accounts_can_be_a_list_of_names_or_a_map() {
     let options = load("accounts = [shop, depot.eu, office]");
     let names: Vec<&str> = options.accounts.iter().map(|a| a.name.as_str()).collect();
     assert_eq!(names, ["shop", "depot.eu", "office"]);
@@ -327,7 +327,7 @@ fn accounts_are_names_or_maps() {
 }
 
 #[test]
-fn users_of_accounts_belong_to_them() {
+fn users_are_assigned_to_the_account_that_lists_them() {
     let options = load(&format!(
         "accounts {{
            A {{ nkey: {ACCOUNT_KEY}, users = [ {{user: alice, password: foo}}, {{nkey: {USER_KEY}}} ] }}
@@ -353,7 +353,7 @@ fn users_of_authorization_and_of_accounts_are_all_kept() {
 }
 
 #[test]
-fn proxies_may_be_required_of_all_or_of_single_users() {
+fn proxy_required_can_be_set_per_authorization_block_or_per_user() {
     let options = load("authorization { user: u, password: p, proxy_required: true }");
     assert!(options.proxy_required && options.username == "u");
     assert!(options.password.matches(b"p"));
@@ -380,7 +380,7 @@ fn proxies_may_be_required_of_all_or_of_single_users() {
 }
 
 #[test]
-fn limits_and_jetstream_of_accounts_default_to_none() {
+fn account_limits_are_parsed_and_default_to_unlimited() {
     let options = load(
         "accounts {
            A { limits { max_conn: 1, max_subs: 2, max_pay: 3, max_leafs: 4 }, jetstream: enabled }
@@ -630,7 +630,7 @@ fn imports_must_be_exported_authorized_and_free_of_cycles() {
 }
 
 #[test]
-fn mappings_are_weighted() {
+fn mapping_weights_are_parsed_and_validated() {
     let options = load(
         "mappings { foo: bar, 'a.*': [ {dest: 'b.$1', weight: '50%'}, {destination: 'c.$1', weight: 50, cluster: X} ]
                     one: {dest: d, weight: 10} }",
@@ -705,7 +705,7 @@ fn message_traces_have_destination_and_sampling() {
 }
 
 #[test]
-fn accounts_with_everything_they_share_are_read() {
+fn accounts_are_parsed_with_their_exports_and_imports() {
     let other = "AC5RQQT3Y5JAZT7DL4QCE7S2RG65NPEIRJSTPV3CQPDMWAVNBPRWNRDC";
     let options = load(&format!(
         "accounts {{

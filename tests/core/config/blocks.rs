@@ -46,7 +46,7 @@ fn cluster_is_read() {
 }
 
 #[test]
-fn cluster_errors() {
+fn invalid_cluster_options_are_reported() {
     check_problems(&[
         ("cluster: 1", ":1:0: Expected map to define cluster, got int64"),
         ("cluster { name: 'a b' }", ":1:10: cluster name cannot contain spaces"),
@@ -311,7 +311,7 @@ fn mqtt_is_read() {
 }
 
 #[test]
-fn jetstream_is_switched_or_configured() {
+fn jetstream_accepts_a_boolean_a_keyword_or_a_block() {
     for (text, enabled) in [
         ("jetstream: true", true),
         ("jetstream: enabled", true),
@@ -366,7 +366,7 @@ fn jetstream_is_switched_or_configured() {
 }
 
 #[test]
-fn sizes_are_numbers_or_texts_with_a_unit() {
+fn sizes_are_numbers_or_strings_with_a_unit() {
     let size = |value: &str| {
         load(&format!("jetstream {{ max_mem: {value} }}")).jetstream.max_memory.number()
     };
@@ -395,7 +395,7 @@ fn sizes_are_numbers_or_texts_with_a_unit() {
 }
 
 #[test]
-fn handshake_first_is_a_switch_or_a_delay() {
+fn handshake_first_accepts_a_boolean_auto_or_a_fallback_delay() {
     for (written, first, fallback) in [
         ("true", true, 0),
         ("false", false, 0),
@@ -475,7 +475,7 @@ fn certificates_may_be_pinned_in_every_block() {
 }
 
 #[test]
-fn tls_errors() {
+fn invalid_tls_options_are_reported() {
     let tls = |inner: &str| problems(&format!("tls {{\n{inner} }}"));
     const PIN: &str = "hex-encoded sha256 of DER encoded SubjectPublicKeyInfo";
     for (inner, error) in [

@@ -133,7 +133,7 @@ fn environment_variables_that_do_not_parse_as_a_value_are_strings() {
 }
 
 #[test]
-fn key_without_a_value_names_the_map() {
+fn a_map_whose_last_key_has_no_value_is_stored_under_that_key() {
     assert_eq!(parse("m { a = }"), "{a={}}");
 }
 
@@ -161,7 +161,7 @@ fn variables_come_from_enclosing_maps_and_keep_their_type() {
 }
 
 #[test]
-fn missing_variables_name_themselves_and_their_line() {
+fn an_undefined_variable_is_reported_with_its_name_and_line() {
     assert_eq!(
         error("a = 1\nport=$PORT"),
         "variable reference for 'PORT' on line 2 can not be found"
@@ -238,7 +238,7 @@ fn bcrypt_hash_needs_no_quotes() {
 }
 
 #[test]
-fn json_is_a_subset() {
+fn json_is_accepted_as_configuration() {
     let json = serde_json::json!({
         "accounts": {"SHOP": {"users": [{"user": "ada"}, {}]}},
         "debug": true,
@@ -280,7 +280,7 @@ fn blocks_without_a_name_belong_to_the_top_level() {
 }
 
 #[test]
-fn keys_without_values_are_refused_except_for_a_closing_brace() {
+fn a_key_without_a_value_is_refused_but_one_stray_closing_brace_is_accepted() {
     for (text, message) in [
         ("foo", "config is invalid (:1:3)"),
         ("\nmqtt\n", "config is invalid (:3:1)"),
@@ -298,14 +298,14 @@ fn keys_without_values_are_refused_except_for_a_closing_brace() {
 }
 
 #[test]
-fn texts_without_values_are_empty_tables() {
+fn a_file_without_entries_parses_as_an_empty_map() {
     for text in ["", "# port: 1", "# a\n\n// b\n", "\n\n", "{}", "{\n}\n"] {
         assert_eq!(parse(text), "{}", "{text}");
     }
 }
 
 #[test]
-fn unfinished_texts_end_instead_of_looping() {
+fn truncated_input_does_not_hang_the_parser() {
     for text in ["größe={日本", "include \"ü/", "{,\"", "[", "a = [", "a = {", "a = (", "$"] {
         assert!(parse_on(&Machine::new(), text).is_err(), "{text}");
     }
@@ -401,7 +401,7 @@ fn exponentially_growing_includes_are_refused() {
 
 #[test]
 #[ignore = "long"]
-fn values_that_expand_without_end_are_refused() {
+fn excessive_variable_expansion_and_nesting_are_refused() {
     let mut text = "a0 = [0123456789 , 0123456789 ]\n".to_owned();
     for i in 1..64 {
         let before = i - 1;
@@ -420,7 +420,7 @@ fn values_that_expand_without_end_are_refused() {
 }
 
 #[test]
-fn digest_depends_on_content_alone() {
+fn the_config_digest_ignores_formatting_and_comments() {
     let of = |text: &str| digest::of(&parse_text(&Machine::new(), text.as_bytes()).unwrap());
     for same in ["zone: eu", "# c\nzone eu", "'zone'=\"eu\" # c", "{ zone eu }", "zone us; zone eu"]
     {
@@ -476,7 +476,7 @@ fn digest_inlines_includes_and_variables() {
 }
 
 #[test]
-fn key_that_is_a_variable_and_an_option_stays_an_option() {
+fn an_option_used_as_a_variable_still_takes_effect() {
     let machine =
         Machine::new().file("a.conf", "WEB = 9080\nhttp_port = $WEB\nhttp = $http_port\n");
     let options = machine.load("a.conf").unwrap();

@@ -58,7 +58,7 @@ fn names_and_secrets_keep_their_text_as_written() {
 }
 
 #[test]
-fn random_port_stays_random() {
+fn applying_defaults_keeps_a_random_port() {
     let mut options = load("port: -1\nhttp: 'h:-1'\n");
     options.apply_defaults();
     assert!(options.port.is_random() && options.http_port.is_random());
@@ -69,7 +69,7 @@ fn random_port_stays_random() {
 }
 
 #[test]
-fn authentication_may_take_a_second_longer_with_tls() {
+fn the_default_auth_timeout_is_one_second_longer_than_the_tls_timeout() {
     let timeout = |text: &str| {
         let mut options = load(text);
         options.apply_defaults();
@@ -128,7 +128,7 @@ fn every_top_level_option_is_read() {
 }
 
 #[test]
-fn file_leaves_options_alone_that_it_does_not_name() {
+fn options_missing_from_the_file_keep_their_previous_values() {
     let mut options =
         Options { debug: true, log_file: "test.log".to_owned(), ..Options::default() };
     options.load_text(&Machine::new(), "debug: false\ntrace: true").unwrap();
@@ -176,7 +176,7 @@ fn monitoring_defaults_to_the_client_host() {
 }
 
 #[test]
-fn limits_are_bounded() {
+fn out_of_range_limits_are_refused() {
     assert_eq!(load("max_connections: 0").max_connections.number(), -1);
     check_problems(&[
         ("max_payload: 3GB", ":1:0: max_payload value is too big"),
@@ -289,7 +289,7 @@ fn wrong_type_errors_name_the_actual_and_the_expected_type() {
 }
 
 #[test]
-fn wrong_type_ends_its_block_only() {
+fn a_type_error_stops_parsing_of_its_own_block_only() {
     assert_eq!(
         problems("cluster {\n  name {}\n  unknown: 2\n}\nport: x\n"),
         [
@@ -373,7 +373,7 @@ fn store_directory_is_set_once() {
 }
 
 #[test]
-fn environment_reaches_options() {
+fn environment_variables_can_set_options() {
     let machine = Machine::new()
         .file("a.conf", "port: $PORT\ninclude b.conf\n")
         .file("b.conf", "max_payload: $SIZE\n")

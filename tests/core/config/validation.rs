@@ -10,7 +10,7 @@ use nats_base::config::options::proxies::ProxiesOptions;
 use nats_base::config::validate::validate;
 
 #[test]
-fn limits_and_names_are_checked() {
+fn conflicting_limits_and_a_sentinel_without_an_operator_are_refused() {
     check_invalid(&[
         (
             "lame_duck_duration: '30s'\nlame_duck_grace_period: '40s'",
@@ -148,7 +148,7 @@ fn leafnodes_refer_to_accounts_that_exist() {
 }
 
 #[test]
-fn websocket_and_mqtt_requirements_are_checked_with_a_port_only() {
+fn websocket_and_mqtt_blocks_are_validated_only_if_they_have_a_port() {
     check_invalid(&[
         ("websocket { port: 1 }", "websocket requires TLS configuration"),
         (
@@ -245,7 +245,7 @@ fn jetstream_requirements_are_checked() {
 const SYSTEM_KEY: &str = "AB5TV3PJ5YF6FQ5NWDPCMM5NE5WEIZGMMN6OZFAPOPDLRTO5BTNHLLPS";
 
 #[test]
-fn operators_bring_their_system_account_and_resolver() {
+fn operator_claims_supply_the_default_system_account_and_resolver() {
     let operator = |name: &str, system: &str| {
         let header = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
         let claims = format!(

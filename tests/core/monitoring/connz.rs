@@ -18,7 +18,7 @@ fn names(m: &Monitored, path: &str) -> Vec<String> {
 }
 
 #[test]
-fn no_connections_are_an_empty_list() {
+fn connz_returns_an_empty_list_without_connections() {
     let m = start();
     let c = m.json("/connz");
     assert_eq!(c["server_id"], m.server.core().info().server_id);
@@ -69,7 +69,7 @@ fn names_languages_and_versions_are_shown() {
 }
 
 #[test]
-fn a_connection_that_says_nothing_has_no_names() {
+fn a_connection_before_connect_has_no_name_lang_or_version() {
     let m = start();
     let _wire = m.connect();
     let info = &m.json("/connz")["connections"][0];
@@ -174,7 +174,7 @@ fn a_connection_is_found_by_its_id() {
 }
 
 #[test]
-fn last_activity_follows_interest_messages_and_deliveries_but_not_pings() {
+fn last_activity_is_updated_by_sub_unsub_pub_and_deliveries_but_not_by_ping() {
     let m = start();
     let mut foo = m.client(r#""name":"foo""#);
     let mut bar = m.client(r#""name":"bar""#);
@@ -226,7 +226,7 @@ fn pages_have_offset_and_limit() {
 }
 
 #[test]
-fn connections_are_in_the_order_asked_for() {
+fn connections_are_sorted_by_the_sort_parameter() {
     let m = start();
     let mut a = m.client(r#""name":"a""#);
     let mut b = m.client(r#""name":"b""#);
@@ -301,7 +301,7 @@ fn round_trips_are_measured_with_pings() {
 }
 
 #[test]
-fn connections_with_the_most_pending_come_first() {
+fn sorting_by_pending_lists_the_largest_backlog_first() {
     let m = start();
     let _first = m.client(r#""name":"first""#);
     let mut slow = m.client(r#""name":"slow""#);
@@ -322,7 +322,7 @@ fn connections_with_the_most_pending_come_first() {
 }
 
 #[test]
-fn closed_connections_can_be_requested_concurrently_in_two_forms() {
+fn closed_connections_can_be_listed_concurrently_with_and_without_subscriptions() {
     let m = start();
     for _ in 0..20 {
         let mut wire = m.client("");
@@ -346,7 +346,7 @@ fn closed_connections_can_be_requested_concurrently_in_two_forms() {
 }
 
 #[test]
-fn open_and_closed_connections_are_told_apart() {
+fn the_state_parameter_selects_open_or_closed_connections() {
     let m = start();
     let mut open = Vec::new();
     let mut first_closed = None;
@@ -444,7 +444,7 @@ fn the_ring_of_closed_connections_forgets_the_oldest() {
 }
 
 #[test]
-fn users_are_shown_with_auth_only_and_tokens_never() {
+fn the_auth_parameter_shows_users_but_redacts_tokens() {
     let m = start_with(|o| {
         o.username = "user".into();
         o.password = "pwd".into();

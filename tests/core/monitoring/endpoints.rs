@@ -54,7 +54,7 @@ fn link_endpoints_show_empty_lists_without_links() {
 }
 
 #[test]
-fn accounts_are_listed_and_described() {
+fn accountz_lists_accounts_and_shows_their_details() {
     let m = start();
     let mut wire = m.client("");
     wire.send("SUB foo 1\r\n");
@@ -95,7 +95,7 @@ fn account_statistics_leave_out_unused_accounts() {
 }
 
 #[test]
-fn jetstream_is_disabled() {
+fn jsz_reports_disabled_without_jetstream() {
     let m = start();
     let j = m.json("/jsz?accounts=true&streams=1&consumers=1&config=1");
     assert_eq!(j["disabled"], true);
@@ -135,7 +135,7 @@ fn a_healthy_server_says_ok() {
 }
 
 #[test]
-fn health_of_a_stream_needs_its_account_and_of_a_consumer_its_stream() {
+fn healthz_requires_an_account_for_a_stream_and_a_stream_for_a_consumer() {
     let m = start();
     let stream = r#"\"account\" must not be empty when checking stream health"#;
     let consumer = r#"\"stream\" must not be empty when checking consumer health"#;
@@ -205,7 +205,7 @@ fn jetstream_that_is_configured_but_does_not_run_is_unavailable() {
 }
 
 #[test]
-fn there_are_no_raft_nodes_and_no_queues_to_show() {
+fn raftz_and_ipqueuesz_report_nothing_without_jetstream() {
     let m = start();
     for path in ["/raftz", "/raftz?acc=x&group=y"] {
         let response = m.get(path);
@@ -217,7 +217,7 @@ fn there_are_no_raft_nodes_and_no_queues_to_show() {
 }
 
 #[test]
-fn queues_of_streams_and_consumers_are_shown_with_all() {
+fn ipqueuesz_with_all_lists_the_queues_of_streams_and_consumers() {
     let store = tempfile::tempdir().expect("a directory");
     let m = start_with(|o| {
         o.jetstream.enabled = true;
@@ -264,7 +264,7 @@ fn queues_of_streams_and_consumers_are_shown_with_all() {
 }
 
 #[test]
-fn threads_are_shown_by_name() {
+fn stacksz_lists_threads_by_name() {
     let m = start();
     let response = m.get("/stacksz");
     assert_eq!(response.header("Content-Type"), Some("application/json"));
@@ -278,7 +278,7 @@ fn threads_are_shown_by_name() {
 }
 
 #[test]
-fn debug_vars_is_json_in_its_own_layout() {
+fn debug_vars_returns_cmdline_and_memstats_as_json() {
     let m = start();
     let response = m.get("/debug/vars");
     assert_eq!(response.header("Content-Type"), Some("application/json; charset=utf-8"));
@@ -289,7 +289,7 @@ fn debug_vars_is_json_in_its_own_layout() {
 }
 
 #[test]
-fn the_root_is_a_page_in_ascii() {
+fn the_root_path_serves_an_ascii_html_page() {
     let m = start();
     let response = m.get("/");
     assert_eq!(

@@ -125,7 +125,7 @@ fn a_prefix_replaces_the_first_part_of_all_names() {
 }
 
 #[test]
-fn connections_are_shown_one_by_one_only_when_asked_for() {
+fn per_connection_metrics_are_included_only_on_request() {
     let m = start();
     let _one = m.busy_client("one \\\"quoted\\\"");
     let each = |query: &str| {
@@ -150,7 +150,7 @@ fn connections_are_shown_one_by_one_only_when_asked_for() {
 }
 
 #[test]
-fn accounts_are_described_when_asked_for() {
+fn account_metrics_are_included_only_on_request() {
     let m = start();
     let _client = m.busy_client("busy");
     let global = format!("{{account_id=\"$G\",account_name=\"$G\",server_id=\"{}\"}}", name(&m));
@@ -165,7 +165,7 @@ fn accounts_are_described_when_asked_for() {
 }
 
 #[test]
-fn histograms_add_up() {
+fn histogram_buckets_are_consistent_with_the_count() {
     let m = start();
     let _client = m.busy_client("busy");
     let figures = metrics(&m, "");
@@ -184,7 +184,7 @@ fn histograms_add_up() {
 }
 
 #[test]
-fn streams_are_shown_and_consumers_when_asked_for() {
+fn stream_metrics_are_always_included_and_consumer_metrics_on_request() {
     let store = tempfile::tempdir().expect("a directory");
     let m = start_with(|o| {
         o.jetstream.enabled = true;

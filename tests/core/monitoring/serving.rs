@@ -22,7 +22,7 @@ fn the_monitoring_port_is_announced_before_the_client_port() {
 }
 
 #[test]
-fn without_a_port_nothing_is_served() {
+fn monitoring_is_disabled_without_an_http_port() {
     let m = start_with(|o| o.http_port = Port::UNSET);
     assert_eq!(m.server.services().monitor_address(), None);
     assert!(!m.log().contains("monitor on"));
@@ -208,7 +208,7 @@ fn a_malformed_request_is_refused_and_the_connection_closed() {
 }
 
 #[test]
-fn heads_are_bounded() {
+fn oversized_request_headers_get_status_431() {
     let m = start();
     let long = format!("GET / HTTP/1.1\r\nHost: x\r\nX: {}\r\n\r\n", "a".repeat(1_100_000));
     let text = raw_request(m.http(), long.as_bytes());
@@ -270,7 +270,7 @@ fn a_peer_that_sends_without_reading_is_cut_off() {
 
 #[test]
 #[ignore = "long"]
-fn many_peers_are_served_at_once_while_clients_come_and_go() {
+fn concurrent_monitoring_requests_succeed_while_clients_connect_and_disconnect() {
     let m = start();
     std::thread::scope(|scope| {
         for path in
@@ -299,7 +299,7 @@ fn many_peers_are_served_at_once_while_clients_come_and_go() {
 /// Regression test: idle keep-alive connections blocked the port for all other peers, including
 /// probes.
 #[test]
-fn idle_connections_make_room_for_new_ones() {
+fn idle_connections_are_closed_when_the_connection_limit_is_reached() {
     const MAX: usize = 1024;
     nats_base::process::limits::raise_open_files().expect("descriptors");
     let m = start();

@@ -34,7 +34,7 @@ fn subscriptions_are_counted_without_being_listed() {
 }
 
 #[test]
-fn imported_services_are_subscriptions_of_one_connection_of_their_account() {
+fn service_imports_are_listed_as_subscriptions_of_one_internal_connection() {
     let m = start();
     let list = m.json("/subsz?subs=1&acc=$G")["subscriptions_list"].clone();
     let (mut sids, mut cids) = (strings(&list, "sid"), numbers(&list, "cid"));

@@ -30,7 +30,7 @@ fn error_of_egress(sees: &mut Wire, only: bool) -> Value {
 }
 
 #[test]
-fn ended_subscriptions_get_nothing() {
+fn a_trace_reports_no_delivery_to_a_closed_or_auto_unsubscribed_subscription() {
     let m = start();
     let mut sees = m.client(HEADERS);
     sees.send("SUB trace.to 1\r\n");
@@ -58,7 +58,7 @@ fn ended_subscriptions_get_nothing() {
 }
 
 #[test]
-fn closed_connections_get_nothing() {
+fn a_trace_reports_no_delivery_to_a_closed_connection() {
     let m = start();
     let mut sees = m.client(HEADERS);
     sees.send("SUB trace.to 1\r\n");

@@ -228,7 +228,7 @@ fn document(options: Options) -> Value {
 }
 
 #[test]
-fn configured_parts_are_shown_even_when_they_do_not_run() {
+fn cluster_gateway_and_leafnode_options_are_shown_even_without_listeners() {
     let mut options = Options::with_defaults();
     options.cluster.port = Port::from(6222);
     options.cluster.write_deadline = Duration::from_secs(3);
@@ -265,7 +265,7 @@ fn configured_parts_are_shown_even_when_they_do_not_run() {
 }
 
 #[test]
-fn other_servers_of_the_configuration_are_shown_without_credentials() {
+fn route_gateway_and_leafnode_urls_are_shown_without_credentials() {
     let mut options = Options::with_defaults();
     let text = r#"
         cluster {
@@ -429,7 +429,7 @@ fn slow_consumers_are_counted_by_kind_and_account() {
 }
 
 #[test]
-fn documents_that_are_not_asked_for_over_http_are_not_counted() {
+fn http_req_stats_counts_only_http_requests() {
     let m = start();
     for _ in 0..10 {
         let value = serde_json::to_value(varz(m.server.services())).expect("plain data");

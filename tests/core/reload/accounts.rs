@@ -17,7 +17,7 @@ fn subscribed(server: &Server, name: &str, subjects: &[&str]) -> Wire {
 }
 
 #[test]
-fn users_that_moved_are_closed_and_accounts_that_stay_are_not_disturbed() {
+fn moving_a_user_to_another_account_disconnects_only_that_user() {
     let server = Server::start(
         "accounts { A { users: [{user: a, password: x}, {user: m, password: x}] }
          B { users: [{user: b, password: x}] } }",
@@ -38,7 +38,7 @@ fn users_that_moved_are_closed_and_accounts_that_stay_are_not_disturbed() {
 }
 
 #[test]
-fn connections_of_an_account_that_is_gone_are_closed() {
+fn a_reload_closes_the_connections_of_a_removed_account() {
     let server = Server::start(
         "http: \"127.0.0.1:-1\"\naccounts { A { users: [{user: a, password: x}] }
          B { users: [{user: b, password: x}] } }",
@@ -53,7 +53,7 @@ fn connections_of_an_account_that_is_gone_are_closed() {
 }
 
 #[test]
-fn a_system_account_alone_keeps_clients_without_credentials() {
+fn a_reload_keeps_anonymous_clients_if_only_the_system_account_has_users() {
     let config = "accounts { $SYS { users: [{user: system, password: x}] } }";
     let server = Server::start(config);
     let mut client = server.client("");
@@ -277,7 +277,7 @@ fn connections_with_more_subscriptions_than_their_account_allows_are_closed() {
 }
 
 #[test]
-fn requests_to_another_account_are_all_answered_through_reloads() {
+fn no_cross_account_request_is_lost_during_reloads() {
     let server = Server::start(
         "accounts {
             A { users: [{user: a, password: x}], exports: [{service: HELP}] }

@@ -46,7 +46,7 @@ fn the_log_moves_to_another_file_with_other_levels() {
 }
 
 #[test]
-fn the_servers_own_client_is_traced_on_request() {
+fn the_internal_system_client_is_traced_only_with_trace_verbose() {
     let accounts = "system_account: sys
         accounts {
             sys { users: [{user: sys, password: x}] }
@@ -115,7 +115,7 @@ fn tracing_can_be_switched_on_and_off_for_connected_clients() {
 }
 
 #[test]
-fn a_new_pid_file_is_written_and_the_old_one_left() {
+fn changing_pid_file_writes_the_new_file_and_keeps_the_old_one() {
     let server = Server::start("pid_file: \"a.pid\"");
     assert_eq!(server.reload("pid_file: \"b.pid\""), Ok(()));
     server.wait_for_log("Reloaded: pid_file = b.pid");
@@ -129,7 +129,7 @@ fn a_new_pid_file_is_written_and_the_old_one_left() {
 }
 
 #[test]
-fn the_ports_file_moves() {
+fn changing_ports_file_dir_moves_the_ports_file() {
     let server = Server::start("ports_file_dir: \".\"");
     fs::create_dir(server.path("other")).unwrap();
     let ports = |dir: &str| -> Vec<String> {

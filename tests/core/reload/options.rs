@@ -92,7 +92,7 @@ fn jetstream_starts_after_all_other_changes_are_applied() {
 }
 
 #[test]
-fn monitoring_shows_what_was_reloaded_and_when() {
+fn varz_shows_reloaded_options_and_the_config_load_time() {
     let server = Server::start(MONITOR);
     let before = server.monitor("/varz");
     let config = "
@@ -176,7 +176,7 @@ fn new_limits_apply_to_connected_clients() {
 }
 
 #[test]
-fn clients_beyond_a_lower_limit_are_closed_and_told() {
+fn lowering_max_connections_closes_excess_clients_with_an_error() {
     let server = Server::start(MONITOR);
     let mut clients: Vec<Wire> = (0..5).map(|_| server.client("")).collect();
     assert_eq!(server.reload(&format!("{MONITOR}max_connections: 2")), Ok(()));
@@ -234,7 +234,7 @@ fn flags_win_over_the_file_at_every_reload() {
 }
 
 #[test]
-fn signals_of_another_process_reload_too() {
+fn the_signal_reload_command_reloads_a_running_server() {
     let server = Server::start("");
     server.rewrite_config("max_payload: 33");
     let command = format!("reload={}", server.pid());

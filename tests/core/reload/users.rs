@@ -82,7 +82,7 @@ fn changing_the_token_closes_connections_that_used_the_old_one() {
 }
 
 #[test]
-fn users_whose_password_changed_are_refused_those_that_are_gone_are_closed_others_stay() {
+fn a_reload_disconnects_only_removed_users_and_users_with_a_changed_password() {
     let server = Server::start(&format!(
         "{MONITOR}authorization {{ users: [
             {{user: a, password: one}}, {{user: b, password: one}}, {{user: c, password: one}} ] }}"
@@ -131,7 +131,7 @@ fn hashed_passwords_are_not_rechecked_unless_the_hash_changes() {
 /// queue, so with one reload per second no user could log in.
 #[test]
 #[ignore = "long"]
-fn reloads_do_not_keep_users_with_hashed_passwords_out() {
+fn frequent_reloads_do_not_starve_logins_with_hashed_passwords() {
     let hash = bcrypt::hash("sesame", 8).unwrap();
     let config = |round: usize| {
         format!(
@@ -259,7 +259,7 @@ fn nkey_users_move_between_accounts() {
 }
 
 #[test]
-fn subscriptions_that_are_denied_now_are_removed_one_by_one() {
+fn a_reload_removes_only_the_subscriptions_that_are_now_denied() {
     let config = |permissions: &str| {
         format!(
             "authorization {{ users: [{{user: a, password: x, permissions: {{ {permissions} }}}},

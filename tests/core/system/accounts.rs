@@ -5,7 +5,7 @@ use serde_json::json;
 use support::Server;
 
 #[test]
-fn accounts_are_described_to_the_system_account() {
+fn the_system_account_can_query_info_and_statistics_of_an_account() {
     let server = Server::start(ACCOUNTS);
     let mut requester = PendingRequest::new(&server, "sys");
     let mut client = server.client(&user("a"));
@@ -49,7 +49,7 @@ fn accounts_are_described_to_the_system_account() {
 }
 
 #[test]
-fn accounts_without_connections_are_described_on_request_only() {
+fn statz_omits_accounts_without_connections_unless_include_unused_is_set() {
     let server = Server::start(ACCOUNTS);
     let mut requester = PendingRequest::new(&server, "sys");
     let statz = "$SYS.REQ.ACCOUNT.A.STATZ";
@@ -69,7 +69,7 @@ fn accounts_without_connections_are_described_on_request_only() {
 }
 
 #[test]
-fn unknown_accounts_are_described_as_the_go_server_does() {
+fn requests_about_unknown_accounts_get_the_same_responses_as_from_the_go_server() {
     let server = Server::start(ACCOUNTS);
     let mut requester = PendingRequest::new(&server, "sys");
     let of = |what: &str| format!("$SYS.REQ.ACCOUNT.NO.{what}");
@@ -83,7 +83,7 @@ fn unknown_accounts_are_described_as_the_go_server_does() {
 }
 
 #[test]
-fn an_account_sees_its_own_connections_and_nothing_else() {
+fn an_ordinary_account_can_query_only_its_own_connections_and_statistics() {
     let server = Server::start(ACCOUNTS);
     let mut requester = PendingRequest::new(&server, "a");
     let other = server.client(&user("sys"));
@@ -104,7 +104,7 @@ fn an_account_sees_its_own_connections_and_nothing_else() {
 }
 
 #[test]
-fn an_account_is_shown_with_what_it_shares_and_maps() {
+fn accountz_shows_exports_imports_and_mappings() {
     let server = Server::start(
         "http: \"127.0.0.1:-1\"
         accounts {
@@ -162,7 +162,7 @@ fn an_account_is_shown_with_what_it_shares_and_maps() {
 }
 
 #[test]
-fn subscriptions_of_an_account_are_paged_and_tested() {
+fn account_subsz_supports_the_limit_and_test_options() {
     let server = Server::start(ACCOUNTS);
     let mut client = server.client(&user("a"));
     for n in 0..100 {

@@ -137,7 +137,7 @@ fn connection_count_events_include_the_accounts_traffic() {
 }
 
 #[test]
-fn statistics_are_sent_soon_after_the_start_and_when_asked_for() {
+fn statsz_is_published_soon_after_startup_and_on_request() {
     let server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.SERVER.*.STATSZ");
     let (subject, first) = event(&mut events);
@@ -152,7 +152,7 @@ fn statistics_are_sent_soon_after_the_start_and_when_asked_for() {
 }
 
 #[test]
-fn tags_that_change_are_sent_with_the_statistics() {
+fn statsz_includes_reloaded_server_tags() {
     let server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.SERVER.*.STATSZ");
     event(&mut events);
@@ -166,7 +166,7 @@ fn tags_that_change_are_sent_with_the_statistics() {
 }
 
 #[test]
-fn a_reload_publishes_events_for_connected_clients_again() {
+fn a_reload_republishes_connect_events_for_connected_clients() {
     let server = Server::start(ACCOUNTS);
     let mut client = server.client(&user("a"));
     let mut events = listener(&server, "$SYS.ACCOUNT.A.CONNECT");
@@ -210,7 +210,7 @@ fn the_lame_duck_event_is_published_before_clients_are_notified() {
 }
 
 #[test]
-fn without_a_system_account_nothing_is_served() {
+fn system_requests_get_no_responders_without_a_system_account() {
     let server = Server::start("no_system_account: true");
     let mut client = server.client("\"headers\":true,\"no_responders\":true");
     client.send("SUB in 1\r\nPUB $SYS.REQ.SERVER.PING in 0\r\n\r\n");
@@ -259,7 +259,7 @@ fn a_queue_group_receives_each_event_once() {
 }
 
 #[test]
-fn events_come_once_after_a_reload_that_removed_an_account() {
+fn events_are_not_duplicated_after_a_reload_removes_an_account() {
     let gone = |name: &str| format!("{name} {{ users: [{{user: {name}, password: x}}] }}");
     let accounts = |more: &str| {
         format!(

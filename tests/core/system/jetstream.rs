@@ -201,7 +201,7 @@ fn statistics_and_queue_lengths_include_jetstream() {
 }
 
 #[test]
-fn accounts_show_the_api_they_reach() {
+fn account_info_shows_the_import_of_the_jetstream_api() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     let mut requester = PendingRequest::new(&server, "sys");
@@ -225,7 +225,7 @@ fn accounts_show_the_api_they_reach() {
 }
 
 #[test]
-fn totals_leave_out_consumers_of_mirrors_and_pages_do_not_change_them() {
+fn jsz_totals_exclude_mirror_consumers_and_do_not_depend_on_paging() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     fill(&server);
@@ -248,7 +248,7 @@ fn totals_leave_out_consumers_of_mirrors_and_pages_do_not_change_them() {
 }
 
 #[test]
-fn subscriptions_of_jetstream_are_counted_once_however_often_asked() {
+fn the_varz_subscription_count_with_jetstream_is_stable_across_requests() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     let subscriptions = server.monitor("/varz")["subscriptions"].clone();
@@ -259,7 +259,7 @@ fn subscriptions_of_jetstream_are_counted_once_however_often_asked() {
 }
 
 #[test]
-fn monitoring_shows_the_configuration_and_traffic_beside_jetstream() {
+fn varz_shows_traffic_and_the_jetstream_config_stats_and_limits() {
     let store = tempfile::tempdir().expect("a directory");
     let directory = store.path().display();
     let server = Server::start(&format!(
@@ -303,7 +303,7 @@ fn monitoring_shows_the_configuration_and_traffic_beside_jetstream() {
 }
 
 #[test]
-fn accounts_come_in_pages_by_name() {
+fn jsz_pages_accounts_in_name_order() {
     let store = tempfile::tempdir().expect("a directory");
     let directory = store.path().display();
     let server = Server::start(&format!(

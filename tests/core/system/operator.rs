@@ -146,7 +146,7 @@ fn claims_pushed_again_and_again_leave_no_subscriptions_behind() {
 }
 
 #[test]
-fn accounts_are_described_with_their_claims() {
+fn accountz_shows_the_claims_of_an_account() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports.push(service("req.*"));
@@ -326,7 +326,7 @@ fn user_tokens_are_shown_unless_they_are_bearer_tokens() {
 }
 
 #[test]
-fn events_tell_who_signed_for_a_user() {
+fn connect_events_include_the_user_jwt_and_its_issuer_key() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let signer = KeyPair::new_account();
@@ -390,7 +390,7 @@ fn a_reload_can_replace_the_default_sentinel() {
 }
 
 #[test]
-fn operators_and_trusted_keys_stay_through_reloads() {
+fn a_reload_cannot_remove_operators_or_trusted_keys() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let preload = realm.preload(&[&realm.system, &a]);
@@ -429,7 +429,7 @@ fn events(trace: &Value, kind: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_request_is_traced_into_a_service_as_long_as_its_claims_allow_it() {
+fn a_trace_follows_a_service_import_only_while_the_claims_allow_tracing() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports.push(service("req"));
@@ -464,7 +464,7 @@ fn a_request_is_traced_into_a_service_as_long_as_its_claims_allow_it() {
 }
 
 #[test]
-fn a_stream_is_traced_into_an_account_as_long_as_its_claims_allow_it() {
+fn a_trace_follows_a_stream_import_only_while_the_claims_allow_tracing() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports.push(stream("info"));

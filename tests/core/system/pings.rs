@@ -24,7 +24,7 @@ fn clients_are_told_the_name_of_the_cluster() {
 }
 
 #[test]
-fn every_document_is_served_with_its_options_and_any_request_header() {
+fn every_monitoring_request_accepts_its_options_and_unknown_headers() {
     let (_server, mut requester) = start("S1", "");
     let header = "NATS/1.0\r\nheader: for header sake\r\n\r\n";
     let table: [(&str, &str, &[&str]); 32] = [
@@ -101,7 +101,7 @@ fn statistics_requests_match_partial_names_and_ignore_unknown_options() {
 }
 
 #[test]
-fn servers_with_all_the_tags_answer() {
+fn only_servers_that_have_all_requested_tags_respond() {
     let mut servers = [start("srv-A", r#""foo", "bar""#), start("srv-B", r#""bar", "baz""#)];
     for (tags, who) in [
         (r#"["none"]"#, [false, false]),
@@ -231,7 +231,7 @@ fn count(requester: &mut PendingRequest, what: &str) -> u32 {
 }
 
 #[test]
-fn an_account_counts_its_subscribers_by_wildcards() {
+fn an_account_can_count_its_subscribers_with_wildcard_filters() {
     let server = counting();
     let mut requester = PendingRequest::new(&server, "f");
     assert_eq!(count(&mut requester, "foo.bar"), 0);

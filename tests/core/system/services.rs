@@ -31,7 +31,7 @@ const SERVER_KEYS: [&str; 11] = [
 ];
 
 #[test]
-fn documents_are_answered_in_an_envelope_by_id_and_by_ping() {
+fn monitoring_responses_have_server_and_data_fields_for_direct_and_ping_requests() {
     let (_server, mut requester, id) = start();
     let table: [(&str, &[&str]); 11] = [
         ("VARZ", &["server_id", "server_name", "version", "connections", "system_account"]),
@@ -63,7 +63,7 @@ fn documents_are_answered_in_an_envelope_by_id_and_by_ping() {
 }
 
 #[test]
-fn identity_and_statistics_have_no_envelope() {
+fn idz_and_statsz_responses_are_not_wrapped_in_a_data_field() {
     let (_server, mut requester, id) = start();
     let idz = requester.ask(&format!("{PING}.IDZ"), "");
     assert_eq!(idz, json!({"name": "S1", "host": "127.0.0.1", "id": id}));
@@ -99,7 +99,7 @@ fn identity_and_statistics_have_no_envelope() {
 }
 
 #[test]
-fn filters_choose_servers() {
+fn only_servers_that_match_the_request_filters_respond() {
     let (_server, mut requester, _) = start();
     for body in [
         "{}",
@@ -165,7 +165,7 @@ fn invalid_requests_get_an_error() {
 }
 
 #[test]
-fn connections_are_filtered_sorted_and_paged_by_message_too() {
+fn connz_requests_support_filtering_sorting_and_paging() {
     let (server, mut requester, _) = start();
     let mut client = server.client(&user("a"));
     client.send("SUB foo.bar 1\r\nSUB other queue 2\r\n");
@@ -193,7 +193,7 @@ fn connections_are_filtered_sorted_and_paged_by_message_too() {
 }
 
 #[test]
-fn answers_are_compressed_when_that_is_asked_for() {
+fn responses_are_compressed_according_to_accept_encoding() {
     use std::io::Read;
     let (_server, mut requester, _) = start();
     let subject = format!("{PING}.VARZ");
@@ -221,7 +221,7 @@ fn answers_are_compressed_when_that_is_asked_for() {
 }
 
 #[test]
-fn profiles_that_cannot_be_made_say_why() {
+fn invalid_profilez_requests_get_an_error_with_the_reason() {
     let (_server, mut requester, _) = start();
     let mut error = |body: &str| {
         let data = requester.ask(&format!("{PING}.PROFILEZ"), body)["data"].clone();
@@ -238,7 +238,7 @@ fn profiles_that_cannot_be_made_say_why() {
 }
 
 #[test]
-fn profiles_of_memory_and_threads_are_made_at_once() {
+fn profilez_returns_memory_and_thread_profiles() {
     let (_server, mut requester, _) = start();
     for (name, debug) in [
         ("allocs", 0),
@@ -263,7 +263,7 @@ fn profiles_of_memory_and_threads_are_made_at_once() {
 }
 
 #[test]
-fn a_profile_of_the_processor_is_made_while_other_requests_are_answered() {
+fn a_cpu_profile_does_not_block_other_requests() {
     let (server, mut requester, id) = start();
     if support::is_portable() {
         let body = r#"{"name":"cpu","duration":500000000}"#;

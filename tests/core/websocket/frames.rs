@@ -133,7 +133,7 @@ fn protocol_errors_send_a_close_frame_after_the_pending_deliveries() {
 }
 
 #[test]
-fn masking_may_be_left_out_by_agreement() {
+fn frame_masking_can_be_disabled_by_negotiation() {
     let server = start("", "");
     let mut client = Client::connect(&server, "Nats-No-Masking: true\r\n");
     client.send_raw(b"\x82\x14CONNECT {}\r\nPING\r\n");
@@ -186,7 +186,7 @@ fn goodbye(server: &Server, bytes: &str) -> (Vec<String>, Option<(u16, String)>)
 }
 
 #[test]
-fn the_server_says_why_it_closes() {
+fn the_close_frame_carries_the_close_reason() {
     let server = start("", "authorization { token: t }\nmax_control_line: 512");
     let said = |code, text: &str| Some((code, text.to_owned()));
     let (lines, end) = goodbye(&server, "CONNECT {}\r\n");
@@ -205,7 +205,7 @@ fn the_server_says_why_it_closes() {
 
 #[test]
 #[ignore = "long"]
-fn a_reader_that_stops_gets_all_frames_whole() {
+fn a_stalled_reader_receives_all_frames_intact() {
     let server = start("compression: true", "");
     let body = random(100_000);
     for headers in [String::new(), DEFLATE.to_owned(), format!("{DEFLATE}{BROWSER}")] {

@@ -84,7 +84,7 @@ fn users_may_be_restricted_to_websocket() {
 }
 
 #[test]
-fn keys_sign_the_challenge() {
+fn an_nkey_user_must_sign_the_nonce() {
     let key = KeyPair::new_user();
     let server = start("", &format!("authorization {{ users: [{{nkey: {}}}] }}", key.public_key()));
     let mut client = Client::connect(&server, "");
@@ -132,7 +132,7 @@ fn a_token_may_come_in_a_cookie() {
 }
 
 #[test]
-fn a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for() {
+fn source_ip_restrictions_trust_the_proxy_protocol_but_not_x_forwarded_for() {
     let (realm, tenant) = (Realm::new(), Tenant::new("A"));
     let accounts = realm.memory(&[&tenant]);
     let server = Server::start(&format!(
@@ -156,7 +156,7 @@ fn a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for() {
 }
 
 #[test]
-fn the_scope_of_a_signing_key_may_leave_websocket_out() {
+fn a_scoped_signing_key_can_forbid_websocket_connections() {
     let realm = Realm::new();
     for (kind, may) in [("STANDARD", false), ("WEBSOCKET", true)] {
         let (mut tenant, signer) = (Tenant::new("A"), KeyPair::new_account());
@@ -182,7 +182,7 @@ fn the_scope_of_a_signing_key_may_leave_websocket_out() {
 /// Users reported that an authorization service saw no credentials of browsers that log in by
 /// cookie (nats-server#5047).
 #[test]
-fn an_authorization_service_is_told_what_the_cookies_say() {
+fn the_auth_callout_receives_credentials_from_cookies() {
     let issuer = KeyPair::new_account();
     let server = start(
         "user_cookie: u\npass_cookie: p\ntoken_cookie: t",

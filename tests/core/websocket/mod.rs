@@ -5,10 +5,10 @@
 //!
 //! | Report | Test |
 //! |---|---|
-//! | nats-server#5553: compression takes ten times the memory | `operation::idle_clients_with_compression_take_no_more_memory` |
-//! | ingress-nginx#2917: a proxy closes what is silent | `operation::pings_have_an_interval_of_their_own` |
-//! | #7924, #2514: all clients seem to come from the proxy | `login::a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for` |
-//! | #5047, #7582: an authorization service sees no cookies | `login::an_authorization_service_is_told_what_the_cookies_say` |
+//! | nats-server#5553: compression takes ten times the memory | `operation::idle_clients_do_not_keep_compressor_memory` |
+//! | ingress-nginx#2917: a proxy closes what is silent | `operation::the_websocket_block_has_its_own_ping_interval` |
+//! | #7924, #2514: all clients seem to come from the proxy | `login::source_ip_restrictions_trust_the_proxy_protocol_but_not_x_forwarded_for` |
+//! | #5047, #7582: an authorization service sees no cookies | `login::the_auth_callout_receives_credentials_from_cookies` |
 
 mod frames;
 mod login;

@@ -21,7 +21,7 @@ fn clients_of_both_ports_reach_each_other() {
 }
 
 #[test]
-fn info_is_about_the_websocket_port() {
+fn info_shows_the_websocket_host_and_port() {
     let server = start("", "");
     let info = Client::connect(&server, "").info;
     assert_eq!(info["port"], port_of(&server).port());
@@ -57,7 +57,7 @@ fn monitoring_shows_port_and_clients() {
 }
 
 #[test]
-fn events_tell_how_a_client_is_connected() {
+fn connect_events_have_the_client_type_websocket() {
     let users = "accounts { SYS { users: [{user: s, password: p}] }\n\
                  A { users: [{user: a, password: p}] } }\nsystem_account: SYS";
     let server = start("", users);
@@ -70,7 +70,7 @@ fn events_tell_how_a_client_is_connected() {
 }
 
 #[test]
-fn pings_have_an_interval_of_their_own() {
+fn the_websocket_block_has_its_own_ping_interval() {
     let server = start("ping_interval: \"20ms\"", "ping_interval: \"10m\"\nping_max: 1");
     let mut client = Client::connect(&server, "");
     client.send(crate::websocket::connect_line(""));
@@ -113,7 +113,7 @@ fn a_server_at_its_connection_limit_sends_an_error() {
 }
 
 #[test]
-fn the_ports_file_has_the_port() {
+fn the_ports_file_lists_the_websocket_port() {
     let dir = tempfile::tempdir().expect("a directory");
     let server = start("", &format!("ports_file_dir: {:?}", dir.path()));
     let port = port_of(&server).port();
@@ -142,7 +142,7 @@ fn startup_fails_with_a_reason_if_the_port_cannot_be_served() {
 }
 
 #[test]
-fn reloads_change_nothing_but_tls() {
+fn a_reload_refuses_changes_to_websocket_options_other_than_tls() {
     let server = start("", "");
     let text = "config reload not supported for Websocket";
     let block = "websocket { listen: \"127.0.0.1:-1\", no_tls: true, same_origin: true }";
@@ -156,7 +156,7 @@ fn reloads_change_nothing_but_tls() {
 }
 
 #[test]
-fn a_slow_consumer_is_closed_and_others_go_on() {
+fn a_slow_consumer_is_closed_without_affecting_other_clients() {
     let server = start("", "max_payload: 60000\nmax_pending: 100000\nhttp: \"127.0.0.1:-1\"");
     let mut slow = Client::greeted(&server, "", "");
     slow.send("SUB flood 1\r\n");
@@ -174,7 +174,7 @@ fn a_slow_consumer_is_closed_and_others_go_on() {
 /// Compressors and their windows take hundreds of KiB each, so an idle client must not keep one.
 #[test]
 #[ignore = "long"]
-fn idle_clients_with_compression_take_no_more_memory() {
+fn idle_clients_do_not_keep_compressor_memory() {
     const CLIENTS: u64 = 300;
     const EACH: u64 = 24 * 1024;
     let server = start("compression: true", "");

@@ -79,7 +79,7 @@ fn certificates_are_mapped_to_users_if_the_block_enables_it() {
 }
 
 #[test]
-fn an_authorization_service_is_told_of_the_certificate() {
+fn the_auth_callout_receives_the_verified_certificate_chain() {
     let authority = Authority::new();
     let (files, ca) = (authority.server_config(), authority.ca_config());
     let issuer = KeyPair::new_account().public_key();

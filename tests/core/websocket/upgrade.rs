@@ -35,7 +35,7 @@ fn refused_upgrades_are_answered_and_logged() {
 }
 
 #[test]
-fn a_request_may_come_in_pieces_but_nothing_may_follow_it() {
+fn an_upgrade_request_may_be_split_but_data_before_the_response_is_refused() {
     let server = start("", "");
     let mut stream = open(port_of(&server));
     for piece in request("").as_bytes().chunks(60) {
@@ -83,7 +83,7 @@ fn leafnodes_are_refused_where_they_are_not_configured() {
 }
 
 #[test]
-fn the_answer_has_the_configured_headers() {
+fn the_upgrade_response_has_the_configured_headers() {
     let server = start("headers { X-Header: some-value, X-Other: \"2\" }", "");
     let client = Client::connect(&server, "");
     assert!(client.response.contains("\r\nX-Header: some-value\r\n"), "{}", client.response);

@@ -13,7 +13,7 @@ fn connect(server: &Server, id: &str, user: &str) -> Device {
 }
 
 #[test]
-fn denied_messages_reach_a_user_by_no_path() {
+fn denied_topics_are_filtered_from_live_stored_and_retained_messages() {
     let server = start(
         "",
         r#"authorization { users: [{ user: pub, password: p }
@@ -106,7 +106,7 @@ fn retained_messages_are_removed_when_their_publisher_loses_permission() {
 }
 
 #[test]
-fn a_withdrawn_permission_ends_deliveries_with_qos_1() {
+fn revoking_a_subscribe_permission_stops_qos_1_deliveries() {
     let config = |allowed: &str| {
         format!(
             "authorization {{ users: [{{ user: writer, password: p }}\n\
@@ -132,7 +132,7 @@ fn a_withdrawn_permission_ends_deliveries_with_qos_1() {
 }
 
 #[test]
-fn streams_of_other_accounts_reach_devices_live() {
+fn mqtt_clients_receive_imported_streams_with_qos_0() {
     let server = start(
         "",
         r#"accounts {
@@ -239,7 +239,7 @@ fn a_jwt_may_be_sent_as_the_password() {
 }
 
 #[test]
-fn an_authorization_service_is_told_of_the_client_id_and_of_tokens() {
+fn the_auth_callout_receives_the_mqtt_client_id_and_password_or_jwt() {
     let issuer = KeyPair::new_account();
     let server = start(
         "",
@@ -310,7 +310,7 @@ fn a_forbidden_qos_2_message_is_refused_before_it_is_staged() {
 }
 
 #[test]
-fn a_header_gives_a_device_no_reserved_response_topic() {
+fn a_reserved_response_topic_in_a_header_is_not_passed_to_mqtt_clients() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[]));
     device.subscribe(&[("t", 0)]);
@@ -325,7 +325,7 @@ fn a_header_gives_a_device_no_reserved_response_topic() {
 }
 
 #[test]
-fn a_response_topic_stores_nothing_in_a_stream() {
+fn a_stream_does_not_store_a_pub_ack_sent_to_a_response_topic() {
     let server = start("", "");
     let mut nats = crate::client(&server, "");
     crate::create(&mut nats, "reading", "");

@@ -54,7 +54,7 @@ fn topics_of_maximum_depth_work_like_other_topics() {
 /// Many connections fight for one client id, and do not wait for replies.
 #[test]
 #[ignore = "long"]
-fn a_storm_of_takeovers_ends_with_one_winner() {
+fn many_concurrent_takeovers_of_one_client_id_leave_at_most_one_connection() {
     let server = start("", "http: \"127.0.0.1:-1\"");
     let mut witness = witness(&server);
     let at = port_of(&server);
@@ -83,7 +83,7 @@ fn a_storm_of_takeovers_ends_with_one_winner() {
 /// Covers incomplete packets, client ids of 64 KiB, and silent connections.
 #[test]
 #[ignore = "long"]
-fn incomplete_packets_use_little_memory_and_long_ids_are_served() {
+fn incomplete_packets_and_very_long_client_ids_use_bounded_memory() {
     let server = start("", "http: \"127.0.0.1:-1\"");
     let mut witness = witness(&server);
     let at = port_of(&server);
@@ -137,7 +137,7 @@ fn a_client_that_does_not_read_uses_bounded_memory() {
 
 #[test]
 #[ignore = "long"]
-fn copies_for_overlapping_filters_wait_in_the_stream_until_the_device_reads() {
+fn a_large_message_for_many_overlapping_filters_uses_bounded_memory() {
     let server = start("", "");
     let filter = |bits: u32| {
         let levels = (0..6).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" });
@@ -164,7 +164,7 @@ fn copies_for_overlapping_filters_wait_in_the_stream_until_the_device_reads() {
 }
 
 #[test]
-fn a_device_that_reconnects_at_once_loses_nothing_that_it_has_sent() {
+fn publishes_of_the_old_connection_are_processed_before_an_immediate_reconnect() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("sensor"));
     for round in 0..5 {

@@ -15,7 +15,7 @@ fn clients_connect_and_ping() {
 }
 
 #[test]
-fn malformed_connects_get_their_return_code_or_none() {
+fn malformed_connects_are_closed_with_the_expected_return_code_if_any() {
     let server = start("reject_qos2_publish: true", "");
     let connect = |level: u8, flags: u8, rest: &[u8]| {
         packet(0x10, &[&text("MQTT")[..], &[level, flags, 0, 0], rest].concat())
@@ -161,7 +161,7 @@ fn payloads_beyond_the_limit_are_refused() {
 }
 
 #[test]
-fn clients_are_closed_when_the_server_ends() {
+fn clients_are_closed_on_shutdown() {
     let mut server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("a"));
     server.signal("TERM");
@@ -170,7 +170,7 @@ fn clients_are_closed_when_the_server_ends() {
 }
 
 #[test]
-fn a_newer_client_of_the_same_id_wins() {
+fn a_new_connection_with_the_same_client_id_replaces_the_old_one() {
     let server = start("", "");
     let mut first = Device::connect(&server, &Hello::new("same"));
     let mut second = Device::connect(&server, &Hello::new("same"));
@@ -226,14 +226,14 @@ fn a_client_id_with_the_hash_of_another_is_refused() {
 }
 
 #[test]
-fn a_topic_may_be_longer_than_payloads() {
+fn max_payload_does_not_limit_the_topic_length() {
     let server = start("", "max_payload: 1000");
     let mut device = Device::connect(&server, &Hello::clean("a"));
     device.publish(&"a".repeat(1100), 0, false, "");
 }
 
 #[test]
-fn accounts_without_storage_have_no_sessions() {
+fn clients_of_an_account_without_jetstream_are_refused() {
     let server = start(
         "no_auth_user: without",
         r#"accounts { A { jetstream: enabled, users: [{ user: with, password: p }] }

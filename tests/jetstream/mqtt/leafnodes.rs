@@ -80,7 +80,7 @@ fn retained_messages_are_the_same_on_both_servers() {
 
 /// Two devices with the same id must not disconnect each other forever.
 #[test]
-fn of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is() {
+fn a_new_connection_replaces_one_with_the_same_client_id_on_another_server() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let mut first = Device::connect(&hub.0, &Hello::new("twice"));
@@ -135,7 +135,7 @@ fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
 /// JetStream.
 #[test]
 #[ignore = "long"]
-fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
+fn clients_of_hub_and_leafnode_exchange_qos_1_messages_through_the_hubs_jetstream() {
     for (domain, mqtt, others) in [
         ("hub", "js_domain: hub", ""),
         ("hub", "", "default_js_domain: { \"$G\": hub }"),
@@ -183,7 +183,7 @@ fn a_multi_level_wildcard_matches_the_parent_level_on_other_servers_too() {
 
 /// Instead of a domain, mappings of the account may lead to the streams of the hub.
 #[test]
-fn mappings_may_lead_to_the_streams_of_the_hub() {
+fn account_mappings_can_redirect_mqtt_to_the_streams_of_the_hub() {
     let hub_accounts = "accounts { A { jetstream: true, users: [{ user: h, password: x }] } }";
     let hub = hub("", &format!("{HUB}\n{hub_accounts}"));
     let accounts = |sessions: &str| {
@@ -295,7 +295,7 @@ fn without_domains_each_server_keeps_its_own_sessions() {
 }
 
 #[test]
-fn spaces_cross_a_link_escaped() {
+fn spaces_in_topics_are_escaped_on_a_leafnode_connection() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let mut nats = hub.0.client("");
@@ -314,7 +314,7 @@ fn spaces_cross_a_link_escaped() {
 /// Regression test: the keep-alive timer ran while the server itself was not reading the
 /// connection.
 #[test]
-fn a_device_that_waits_for_jetstream_is_not_idle() {
+fn keep_alive_does_not_expire_while_a_client_waits_for_jetstream() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub, js_api_timeout: 20s", "");
     let mut clock = Device::connect(&edge, &Hello { keep_alive: 3, ..Hello::clean("clock") });
@@ -327,7 +327,7 @@ fn a_device_that_waits_for_jetstream_is_not_idle() {
 }
 
 #[test]
-fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
+fn the_will_is_dropped_even_if_the_old_server_learns_of_a_takeover_late() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let hello = Hello::new("device").will("state", "offline", 1, true).will_delay(0);
@@ -346,7 +346,7 @@ fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
 /// id and packet id. Subscribers with the same id also got each other's PUBRELs.
 #[test]
 #[ignore = "long"]
-fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
+fn qos_2_state_is_stored_only_in_the_domain_of_the_session() {
     let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
     for (of_hub, of_edge) in
         [("", "domain: edge,"), ("domain: hub,", "domain: edge,"), ("domain: hub,", "")]
@@ -375,7 +375,7 @@ fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
 
 #[test]
 #[ignore = "long"]
-fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
+fn qos_2_works_when_sessions_are_stored_in_the_domain_of_the_hub() {
     let own = "jetstream { domain: edge, store_dir: store }";
     for (of_hub, mqtt, others) in [
         (HUB, "js_domain: hub", ""),
@@ -393,7 +393,7 @@ fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
 
 /// Regression test: the groups had the same deliver subject and the same ack subjects.
 #[test]
-fn equally_named_groups_of_two_domains_have_different_consumers() {
+fn same_named_shared_subscriptions_in_two_domains_use_different_consumers() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "", "jetstream { domain: edge, store_dir: store }");
     let [of_hub, of_edge] = [(&hub.0, "first"), (&edge, "second")].map(|(server, id)| {

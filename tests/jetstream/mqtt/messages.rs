@@ -34,7 +34,7 @@ fn every_publish_qos_works_with_every_subscription_qos() {
 }
 
 #[test]
-fn applications_publish_to_devices() {
+fn nats_publishes_reach_mqtt_subscribers() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("foo/+/bar", 1), ("$SYS/x", 0), ("#", 0)]);
@@ -202,7 +202,7 @@ fn large_and_split_packets_arrive_whole() {
 }
 
 #[test]
-fn sparkplug_births_are_kept_and_deaths_get_their_time() {
+fn sparkplug_birth_messages_are_retained_and_death_messages_are_timestamped() {
     let server = start("", "");
     let mut edge = Device::connect(&server, &Hello::clean("edge"));
     let mut host = Device::connect(&server, &Hello::clean("host"));
@@ -271,7 +271,7 @@ fn unacknowledged_messages_of_an_ended_subscription_free_their_window_slots() {
 }
 
 #[test]
-fn messages_with_qos_2_can_be_refused() {
+fn reject_qos2_publish_disconnects_a_qos_2_publisher() {
     let server = start("reject_qos2_publish: true", "");
     let mut device = Device::connect(&server, &Hello::clean("a"));
     device.send(device.publish_packet("t", 4, 1, &[], b""));
@@ -284,7 +284,7 @@ fn messages_with_qos_2_can_be_refused() {
 
 #[test]
 #[ignore = "long"]
-fn spaces_and_the_wildcards_of_nats_are_ordinary_characters() {
+fn spaces_and_nats_wildcards_are_ordinary_characters_in_topics() {
     let server = start("", "");
     let topics = ["z/Living room", " ", "z/*", "z/>", ">/z", "*"];
     let mut device = Device::connect(&server, &Hello::new("device"));

@@ -5,9 +5,9 @@
 //!
 //! | Report | Test |
 //! |---|---|
-//! | nats-server#3116, #6191, #3193: thousands of devices connect at once | `sessions::a_thousand_devices_connect_at_once`, `version5::sessions_last_as_long_as_the_client_asks`, `streams::new_consumers_follow_the_options` |
+//! | nats-server#3116, #6191, #3193: thousands of devices connect at once | `sessions::a_thousand_devices_connect_at_once`, `version5::sessions_last_as_long_as_the_client_asks`, `streams::new_consumers_use_the_configured_mqtt_options` |
 //! | #2179: new subscribers get the old retained message on another server | `leafnodes::retained_messages_are_the_same_on_both_servers`, `retained::retained_messages_survive_a_restart` |
-//! | #3450: one client id on two servers | `leafnodes::of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is` |
+//! | #3450: one client id on two servers | `leafnodes::a_new_connection_replaces_one_with_the_same_client_id_on_another_server` |
 //! | #3570, #3027: a leafnode with JetStream of its own | `leafnodes::a_leafnode_with_its_own_streams_has_its_own_sessions` |
 
 mod accounts;

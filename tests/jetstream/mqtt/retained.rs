@@ -46,7 +46,7 @@ fn an_empty_payload_removes_the_retained_message() {
 
 #[test]
 #[ignore = "long"]
-fn thousands_of_retained_messages_come_while_the_client_is_served() {
+fn a_subscriber_receives_thousands_of_retained_messages_exactly_once() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     let payload = vec![b'x'; 1000];

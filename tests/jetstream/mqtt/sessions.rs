@@ -36,7 +36,7 @@ fn messages_published_while_a_client_is_offline_are_kept_for_it() {
 }
 
 #[test]
-fn a_session_with_consumers_in_memory_misses_nothing_around_a_restart() {
+fn a_session_with_memory_consumers_loses_no_message_across_a_restart() {
     let store = tempfile::tempdir().unwrap();
     let place = format!("store_dir: {:?}", store.path());
     let config = config("consumer_memory_storage: true", "").replace("store_dir: store", &place);
@@ -133,7 +133,7 @@ fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
 }
 
 #[test]
-fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
+fn qos_2_delivery_continues_after_the_session_stream_is_purged() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("t", 2)]);
@@ -171,7 +171,7 @@ fn ending_a_session_removes_the_messages_that_its_connections_staged() {
 /// Regression test: the message was confirmed and dropped, and the leftover was delivered in its
 /// place.
 #[test]
-fn a_staged_message_of_an_earlier_connection_displaces_no_message() {
+fn a_leftover_qos_2_message_does_not_replace_a_new_one_with_the_same_packet_id() {
     const FIRST_ATTEMPT: u8 = 4;
     const REPETITION: u8 = 12;
     let server = start("", "");
@@ -203,7 +203,7 @@ fn a_staged_message_of_an_earlier_connection_displaces_no_message() {
 }
 
 #[test]
-fn the_held_packet_id_of_an_ended_subscription_is_released() {
+fn a_pending_qos_2_message_of_a_removed_subscription_gets_a_pubrel_on_reconnect() {
     let server = start("ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("t", 2)]);
@@ -273,7 +273,7 @@ fn hundreds_of_subscriptions_share_one_window() {
 }
 
 #[test]
-fn invalid_filters_are_refused_one_by_one() {
+fn invalid_filters_are_refused_without_affecting_the_rest_of_the_subscribe() {
     let server = start("downgrade_qos2_subscribe: true", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     let codes =

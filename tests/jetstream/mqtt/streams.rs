@@ -132,7 +132,7 @@ fn application_streams_coexist_with_mqtt_streams() {
 }
 
 #[test]
-fn malformed_records_cause_no_harm() {
+fn malformed_session_and_retained_records_do_not_affect_clients() {
     let server = start("", LEAFNODES);
     let mut first = Device::connect(&server, &Hello::clean("first"));
     first.publish("ok", 0, true, "ok");
@@ -241,7 +241,7 @@ fn no_publish_is_acknowledged_if_one_of_its_writes_fails() {
 }
 
 #[test]
-fn a_release_is_not_completed_while_its_message_stays_staged() {
+fn a_pubrel_closes_the_connection_if_its_stored_message_cannot_be_deleted() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     let mut nats = server.client("");
@@ -257,7 +257,7 @@ fn a_release_is_not_completed_while_its_message_stays_staged() {
 }
 
 #[test]
-fn a_cleared_topic_leaves_no_marker_at_any_qos() {
+fn clearing_a_retained_message_eventually_leaves_the_stream_empty_at_any_qos() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     for qos in 0..3 {
@@ -290,7 +290,7 @@ fn confirm_next(nats: &mut Wire, leaf: &mut Wire) -> String {
 
 /// Regression test: a publish while the stream had no leader closed the connection.
 #[test]
-fn publishes_wait_in_order_until_their_stream_listens_again() {
+fn publishes_are_retried_in_order_until_their_stream_is_available_again() {
     for (stream, flags) in [("msgs", 2), ("rmsgs", 3)] {
         let server = start("js_api_timeout: 60s", LEAFNODES);
         let mut leaf = leafnode(&server);
@@ -332,7 +332,7 @@ fn a_lost_write_of_packet_ids_is_repeated() {
 }
 
 #[test]
-fn a_publish_that_no_stream_takes_ends_the_connection() {
+fn a_publish_closes_the_connection_if_its_stream_is_missing() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     without_stream(&server, "rmsgs");
@@ -415,7 +415,7 @@ fn a_new_client_clears_retained_messages_at_a_storage_limit() {
 }
 
 #[test]
-fn new_consumers_follow_the_options() {
+fn new_consumers_use_the_configured_mqtt_options() {
     let block = |members: &str| format!("{members}\nack_wait: 5s\nmax_ack_pending: 7");
     let server = start(&block("consumer_inactive_threshold: 0.2s"), "");
     let mut nats = server.client("");
@@ -453,7 +453,7 @@ fn new_consumers_follow_the_options() {
 /// messages.
 #[test]
 #[ignore = "long"]
-fn records_of_older_servers_are_taken_over() {
+fn sessions_and_retained_messages_from_before_2_10_are_migrated() {
     let server = start("", "");
     let mut nats = server.client("");
     let retained = json!({"name": "$MQTT_rmsgs", "subjects": ["$MQTT.rmsgs"]});
@@ -486,7 +486,7 @@ fn records_of_older_servers_are_taken_over() {
 /// Regression test: the imported message arrived with QoS 0, and its stored copy arrived too.
 #[test]
 #[ignore = "long"]
-fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
+fn an_imported_message_arrives_once_even_if_its_stream_is_also_sourced() {
     let source =
         json!([{ "name": "$MQTT_msgs", "external": { "api": "A.API", "deliver": "a2b" } }]);
     let copies = r#"{ stream: { account: A, subject: "$MQTT.msgs.>" } }"#;

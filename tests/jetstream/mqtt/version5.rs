@@ -90,7 +90,7 @@ fn properties_of_messages_reach_devices_and_applications() {
 }
 
 #[test]
-fn an_application_answers_a_device_and_the_other_way_round() {
+fn an_mqtt_client_answers_a_nats_request_through_the_response_topic() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[]));
     device.subscribe(&[("service", 0)]);
@@ -105,7 +105,7 @@ fn an_application_answers_a_device_and_the_other_way_round() {
 }
 
 #[test]
-fn topic_aliases_stand_for_topics() {
+fn a_topic_alias_is_resolved_to_its_topic() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[]));
     device.subscribe(&[("long/topic", 0)]);
@@ -116,7 +116,7 @@ fn topic_aliases_stand_for_topics() {
 }
 
 #[test]
-fn a_group_shares_the_messages_of_a_filter() {
+fn a_shared_subscription_delivers_each_message_to_one_member() {
     let server = start("", "");
     let mut members: Vec<Device> = (0..3)
         .map(|n| {
@@ -147,7 +147,7 @@ fn a_group_shares_the_messages_of_a_filter() {
 /// go to another member. Also, messages that a member with a clean session left unacknowledged
 /// reached the other members only after `ack_wait`.
 #[test]
-fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
+fn a_shared_subscription_is_capped_at_qos_1_and_drops_a_rejected_message() {
     let server = start("", "");
     let mut refusing = Device::connect(&server, &Hello::v5("refusing", &[]));
     assert_eq!(refusing.subscribe(&[("$share/workers/jobs", 2)]), [1]);
@@ -169,7 +169,7 @@ fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
 /// Regression test: a member with a full window kept its share of the messages until `ack_wait`,
 /// which used up the group's whole `max_ack_pending`.
 #[test]
-fn a_busy_member_leaves_the_messages_to_the_others() {
+fn messages_of_a_shared_subscription_bypass_a_member_with_a_full_window() {
     let server = start("ack_wait: \"1h\"\nmax_ack_pending: 4", "");
     let mut busy = Device::connect(&server, &Hello::v5("busy", &RECEIVE_ONE));
     busy.subscribe(&[("$share/workers/jobs", 1)]);
@@ -189,7 +189,7 @@ fn a_busy_member_leaves_the_messages_to_the_others() {
 /// Regression test: a PUBACK after an UNSUBSCRIBE was ignored, and queued messages waited for
 /// `ack_wait`.
 #[test]
-fn a_member_that_unsubscribes_finishes_its_message_and_returns_the_rest() {
+fn unsubscribing_from_a_shared_subscription_returns_queued_messages_to_the_group() {
     let server = start("ack_wait: \"1h\"\nmax_ack_pending: 2", "");
     let mut leaving = Device::connect(&server, &Hello::v5("leaving", &RECEIVE_ONE));
     leaving.subscribe(&[("$share/workers/jobs", 1)]);
@@ -237,7 +237,7 @@ fn options_of_subscriptions_are_honoured() {
 }
 
 #[test]
-fn messages_expire() {
+fn an_expired_message_is_not_delivered_to_a_resumed_session() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &expiry(100)));
     device.subscribe(&[("t", 1)]);
@@ -315,7 +315,7 @@ fn a_low_receive_maximum_keeps_a_backlog_complete_and_in_order() {
 }
 
 #[test]
-fn a_resumed_session_is_still_a_member_of_its_groups() {
+fn a_resumed_session_keeps_its_shared_subscriptions() {
     let server = start("", "");
     let hello = Hello::v5("member", &expiry(1000));
     let mut member = Device::connect(&server, &hello);
@@ -331,7 +331,7 @@ fn a_resumed_session_is_still_a_member_of_its_groups() {
 }
 
 #[test]
-fn a_member_that_may_not_read_a_topic_leaves_it_to_the_others() {
+fn a_shared_subscription_skips_a_member_without_permission_for_the_topic() {
     let users = "authorization { users: [{ user: all, password: p },
         { user: some, password: p, permissions: { subscribe: { deny: jobs.secret } } }] }";
     let server = start("", users);
@@ -349,7 +349,7 @@ fn a_member_that_may_not_read_a_topic_leaves_it_to_the_others() {
 }
 
 #[test]
-fn repeated_and_flooding_pubrels_are_all_completed_and_deliver_once() {
+fn every_pubrel_gets_a_pubcomp_and_a_duplicate_pubrel_delivers_nothing() {
     let server = start("", "");
     let mut listener = Device::connect(&server, &Hello::v5("listener", &[]));
     listener.subscribe(&[("t", 0)]);
@@ -417,7 +417,7 @@ fn a_will_keeps_its_properties_and_is_mapped_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_message_expires_while_it_waits_for_the_window_but_not_once_it_is_sent_with_qos_2() {
+fn a_queued_message_expires_but_a_qos_2_message_in_flight_does_not() {
     let server = start("", "");
     let hello = Hello::v5("device", &[expiry(100), vec![0x21, 0, 1]].concat());
     let mut device = Device::connect(&server, &hello);

@@ -25,7 +25,7 @@ fn start(work: &Work, config: &str) -> Server {
 
 #[test]
 #[ignore = "long"]
-fn passwords_tokens_and_keys_log_in_and_are_never_printed() {
+fn passwords_tokens_and_nkeys_are_accepted_and_never_printed() {
     let (work, key) = (Work::new(), nkeys::KeyPair::new_user());
     let (public, seed) = (key.public_key(), key.seed().expect("a seed"));
     let wrong_seed = nkeys::KeyPair::new_user().seed().expect("a seed");
@@ -63,7 +63,7 @@ fn passwords_tokens_and_keys_log_in_and_are_never_printed() {
 
 #[test]
 #[ignore = "long"]
-fn credentials_files_and_bearer_tokens_log_in() {
+fn credentials_files_and_bearer_tokens_are_accepted() {
     let (work, realm, mut tenant) = (Work::new(), Realm::new(), Tenant::new("A"));
     tenant.claims.account.limits.jetstream.disk_storage = -1;
     let server = start(&work, &realm.memory(&[&tenant]));

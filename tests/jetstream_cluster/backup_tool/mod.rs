@@ -185,13 +185,13 @@ fn restore_every_point(
 }
 
 #[test]
-fn a_restored_point_equals_the_stream_at_that_point() {
+fn restoring_a_backup_point_reproduces_the_stream_at_that_time() {
     restore_every_point(None, None, &[("KV_B", json!({"max_msgs_per_subject": 2}))], 3);
 }
 
 #[test]
 #[ignore = "long"]
-fn every_point_of_every_kind_of_stream_is_restored() {
+fn every_backup_point_of_every_kind_of_stream_can_be_restored() {
     let streams = [
         ("KV_B", json!({"max_msgs_per_subject": 1})),
         // A low `max_bytes` makes the blocks small.
@@ -208,7 +208,7 @@ fn every_point_of_every_kind_of_stream_is_restored() {
 
 #[test]
 #[ignore = "long"]
-fn sequences_that_are_used_again_begin_a_new_chain() {
+fn reused_sequence_numbers_start_a_new_backup_chain() {
     for program in peer_programs().into_iter().map(Some).chain([None]) {
         let (work, mut server) = (Work::new(), start_single(program.as_ref()));
         let mut client = server.client(0);
@@ -296,7 +296,7 @@ fn only_new_messages_are_transferred_after_a_leader_change() {
 #[test]
 #[ignore = "long"]
 #[cfg(target_os = "linux")]
-fn a_large_stream_needs_little_memory_and_an_addition_little_traffic() {
+fn a_large_backup_uses_little_memory_and_an_incremental_backup_little_traffic() {
     let megabytes =
         std::env::var("BACKUP_MEGABYTES").map_or(40, |it| it.parse().expect("a number"));
     let (work, server, mut random) = (Work::new(), start_single(None), Random::new(1));
@@ -342,7 +342,7 @@ fn a_large_stream_needs_little_memory_and_an_addition_little_traffic() {
 }
 
 #[test]
-fn a_restore_replaces_nothing_and_names_a_damaged_object() {
+fn a_restore_refuses_an_existing_stream_and_names_a_missing_object() {
     let (work, server) = (Work::new(), start_single(None));
     let mut client = server.client(0);
     create(&mut client, "S", json!({}));
@@ -373,7 +373,7 @@ fn a_restore_replaces_nothing_and_names_a_damaged_object() {
 
 #[test]
 #[ignore = "long"]
-fn deleted_streams_stay_deleted_and_exports_are_ordinary_backups() {
+fn a_restore_skips_deleted_streams_and_an_export_is_a_standard_stream_backup() {
     let (work, server) = (Work::new(), start_single(None));
     let mut client = server.client(0);
     for name in ["GONE", "$ünï%"] {

@@ -304,7 +304,7 @@ fn on_every_path(
 
 #[test]
 #[ignore = "long"]
-fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
+fn a_user_cannot_cause_changes_beyond_its_own_permissions() {
     on_every_path(accounts, run);
 }
 
@@ -312,7 +312,7 @@ fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
 /// request was a valid acknowledgement, because the second form of an ack subject allows further
 /// tokens.
 #[test]
-fn the_requests_of_a_source_acknowledge_nothing() {
+fn a_source_cannot_acknowledge_messages_by_using_an_ack_subject_as_api_prefix() {
     let extra = "feature_flags { js_ack_fc_v2: true }".to_owned();
     let server = single_leaf("S", Some(""), &accounts(false), extra);
     let mut victim = server.client_as(0, "v");
@@ -363,7 +363,7 @@ fn an_importer_configures_dead_letters_only_on_subjects_that_it_imports() {
 
 /// The requester's permissions decide whether a stream records the response of an imported service.
 #[test]
-fn a_stream_records_the_replies_of_applications_and_the_answers_on_inboxes() {
+fn a_stream_stores_application_replies_and_api_responses_sent_to_inboxes() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { users: [{ user: v, password: p }], exports: [{ service: far }] }
@@ -457,7 +457,7 @@ fn a_stream_stores_no_delivery_to_an_imported_pull_request() {
 }
 
 #[test]
-fn a_stream_records_the_answers_on_inboxes_that_it_imports_with_a_prefix() {
+fn a_stream_stores_imported_api_responses_only_if_they_were_sent_to_an_inbox() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }], exports: [{ stream: ">" }] }

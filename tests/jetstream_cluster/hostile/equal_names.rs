@@ -129,7 +129,7 @@ fn run(hub: &Cluster, (servers, n): (&Cluster, usize), path: &str, tags: [Option
 
 #[test]
 #[ignore = "long"]
-fn a_mirror_of_another_account_answers_no_gets_for_a_stream_of_the_same_name() {
+fn a_mirror_does_not_answer_direct_gets_for_a_same_named_stream_of_another_account() {
     let jetstream = "domain: hub, shards: 2".to_owned();
     let layout = Layout { sizes: vec![2, 1], accounts: accounts(true), jetstream, ..Layout::of(0) };
     let mut hub = Cluster::plan(layout);

@@ -109,7 +109,7 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
 /// Regression test: the owners of pull requests looked up their receivers twice a second regardless
 /// of the cost, and the reactor served no other connection.
 #[test]
-fn a_pull_request_whose_subject_is_costly_to_match_has_no_owner() {
+fn a_pull_request_is_not_tracked_if_its_subject_is_expensive_to_match() {
     let server = Server::start(
         &format!("leafnodes {{ listen: \"127.0.0.1:-1\" }}\n{ACCOUNTS}")
             .replace("jetstream: enabled, ", ""),

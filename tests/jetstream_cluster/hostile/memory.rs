@@ -66,7 +66,7 @@ fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: 
 /// Regression test: ten consumers of an account with 8 MB of storage used 365 MB of memory.
 #[test]
 #[ignore = "long"]
-fn held_messages_stop_at_the_limit_also_after_a_restart() {
+fn held_messages_stay_within_max_working_memory_even_after_a_restart() {
     const MESSAGES: u64 = 30_000;
     let mut server = single_server(LIMIT);
     let mut tenant = server.client(0);
@@ -116,7 +116,7 @@ fn held_messages_stop_at_the_limit_also_after_a_restart() {
 /// Regression test: the pin id was not counted, and pull requests used 580 MB.
 #[test]
 #[ignore = "long"]
-fn waiting_pulls_stop_at_the_limit() {
+fn waiting_pull_requests_stay_within_max_working_memory() {
     let server = single_server(LIMIT);
     let mut tenant = server.client(0);
     tenant.create_stream(json!({ "name": "S" }));
@@ -171,7 +171,7 @@ fn waiting_pulls_stop_at_the_limit() {
 /// Regression test: twenty silent connections held 248 MB in requests that no consumer had.
 #[test]
 #[ignore = "long"]
-fn owned_pulls_stop_at_the_limit() {
+fn pull_requests_tracked_by_the_clients_server_stay_within_max_working_memory() {
     const SUBJECT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
     let padding = "p".repeat(400);
     for (subscriptions, requests) in [(1_000, 1), (10, 100)] {
@@ -215,7 +215,7 @@ fn owned_pulls_stop_at_the_limit() {
 
 #[test]
 #[ignore = "long"]
-fn message_ids_stop_at_the_limit() {
+fn stored_message_ids_stay_within_max_working_memory() {
     const SMALL_LIMIT: u64 = 8 * MIB;
     let server = single_server(SMALL_LIMIT);
     let mut tenant = server.client(0);
@@ -243,7 +243,7 @@ fn message_ids_stop_at_the_limit() {
 /// refused.
 #[test]
 #[ignore = "long"]
-fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
+fn consumers_that_deliver_into_a_replicated_stream_use_bounded_memory() {
     const MAX_GROWTH: u64 = 200 * MIB;
     // jemalloc keeps freed pages for some seconds, so the peak would grow with the machine's speed.
     let variables = &[("_RJEM_MALLOC_CONF", "dirty_decay_ms:0")];
@@ -285,7 +285,7 @@ fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_rest
 
 /// Regression test: each stream could queue 128 MiB while waiting for an unreachable quorum.
 #[test]
-fn queued_proposals_stop_at_the_limit() {
+fn queued_proposals_stay_within_max_working_memory() {
     const SMALL_LIMIT: u64 = 2 * MIB;
     let jetstream = format!("max_working_memory: {SMALL_LIMIT}");
     let mut cluster = Cluster::start_with(Layout { jetstream, ..Layout::of(3) });

@@ -168,7 +168,7 @@ fn receives(server: &Server, role: Role, user: &str, interest: &str, subject: &s
 
 #[test]
 #[ignore = "long"]
-fn a_login_has_its_permissions_as_a_client_and_as_a_leafnode() {
+fn user_permissions_apply_to_both_client_and_leafnode_connections() {
     let mut findings = Vec::new();
     for read_permissions in [false, true] {
         let store = tempfile::tempdir().expect("a directory");
@@ -213,7 +213,7 @@ fn enabling_read_permissions_disconnects_only_restricted_leafnodes() {
 
 #[test]
 #[ignore = "long"]
-fn texts_from_a_leafnode_count_against_its_accounts_log_budget() {
+fn log_lines_caused_by_a_leafnode_count_against_its_accounts_log_rate_limit() {
     let store = tempfile::tempdir().expect("a directory");
     let server = Server::start(&config(&store, false));
     let connect = json!({ "user": "narrow", "pass": "p", "domain": "x".repeat(9_000) });

@@ -58,36 +58,36 @@ fn run(topology: Topology) {
 }
 
 #[test]
-fn one_server() {
+fn all_cases_pass_on_one_server() {
     run(Topology::Single);
 }
 
 #[test]
 #[ignore = "long"]
-fn on_a_follower() {
+fn all_cases_pass_on_a_follower() {
     run(Topology::Follower);
 }
 
 #[test]
 #[ignore = "long"]
-fn behind_a_gateway() {
+fn all_cases_pass_behind_a_gateway() {
     run(Topology::Gateway);
 }
 
 #[test]
 #[ignore = "long"]
-fn in_a_cluster_without_jetstream() {
+fn all_cases_pass_in_a_cluster_without_jetstream() {
     run(Topology::WithoutJetStream);
 }
 
 #[test]
 #[ignore = "long"]
-fn on_a_leafnode() {
+fn all_cases_pass_on_a_leafnode() {
     run(Topology::Leafnode);
 }
 
 #[test]
 #[ignore = "long"]
-fn in_operator_mode() {
+fn all_cases_pass_in_operator_mode() {
     run(Topology::Operator);
 }

@@ -244,18 +244,18 @@ fn run(topology: Topology) {
 
 #[test]
 #[ignore = "long"]
-fn over_a_route() {
+fn all_pull_cases_pass_over_a_route() {
     run(Topology::Follower);
 }
 
 #[test]
 #[ignore = "long"]
-fn over_a_gateway() {
+fn all_pull_cases_pass_over_a_gateway() {
     run(Topology::Gateway);
 }
 
 #[test]
 #[ignore = "long"]
-fn over_a_leafnode() {
+fn all_pull_cases_pass_over_a_leafnode() {
     run(Topology::Leafnode);
 }

@@ -7,7 +7,7 @@ use support::harness::{
 };
 
 #[test]
-fn clusters_of_one_server_keep_their_streams_and_resume_their_sources() {
+fn single_server_clusters_refuse_peer_removal_and_resume_sources_after_an_outage() {
     let cluster = start(&[1, 1, 1], "");
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S" }));
@@ -27,7 +27,7 @@ fn clusters_of_one_server_keep_their_streams_and_resume_their_sources() {
 
 #[test]
 #[ignore = "long"]
-fn consumers_outlive_their_disks_and_are_listed_as_missing_without_their_cluster() {
+fn consumers_survive_disk_loss_and_are_listed_as_missing_while_their_cluster_is_down() {
     let mut cluster = start(&[3, 3, 3], "");
     cluster.move_meta_leader_to(0);
     let mut client = cluster.client(0);
@@ -88,7 +88,7 @@ fn consumers_outlive_their_disks_and_are_listed_as_missing_without_their_cluster
 
 #[test]
 #[ignore = "long"]
-fn gateways_stay_interest_only_beside_servers_without_jetstream() {
+fn gateways_stay_interest_only_in_clusters_with_servers_without_jetstream() {
     let accounts = ACCOUNTS.replace("  A {", "PLAIN {}\n A {");
     let mut cluster = plan(&[3, 3], Layout { accounts, ..Layout::of(0) });
     [0, 3].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);

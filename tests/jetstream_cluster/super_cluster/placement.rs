@@ -10,7 +10,7 @@ fn tagged(name: &str, replicas: usize, tags: &[&str]) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn streams_go_where_tags_say_and_overflow_into_other_clusters() {
+fn streams_are_placed_by_tags_and_overflow_into_other_clusters() {
     let accounts =
         ACCOUNTS.replace("jetstream: enabled", "jetstream: { max_bytes_required: true }");
     let jetstream = "max_file_store: 10MB".to_owned();
@@ -48,7 +48,7 @@ fn streams_go_where_tags_say_and_overflow_into_other_clusters() {
 
 #[test]
 #[ignore = "long"]
-fn streams_go_where_unique_tags_and_the_limits_of_servers_allow() {
+fn placement_respects_unique_tag_and_server_storage_limits() {
     let mut cluster =
         plan(&[3, 4], Layout { jetstream: "unique_tag: zone".to_owned(), ..Layout::of(0) });
     for (node, zone) in cluster.nodes.iter_mut().zip("xxxaaab".chars()) {

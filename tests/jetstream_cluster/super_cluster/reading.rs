@@ -11,7 +11,7 @@ use support::harness::{
 
 #[test]
 #[ignore = "long"]
-fn streams_are_used_from_other_clusters() {
+fn streams_can_be_consumed_and_mirrored_from_other_clusters() {
     let cluster = start(&[3, 3, 3], "");
     run(
         &cluster,

@@ -102,7 +102,7 @@ fn require(holds: bool, otherwise: &str) -> Result<(), String> {
 }
 
 #[test]
-fn every_key_takes_values_of_its_type_and_its_aliases_mean_the_same() {
+fn every_documented_key_accepts_its_type_and_its_aliases_are_equivalent() {
     check_rows(|row, samples| {
         if row.kind == "refused" {
             return require(loaded(row, samples, row.key(), "a").is_err(), "it is accepted");
@@ -119,7 +119,7 @@ fn every_key_takes_values_of_its_type_and_its_aliases_mean_the_same() {
 
 /// `--migrate` prints the extensions that the parser declares.
 #[test]
-fn the_parser_declares_exactly_the_extensions_of_the_page() {
+fn the_parser_and_the_documentation_agree_on_which_keys_are_extensions() {
     check_rows(|row, samples| {
         let Some(value) = samples.values(row).pop() else { return Ok(()) };
         let text = samples.configuration(row, &format!("{}: {value}", row.key()));
@@ -131,7 +131,7 @@ fn the_parser_declares_exactly_the_extensions_of_the_page() {
 }
 
 #[test]
-fn writing_a_default_changes_nothing() {
+fn setting_a_key_to_its_documented_default_changes_nothing() {
     check_rows(|row, samples| {
         let value = row.default.strip_prefix('`').and_then(|value| value.strip_suffix('`'));
         let Some(value) = value else { return Ok(()) };
@@ -141,7 +141,7 @@ fn writing_a_default_changes_nothing() {
 }
 
 #[test]
-fn a_reload_accepts_the_changes_that_the_page_says() {
+fn a_reload_accepts_exactly_the_changes_documented_as_reloadable() {
     check_rows(|row, samples| {
         if row.reload.is_empty() {
             // A block's own section covers its keys. `no_tls` only confirms that there is no `tls`.
@@ -177,7 +177,7 @@ fn literals(source: &str) -> Vec<(&str, &str)> {
 
 /// A block knows a word if the parser treats it differently from a made-up word.
 #[test]
-fn every_block_knows_exactly_the_keys_of_its_section() {
+fn every_block_accepts_exactly_its_documented_keys() {
     let (rows, samples) = (rows(), Samples::new());
     let mut differing = Vec::new();
     for block in &BLOCKS {
@@ -205,7 +205,7 @@ fn every_block_knows_exactly_the_keys_of_its_section() {
 
 /// Detects a new configuration block that has no section on the page yet.
 #[test]
-fn every_word_that_the_parser_matches_is_on_the_page() {
+fn every_keyword_of_the_parser_is_documented() {
     /// Other spellings of values, and the certificate stores of Windows.
     const LEFT_OUT: [&str; 4] =
         ["disable", "auto_fallback", "windowscurrentuser", "windowslocalmachine"];

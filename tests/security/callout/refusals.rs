@@ -151,7 +151,7 @@ fn responses_that_cannot_be_decrypted_are_refused() {
 }
 
 #[test]
-fn keys_that_sign_for_no_account_let_nobody_in() {
+fn callout_responses_signed_by_unknown_or_invalid_keys_are_refused() {
     let (realm, mut auth, mut app) = (Realm::new(), Tenant::new("AUTH"), Tenant::new("APP"));
     let user = auth.user();
     auth.claims.account.authorization.auth_users = vec![user.id()];

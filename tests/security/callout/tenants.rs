@@ -37,7 +37,7 @@ fn begin_login(server: &Server, tenant: &Tenant) -> Wire {
 /// Regression test: responses were served in arrival order, so the logins of other accounts timed
 /// out.
 #[test]
-fn a_response_overtakes_the_costly_ones_of_another_account() {
+fn expensive_callout_responses_of_one_account_do_not_delay_another_account() {
     const LOGINS: usize = 60;
     let (mut hostile, hostile_user) = tenant("A");
     let (victim, victim_user) = tenant("V");

@@ -81,7 +81,7 @@ fn user_info(wire: &mut Wire) -> serde_json::Value {
 }
 
 #[test]
-fn claims_name_the_key_that_requests_are_sealed_with() {
+fn callout_requests_are_encrypted_with_the_xkey_in_the_account_claims() {
     let key = XKey::new();
     let mut world = world(|auth, _| {
         auth.claims.account.authorization.xkey = key.public_key();
@@ -98,7 +98,7 @@ fn claims_name_the_key_that_requests_are_sealed_with() {
 }
 
 #[test]
-fn user_info_shows_the_name_of_the_token_that_the_user_presented() {
+fn user_info_shows_the_name_from_the_jwt_that_the_client_presented() {
     let mut world = world(|_, _| {});
     world.sentinel = {
         let named = |claims: &mut UserClaims| {
@@ -135,7 +135,7 @@ fn a_refused_client_is_not_told_the_reason() {
 }
 
 #[test]
-fn users_of_the_service_are_revoked_like_others() {
+fn callout_users_can_be_revoked() {
     let mut world = world(|_, _| {});
     let ((mut first, id), (mut second, _), (mut third, _)) =
         (world.user(), world.user(), world.user());
@@ -161,7 +161,7 @@ fn users_of_the_service_are_revoked_like_others() {
 }
 
 #[test]
-fn a_user_of_the_service_who_cannot_sign_is_refused_without_harm() {
+fn an_auth_user_with_an_invalid_nonce_signature_is_refused() {
     let realm = Realm::new();
     let mut auth = Tenant::new("AUTH");
     let user = auth.user();
@@ -176,7 +176,7 @@ fn a_user_of_the_service_who_cannot_sign_is_refused_without_harm() {
 /// Regression test: the service was asked about any client that named the account, and could admit
 /// clients that the server had refused.
 #[test]
-fn the_service_is_not_asked_about_clients_that_the_server_refuses() {
+fn clients_with_an_invalid_jwt_are_refused_without_a_callout_request() {
     let (revoked, bearer) = (KeyPair::new_user(), |claims: &mut UserClaims| {
         claims.user.bearer_token = true;
     });
@@ -221,7 +221,7 @@ fn the_service_is_not_asked_about_clients_that_the_server_refuses() {
 }
 
 #[test]
-fn a_scoped_key_may_sign_for_the_service() {
+fn callout_users_can_be_signed_with_a_scoped_signing_key() {
     for all in [false, true] {
         let (signer, sentinel_signer) = (KeyPair::new_account(), KeyPair::new_account());
         let scope = |key: &KeyPair, template: UserPermissions| {
@@ -289,7 +289,7 @@ fn a_reload_does_not_bring_back_earlier_default_permissions() {
 }
 
 #[test]
-fn the_service_is_no_longer_asked_once_the_claims_remove_it() {
+fn removing_the_callout_from_the_claims_stops_callout_requests() {
     let mut world = world(|_, _| {});
     world.user();
     world.auth.claims.account.authorization = Default::default();
@@ -355,7 +355,7 @@ fn connect_and_disconnect_events_of_callout_users_appear_in_their_accounts() {
 }
 
 #[test]
-fn a_user_that_needs_a_proxy_needs_it_whatever_the_service_says() {
+fn proxy_required_applies_even_if_the_callout_accepts_the_user() {
     let issuer = KeyPair::new_account();
     let app = "APP { users = [ {user: proxy, password: pw, proxy_required: true} ] }";
     let server = configured(&issuer, app, "auth");
@@ -373,7 +373,7 @@ fn a_user_that_needs_a_proxy_needs_it_whatever_the_service_says() {
 }
 
 #[test]
-fn the_service_sees_the_signature_of_a_user_with_a_key() {
+fn the_callout_receives_the_nonce_and_signature_of_an_nkey_user() {
     let (issuer, user) = (KeyPair::new_account(), KeyPair::new_user());
     let id = user.public_key();
     let server = Server::start(&format!(
@@ -401,7 +401,7 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
 /// Regression test: a client with a valid password or token could also name one of the service's
 /// own users, and so bypass the service.
 #[test]
-fn naming_one_of_the_services_own_users_does_not_bypass_it() {
+fn naming_an_auth_user_in_connect_does_not_bypass_the_callout() {
     let issuer = KeyPair::new_account();
     let server = configured(&issuer, "APP { users = [ {user: app, password: pw} ] }", "auth");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -425,7 +425,7 @@ fn naming_one_of_the_services_own_users_does_not_bypass_it() {
 /// Regression test: these users were disconnected, because the configuration has no users with
 /// their names.
 #[test]
-fn a_reload_leaves_the_users_of_the_service_alone() {
+fn a_reload_keeps_callout_users_connected() {
     let issuer = KeyPair::new_account();
     let config = |accounts: &str| {
         format!(
@@ -466,7 +466,7 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
 
 /// The keys that may sign are looked up when the response arrives, not when the login begins.
 #[test]
-fn a_replaced_key_cannot_answer_logins_in_progress() {
+fn a_removed_signing_key_cannot_answer_logins_in_progress() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());
     let mut world = world(|auth, _| {
         auth.claims.account.signing_keys.insert(old.public_key(), None);
@@ -492,7 +492,7 @@ fn a_replaced_key_cannot_answer_logins_in_progress() {
 /// The reload is refused, so that an issuer that was replaced in the configuration can never remain
 /// partly in effect.
 #[test]
-fn a_reload_does_not_replace_the_service() {
+fn a_reload_cannot_change_the_callout_issuer() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());
     let config = |issuer: &KeyPair| {
         format!(

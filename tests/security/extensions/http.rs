@@ -129,7 +129,7 @@ fn pipelined_requests_of_several_users_are_answered_in_order_each_with_its_right
 }
 
 #[test]
-fn a_request_gets_its_reply_or_the_reason_why_not() {
+fn a_request_returns_the_reply_or_an_http_error_status() {
     let (server, _store) = start();
     let (mut service, mut wire) = (subscriber(&server, "ann.service"), connect(&server));
     let reply_of =
@@ -160,7 +160,7 @@ fn a_request_gets_its_reply_or_the_reason_why_not() {
 }
 
 #[test]
-fn a_key_is_read_with_the_rights_of_the_user() {
+fn a_kv_get_uses_the_permissions_of_the_user() {
     let (server, _store) = start();
     let mut admin = user(&server, "admin");
     let bucket = r#"{"name":"KV_b","subjects":["$KV.b.>"],"allow_direct":true}"#;
@@ -241,7 +241,7 @@ fn a_publish_that_its_stream_refuses_returns_an_error() {
 }
 
 #[test]
-fn events_stream_a_subject_until_the_permission_is_revoked() {
+fn server_sent_events_stream_a_subject_until_the_permission_is_revoked() {
     let (server, store) = start();
     assert_eq!(ask(&server, "ann", "GET /sub/>").0, 403);
     let (mut wire, mut admin) = (connect(&server), user(&server, "admin"));
@@ -277,7 +277,7 @@ fn events_stream_a_subject_until_the_permission_is_revoked() {
 }
 
 #[test]
-fn only_allowed_web_pages_and_users_get_in() {
+fn requests_need_valid_credentials_and_an_allowed_origin() {
     let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
     let server = Server::start(&config(&store, "a", &provider.block("rules: [{}]")));
     // The token is longer than the maximum control line.
@@ -350,7 +350,7 @@ fn bad_requests_get_an_error_and_publish_nothing() {
 }
 
 #[test]
-fn the_connection_limit_applies_and_configuration_errors_are_found() {
+fn max_connections_applies_and_invalid_gateway_options_are_refused() {
     let server = Server::start(&format!("{GATEWAY}max_connections: 1"));
     let _only = server.client("");
     assert_eq!(response(&mut connect(&server)).0, 503);
@@ -363,7 +363,7 @@ fn the_connection_limit_applies_and_configuration_errors_are_found() {
 }
 
 #[test]
-fn a_request_without_a_login_must_name_a_host_that_no_web_page_can_have() {
+fn without_authentication_an_unknown_public_host_header_is_refused() {
     let open = Server::start(GATEWAY);
     let (closed, _store) = start();
     let status = |server: &Server, host: &str, fields: &str| {

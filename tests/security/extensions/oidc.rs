@@ -103,7 +103,7 @@ const RULES: &str = r#"rules: [
 ]"#;
 
 #[test]
-fn claims_choose_account_and_permissions_beside_configured_users() {
+fn oidc_claims_select_account_and_permissions_and_configured_users_still_work() {
     let provider = Provider::start();
     let server = Server::start(&provider.config(RULES));
     let token = |claims| provider.token(1, &claims);
@@ -144,7 +144,7 @@ fn claims_choose_account_and_permissions_beside_configured_users() {
 }
 
 #[test]
-fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
+fn a_hanging_provider_delays_only_logins_with_an_unknown_signing_key() {
     let provider = Provider::start();
     let server = Server::start(&provider.config("rules: [{ account: A }]"));
     accepted(&server, &provider.token(1, &json!({})));
@@ -163,7 +163,7 @@ fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
 }
 
 #[test]
-fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
+fn jwks_file_is_reloaded_and_a_login_without_a_token_is_refused() {
     let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
     let file = store.path().join("keys.json");
     std::fs::write(&file, key_set(1)).expect("a file");
@@ -185,7 +185,7 @@ fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
 }
 
 #[test]
-fn mqtt_connections_and_http_event_streams_end_with_their_token() {
+fn mqtt_connections_and_http_event_streams_close_when_their_token_expires() {
     let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
     let (http, block) = (support::reserved_address(), provider.block("rules: [{}]"));
     let server = Server::start(&format!(
@@ -202,7 +202,7 @@ fn mqtt_connections_and_http_event_streams_end_with_their_token() {
 }
 
 #[test]
-fn a_connection_ends_with_its_token_and_follows_reloads() {
+fn a_connection_closes_when_its_token_expires_and_obeys_reloaded_rules() {
     let provider = Provider::start();
     let rule = |subject| {
         provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
@@ -224,7 +224,7 @@ fn a_connection_ends_with_its_token_and_follows_reloads() {
 }
 
 #[test]
-fn clients_without_an_oidc_token_go_to_the_authorization_service() {
+fn clients_without_an_oidc_token_go_to_the_auth_callout() {
     let (provider, issuer) = (Provider::start(), nkeys::KeyPair::new_account().public_key());
     let server = Server::start(&format!(
         "accounts {{ AUTH {{ users: [{{ user: admin, password: admin }}] }}, A {{}} }}\n\
@@ -242,7 +242,7 @@ fn clients_without_an_oidc_token_go_to_the_authorization_service() {
 }
 
 #[test]
-fn configuration_errors_are_found_by_the_check() {
+fn the_config_check_reports_invalid_oidc_options() {
     let valid = "issuer: \"https://id\", audience: a, rules: [{}]";
     for (block, text) in [
         ("issuer: \"https://id\", rules: [{}]".to_owned(), "requires an issuer and an audience"),

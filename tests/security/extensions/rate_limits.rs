@@ -83,7 +83,7 @@ fn others_continue_while_one_user_is_throttled_and_a_reload_ends_the_wait() {
 }
 
 #[test]
-fn an_account_shares_its_limit_also_over_mqtt_and_short_connections() {
+fn an_account_rate_limit_also_covers_mqtt_and_short_lived_connections() {
     let store = tempfile::tempdir().expect("a directory");
     let listener = "server_name: s\nmqtt { listen: \"127.0.0.1:-1\" }\n";
     let accounts = users("rate_limit { msgs: 20 }", "");
@@ -100,7 +100,7 @@ fn an_account_shares_its_limit_also_over_mqtt_and_short_connections() {
 }
 
 #[test]
-fn the_top_level_limits_the_global_account() {
+fn a_top_level_rate_limit_applies_to_the_global_account() {
     let server = Server::start("rate_limit { bytes: 400 }");
     let (mut wire, began) = (server.client(""), Instant::now());
     wire.send(format!("SUB a 1\r\n{}", numbered("a", 0..150)));
@@ -109,7 +109,7 @@ fn the_top_level_limits_the_global_account() {
 }
 
 #[test]
-fn a_stream_slows_its_publishers_only_also_after_a_restart() {
+fn a_stream_rate_limit_throttles_only_its_publishers_and_survives_a_restart() {
     let store = tempfile::tempdir().expect("a directory");
     let config = format!("{}{}", jetstream(&store), users("mappings { alias: s.a }", ""));
     let stream =
@@ -152,7 +152,7 @@ fn a_user_who_may_not_publish_to_a_stream_cannot_use_up_its_budget() {
 }
 
 #[test]
-fn tags_of_jwts_limit_users_and_accounts() {
+fn jwt_tags_set_rate_limits_for_users_and_accounts() {
     let (realm, free, mut limited) = (Realm::new(), Tenant::new("free"), Tenant::new("limited"));
     limited.claims.account.tags = vec!["rate_limit_bytes:400".to_owned()];
     let server = realm.server(&[&free, &limited]);

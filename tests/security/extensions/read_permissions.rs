@@ -54,7 +54,7 @@ fn consumer(config: &str) -> String {
 }
 
 #[test]
-fn gets_and_consumers_need_the_right_to_subscribe_once_the_option_is_on() {
+fn read_permissions_make_gets_and_consumers_require_subscribe_permission() {
     let store = tempfile::tempdir().expect("a directory");
     let (server, _admin, mut ann) = start(&store, false);
     assert!(allowed(&mut ann, "DIRECT.GET.S.s.bob", "").ends_with("secret"));
@@ -80,7 +80,7 @@ fn gets_and_consumers_need_the_right_to_subscribe_once_the_option_is_on() {
 }
 
 #[test]
-fn the_consumer_of_another_user_delivers_only_what_may_be_read() {
+fn pulling_from_another_users_consumer_delivers_only_permitted_subjects() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) = start(&store, true);
     admin_request(
@@ -177,7 +177,7 @@ fn a_token_that_begins_with_a_star_counts_as_a_wildcard() {
 }
 
 #[test]
-fn the_copies_that_mqtt_keeps_need_the_right_to_their_topic() {
+fn reading_stored_mqtt_messages_requires_permission_for_their_topic() {
     let store = tempfile::tempdir().expect("a directory");
     let (server, mut admin, mut ann) = start_denying(&store);
     let _creates_the_streams = mqtt(&server, "admin", "admin");
@@ -208,7 +208,7 @@ fn add_bucket(admin: &mut Wire) {
 }
 
 #[test]
-fn the_reader_of_a_bucket_gets_its_revisions_and_nothing_else() {
+fn a_bucket_reader_can_get_by_sequence_only_the_revisions_of_that_bucket() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) =
         start_with(&config(&store, true).replace("s.ann", "$KV.b.>"));

@@ -122,7 +122,7 @@ fn limits_of_a_user_apply_to_subscriptions_and_payloads() {
 }
 
 #[test]
-fn an_answer_that_comes_after_the_threshold_of_the_service_is_lost() {
+fn a_response_after_the_response_threshold_is_dropped() {
     const THRESHOLD: Duration = Duration::from_millis(300);
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
@@ -172,7 +172,7 @@ fn a_user_with_an_expired_token_can_reconnect_with_a_new_one() {
 }
 
 #[test]
-fn queue_groups_are_part_of_what_a_token_allows_and_denies() {
+fn jwt_permissions_can_allow_and_deny_queue_groups() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -236,7 +236,7 @@ fn a_service_import_ends_with_its_activation_and_public_imports_stay() {
 }
 
 #[test]
-fn revoking_tells_the_system_account_who_was_closed() {
+fn revoking_a_user_publishes_a_disconnect_event_with_the_reason() {
     let realm = Realm::new();
     for all in [false, true] {
         let mut a = Tenant::new("A");
@@ -411,7 +411,7 @@ fn the_system_accounts_exports_can_be_widened_but_not_narrowed() {
 }
 
 #[test]
-fn requests_about_oneself_are_answered_after_claims_change() {
+fn account_connz_requests_still_work_after_a_claims_update() {
     let realm = Realm::new();
     let (mut a, mut system) = (Tenant::new("A"), Tenant::new("SYS"));
     system.key = nkeys::KeyPair::from_seed(&realm.system.key.seed().expect("a seed")).expect("key");
@@ -442,7 +442,7 @@ fn requests_about_oneself_are_answered_after_claims_change() {
 
 #[test]
 #[ignore = "long"]
-fn accounts_that_share_with_each_other_can_change_all_at_once() {
+fn accounts_that_import_from_each_other_can_be_updated_concurrently() {
     const COUNT: usize = 6;
     let realm = Realm::new();
     for share in [ExportKind::Stream, ExportKind::Service] {

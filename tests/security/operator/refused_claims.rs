@@ -68,7 +68,7 @@ impl World {
 }
 
 #[test]
-fn anything_but_an_account_token_is_refused() {
+fn a_claims_update_that_is_not_a_valid_account_jwt_is_refused() {
     let mut world = World::new();
     let operator =
         KeyPair::from_seed(&world.realm.operator.seed().expect("a seed")).expect("a key");
@@ -108,7 +108,7 @@ fn anything_but_an_account_token_is_refused() {
 }
 
 #[test]
-fn activations_for_something_else_are_refused() {
+fn an_activation_for_another_account_type_or_subject_is_refused() {
     let mut world = World::new();
     let (exporter, me) = (KeyPair::new_account(), world.tenant.id());
     let (other, from) = (KeyPair::new_account(), exporter.public_key());
@@ -144,7 +144,7 @@ fn activations_for_something_else_are_refused() {
 }
 
 #[test]
-fn a_cache_names_itself_in_its_refusals() {
+fn update_errors_of_a_cache_resolver_mention_the_cache() {
     let (realm, mut a) = (Realm::new(), Tenant::new("A"));
     let server = Server::start(&format!(
         "{}resolver: {{ type: cache, dir: \"./jwt\" }}\n{}",

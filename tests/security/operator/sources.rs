@@ -161,7 +161,7 @@ fn claims_are_fetched_over_tls_with_a_client_certificate() {
 }
 
 #[test]
-fn a_reload_changes_the_source_of_claims_and_its_settings() {
+fn a_reload_changes_the_resolver_url_and_its_tls_settings() {
     let realm = Realm::new();
     let [a, b, c] = ["A", "B", "C"].map(Tenant::new);
     let authority = Authority::new();
@@ -185,7 +185,7 @@ fn a_reload_changes_the_source_of_claims_and_its_settings() {
 }
 
 #[test]
-fn claims_are_fetched_when_a_user_comes_and_not_by_a_reload() {
+fn claims_are_fetched_on_the_first_login_and_not_on_reload() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let source = Source::start(&realm, &[&a]);
@@ -210,7 +210,7 @@ fn claims_are_fetched_when_a_user_comes_and_not_by_a_reload() {
 }
 
 #[test]
-fn a_source_that_hangs_for_one_account_keeps_nobody_else_waiting() {
+fn a_hanging_fetch_for_one_account_does_not_delay_other_accounts() {
     let realm = Realm::new();
     let source = Source::start(&realm, &[]);
     let server =
@@ -242,7 +242,7 @@ fn a_source_that_hangs_for_one_account_keeps_nobody_else_waiting() {
 }
 
 #[test]
-fn a_source_that_does_not_answer_keeps_nobody_waiting_for_ever() {
+fn a_login_is_refused_when_the_claims_fetch_times_out() {
     let realm = Realm::new();
     let (a, b) = (Tenant::new("A"), Tenant::new("B"));
     let source = Source::start(&realm, &[&a]);
@@ -260,7 +260,7 @@ fn a_source_that_does_not_answer_keeps_nobody_waiting_for_ever() {
 }
 
 #[test]
-fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() {
+fn an_import_becomes_active_when_its_exporter_is_fetched_on_a_later_attempt() {
     let (realm, (a, b)) = (Realm::new(), exporter_and_importer());
     let source = Source::start(&realm, &[&a, &b]);
     source.forget(&a.id());
@@ -294,7 +294,7 @@ fn exporter_and_importer() -> (Tenant, Tenant) {
 }
 
 #[test]
-fn an_import_starts_when_the_export_that_the_source_lacks_is_pushed() {
+fn an_import_becomes_active_when_its_missing_export_is_pushed() {
     let (realm, (mut a, b)) = (Realm::new(), exporter_and_importer());
     let exports = std::mem::take(&mut a.claims.account.exports);
     let source = Source::start(&realm, &[&a, &b]);
@@ -423,7 +423,7 @@ fn a_login_is_refused_in_time_if_no_server_has_the_claims() {
 }
 
 #[test]
-fn accounts_are_deleted_from_directories_of_both_kinds() {
+fn accounts_can_be_deleted_from_full_and_cache_resolvers() {
     let mut realm = Realm::new();
     let signer = KeyPair::new_operator();
     realm.claims.signing_keys = vec![signer.public_key()];
@@ -461,7 +461,7 @@ fn accounts_are_deleted_from_directories_of_both_kinds() {
 }
 
 #[test]
-fn nothing_is_deleted_from_a_directory_that_does_not_allow_it() {
+fn a_delete_request_is_refused_without_allow_delete() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let config = format!("{}{}", full(&realm, ""), realm.preload(&[&realm.system, &a]));

@@ -96,7 +96,7 @@ fn a_system_account_of_another_operator_fails_startup() {
 }
 
 #[test]
-fn a_directory_of_claims_needs_a_system_account() {
+fn full_and_cache_resolvers_require_a_system_account() {
     let realm = Realm::new();
     let jwt = realm.claims.encode(&realm.operator, now()).expect("claims");
     for kind in ["full", "cache"] {
@@ -168,7 +168,7 @@ fn a_sentinel_must_be_a_bearer_token() {
 }
 
 #[test]
-fn a_reload_keeps_nonces_and_refuses_invalid_claims() {
+fn a_reload_keeps_nonces_enabled_and_refuses_invalid_preloaded_claims() {
     let realm = Realm::new();
     let (mut late, a) = (Tenant::new("late"), Tenant::new("A"));
     late.claims.base.expires = now() - 2;

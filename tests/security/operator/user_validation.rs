@@ -11,7 +11,7 @@ use support::realm::{Credentials, Realm, Tenant, now};
 /// Each token has all the faults from one row of this table onwards, and is refused for the first
 /// of those faults.
 #[test]
-fn a_token_with_several_faults_is_refused_for_the_first() {
+fn a_jwt_with_several_errors_is_refused_with_only_the_first_error() {
     let (realm, mut a, stranger) = (Realm::new(), Tenant::new("A"), KeyPair::new_account());
     let revoked = KeyPair::new_user();
     a.claims.account.revocations = BTreeMap::from([(revoked.public_key(), now() + 60)]);

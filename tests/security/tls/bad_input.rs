@@ -107,7 +107,7 @@ fn a_broken_handshake_is_an_error() {
 
 /// Changes one byte at a time, which produces unknown versions, suites and extensions.
 #[test]
-fn a_hello_with_any_field_changed_disturbs_nobody() {
+fn a_corrupted_client_hello_does_not_affect_other_clients() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));
@@ -124,7 +124,7 @@ fn a_hello_with_any_field_changed_disturbs_nobody() {
 }
 
 #[test]
-fn a_peer_that_leaves_in_the_handshake_is_reported() {
+fn a_disconnect_during_the_handshake_is_logged() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let good = hello(&authority);
@@ -140,7 +140,7 @@ fn a_peer_that_leaves_in_the_handshake_is_reported() {
 /// Regression test: the log line named neither end of the connection, whereas the Go server names
 /// both.
 #[test]
-fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
+fn a_connection_reset_during_the_handshake_is_logged_with_both_addresses() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let stream = open(server.address());
@@ -258,7 +258,7 @@ fn a_hello_may_come_byte_by_byte() {
 }
 
 #[test]
-fn a_record_that_was_changed_ends_the_connection_and_nothing_of_it_is_executed() {
+fn a_tampered_tls_record_closes_the_connection_and_is_not_executed() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));

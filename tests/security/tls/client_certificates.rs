@@ -22,7 +22,7 @@ fn spki_sha256(pair: &support::certificates::Pair) -> String {
 }
 
 #[test]
-fn a_certificate_of_the_authority_is_required() {
+fn verify_requires_a_client_certificate_from_the_configured_ca() {
     let authority = Authority::new();
     let server = start(&authority, "verify: true", "");
     let own = authority.client("jim");
@@ -143,7 +143,7 @@ fn only_pinned_keys_are_accepted() {
 }
 
 #[test]
-fn pins_need_a_certificate() {
+fn pinned_certs_refuses_a_client_without_a_certificate() {
     let authority = Authority::new();
     let pin = "a".repeat(64);
     let server = start(&authority, &format!("pinned_certs: [\"{pin}\"]"), "");
@@ -234,7 +234,7 @@ fn sessions_are_not_resumed_when_the_certificate_has_expired() {
 
 /// Regression test: 30 CAs with one name, made by the client, kept a reactor busy for 80 ms.
 #[test]
-fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
+fn a_chain_with_many_same_named_cas_is_refused_at_the_signature_check_limit() {
     let authority = Authority::named("X");
     let server = start(&authority, "verify: true", "");
     let mut pair = Authority::named("X").client("jim");
@@ -249,7 +249,7 @@ fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
 
 /// Instead of a CA, the file may list the certificates of the allowed clients.
 #[test]
-fn an_ordinary_certificate_in_the_file_of_authorities_is_accepted() {
+fn a_client_certificate_listed_in_the_ca_file_is_accepted() {
     let (authority, unknown) = (Authority::new(), Authority::new());
     let (own, other) = (unknown.client("own"), unknown.client("other"));
     let all = authority.pem() + &own.chain;
@@ -267,7 +267,7 @@ fn an_ordinary_certificate_in_the_file_of_authorities_is_accepted() {
 }
 
 #[test]
-fn a_certificate_names_the_user() {
+fn verify_and_map_maps_a_certificate_to_a_user() {
     let authority = Authority::new();
     let users = "authorization { users: [ { user: \"a@example\" }, { user: \"spiffe://x/b\" }, \
                  { user: \"O=Sawmill,CN=jim\", permissions: { publish: foo } }, \

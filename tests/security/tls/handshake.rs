@@ -49,7 +49,7 @@ fn tls_1_2_and_1_3_are_supported_and_1_2_can_be_disabled() {
 }
 
 #[test]
-fn only_configured_suites_are_agreed_on() {
+fn only_configured_cipher_suites_are_negotiated() {
     let authority = Authority::new();
     let server = start(&authority, "cipher_suites: [TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384]");
     let mut setup = Setup::new(&authority);
@@ -65,7 +65,7 @@ fn only_configured_suites_are_agreed_on() {
 
 #[test]
 #[ignore = "long"]
-fn only_configured_curves_are_agreed_on() {
+fn only_configured_curves_are_negotiated() {
     let authority = Authority::new();
     let server = start(&authority, "curve_preferences: [CurveP384]");
     let mut setup = Setup::new(&authority);
@@ -120,7 +120,7 @@ fn a_client_gets_the_certificate_of_the_name_it_asks_for() {
 }
 
 #[test]
-fn a_client_that_does_not_trust_the_server_says_so() {
+fn an_unknown_authority_alert_from_a_client_is_logged() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let stranger = Authority::new();
@@ -130,7 +130,7 @@ fn a_client_that_does_not_trust_the_server_says_so() {
 }
 
 #[test]
-fn no_more_handshakes_begin_in_a_second_than_allowed() {
+fn connection_rate_limit_caps_the_handshakes_per_second() {
     let authority = Authority::new();
     let server = start(&authority, "connection_rate_limit: 3");
     let mut refused = Vec::new();

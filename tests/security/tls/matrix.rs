@@ -35,7 +35,7 @@ const ONLY_CLIENT: Verdict = (false, true);
 
 #[test]
 #[ignore = "long"]
-fn host_names_and_addresses() {
+fn a_server_certificate_must_match_the_dialed_host_name_or_address() {
     let root = authority("root").self_signed();
     for (host, names, verdict) in [
         ("localhost", "dns:localhost", GOOD),
@@ -70,7 +70,7 @@ fn host_names_and_addresses() {
 
 #[test]
 #[ignore = "long"]
-fn the_certificate_of_the_peer() {
+fn a_peer_certificate_must_be_valid_and_signed_by_a_trusted_ca() {
     let root = authority("root").self_signed();
     let issued = |draft: Draft| draft.signed_by(&root);
     let negative_serial = |fields: &mut Vec<Vec<u8>>| fields[1] = vec![2, 1, 0xf0];
@@ -107,7 +107,7 @@ fn the_certificate_of_the_peer() {
 /// Without its unreadable part, `CN=admin,O=guests` would name the user `CN=admin`.
 #[test]
 #[ignore = "long"]
-fn every_part_of_a_subject_must_be_readable() {
+fn a_certificate_with_an_unparsable_subject_attribute_is_refused() {
     let root = authority("root").self_signed();
     let attribute = |id, value: &[u8]| der(0x30, &[&[6, 3, 0x55, 4, id], value].concat());
     let organization = |tag, text: &[u8]| der(0x31, &attribute(10, &der(tag, text)));
@@ -130,7 +130,7 @@ fn every_part_of_a_subject_must_be_readable() {
 
 #[test]
 #[ignore = "long"]
-fn every_known_extension_must_be_readable() {
+fn a_certificate_with_a_malformed_known_extension_is_refused() {
     let root = authority("root").self_signed();
     let standard = [14, 15, 19, 30, 31, 32, 33, 35, 36, 37, 54].map(|last| vec![2, 5, 29, last]);
     let responders = vec![1, 3, 6, 1, 5, 5, 7, 1, 1];
@@ -148,7 +148,7 @@ fn every_known_extension_must_be_readable() {
 
 #[test]
 #[ignore = "long"]
-fn kinds_of_keys() {
+fn rsa_ecdsa_and_ed25519_certificates_are_accepted_only_with_their_own_key() {
     use rcgen::{PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, PKCS_ED25519, PKCS_RSA_SHA256};
     for kind in [&PKCS_RSA_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512, &PKCS_ED25519]
     {
@@ -163,7 +163,7 @@ fn kinds_of_keys() {
 
 #[test]
 #[ignore = "long"]
-fn a_certificate_that_is_itself_in_the_ca_file() {
+fn a_certificate_in_the_ca_file_is_trusted_but_still_validated() {
     let unknown = authority("unknown").self_signed();
     for (what, own, verdict) in [
         ("openssl req -x509", authority("peer").names("dns:localhost").self_signed(), GOOD),
@@ -183,7 +183,7 @@ fn a_certificate_that_is_itself_in_the_ca_file() {
 
 #[test]
 #[ignore = "long"]
-fn issuers_whether_trusted_or_intermediate() {
+fn root_and_intermediate_issuers_must_be_valid_cas() {
     let root = authority("root").self_signed();
     let issued = |draft: Draft| draft.signed_by(&root);
     let ca = || authority("issuer");
@@ -214,7 +214,7 @@ fn issuers_whether_trusted_or_intermediate() {
 
 #[test]
 #[ignore = "long"]
-fn paths() {
+fn chain_building_needs_a_trusted_root_and_respects_path_length_limits() {
     let limit = |max| IsCa::Ca(BasicConstraints::Constrained(max));
     for (of_root, of_upper, verdict) in [(2, 1, GOOD), (1, 1, BAD), (2, 0, BAD)] {
         let root = authority("root").kind(limit(of_root)).self_signed();
@@ -244,7 +244,7 @@ fn paths() {
 
 #[test]
 #[ignore = "long"]
-fn name_constraints() {
+fn name_constraints_are_enforced() {
     for (permitted, excluded, name, verdict) in [
         ("dns:shop.test", "", "dns:shop.test dns:a.b.SHOP.test dns:*.shop.test ip:10.0.0.1", GOOD),
         ("dns:shop.test", "", "dns:myshop.test", BAD),
@@ -280,7 +280,7 @@ fn name_constraints() {
 
 #[test]
 #[ignore = "long"]
-fn policies() {
+fn certificate_policy_constraints_are_enforced() {
     const A: &[u8] = &[6, 2, 42, 1];
     const B: &[u8] = &[6, 2, 42, 2];
     const ANY: &[u8] = &[6, 4, 0x55, 0x1d, 0x20, 0];
@@ -344,7 +344,7 @@ fn a_gateway_is_verified_against_its_own_host_name() {
 
 /// Regression test: a leafnode always presented the first of its `certs`.
 #[test]
-fn the_dialing_side_shows_the_certificate_of_the_requested_authority() {
+fn a_leafnode_presents_the_certificate_issued_by_the_requested_ca() {
     let ours = Authority::new();
     let at = reserved_address();
     let tls = format!("tls {{ {}, {}, verify: true }}", ours.server_config(), ours.ca_config());

@@ -23,7 +23,7 @@ fn get(client: &mut Secure, path: &str) -> String {
 }
 
 #[test]
-fn documents_are_served_encrypted_and_without_client_certificates() {
+fn https_monitoring_does_not_require_a_client_certificate() {
     let authority = Authority::new();
     let (_server, address) = start(&authority, "verify: true");
     let mut client = Secure::upgrade(open(address), &Setup::new(&authority)).unwrap();
@@ -49,7 +49,7 @@ fn a_plain_http_request_is_told_that_the_port_uses_https() {
 }
 
 #[test]
-fn garbage_is_reported_and_hurts_nobody_else() {
+fn a_failed_handshake_is_logged_and_does_not_affect_other_requests() {
     let authority = Authority::new();
     let (server, address) = start(&authority, "");
     let mut bad = open(address);
@@ -61,7 +61,7 @@ fn garbage_is_reported_and_hurts_nobody_else() {
 }
 
 #[test]
-fn another_certificate_serves_after_a_reload() {
+fn a_reload_replaces_the_https_certificate() {
     let (one, two) = (Authority::new(), Authority::new());
     let (server, address) = start(&one, "verify_and_map: true");
     let connect = |of: &Authority| Secure::upgrade(open(address), &Setup::new(of));

@@ -13,7 +13,7 @@ fn seed(name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_seeds_reach_the_end_of_the_validation() {
+fn fuzz_seed_certificates_are_accepted_or_refused_as_intended() {
     for name in ["plain_chain", "constrained_chain", "trusted_itself"] {
         assert_eq!(check(&seed(name)).expect(name).subject, SUBJECT);
     }
@@ -24,7 +24,7 @@ fn the_seeds_reach_the_end_of_the_validation() {
 
 #[test]
 #[ignore = "long"]
-fn no_changed_byte_causes_a_panic_or_shortens_the_subject() {
+fn a_mutated_certificate_neither_panics_nor_yields_a_shorter_subject() {
     let seed = seed("constrained_chain");
     // Another identifier makes an attribute unknown, and a user's name omits unknown attributes.
     let is_attribute_id = |at: usize| {

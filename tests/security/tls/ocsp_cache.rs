@@ -137,7 +137,7 @@ fn an_expired_response_is_fetched_again() {
 }
 
 #[test]
-fn another_cache_is_used_from_a_reload_on() {
+fn a_reload_can_move_disable_and_enable_the_cache() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", "ocsp_cache { local_store: \"one\" }"));
     let good = realm.client("good", Known::Good);

@@ -113,7 +113,7 @@ fn warn_only_refuses_no_client() {
 }
 
 #[test]
-fn without_a_usable_response_nobody_is_let_in() {
+fn a_client_is_refused_without_a_usable_ocsp_response() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", ""));
     for (manner, line) in [
@@ -147,7 +147,7 @@ fn without_a_usable_response_nobody_is_let_in() {
 }
 
 #[test]
-fn an_unreachable_responder_admits_clients_without_a_known_revocation() {
+fn allow_when_ca_unreachable_admits_clients_without_a_cached_revocation() {
     let realm = Realm::new();
     let peer = "{verify: true, allow_when_ca_unreachable: true, allowed_clockskew: 0}";
     let server = Server::start(&realm.config(peer, "ocsp_cache {preserve_revoked: true}"));
@@ -195,7 +195,7 @@ fn every_certificate_of_the_chain_is_checked() {
 }
 
 #[test]
-fn a_chain_that_names_no_responder_is_good() {
+fn a_certificate_chain_without_an_ocsp_responder_is_accepted() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", ""));
     assert_eq!(realm.outcome(&server, &realm.authority.client("plain")), Ok(()));
@@ -266,7 +266,7 @@ fn a_response_without_next_update_is_valid_for_the_configured_time() {
 
 #[test]
 #[ignore = "long"]
-fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
+fn a_silent_responder_does_not_delay_clients_that_need_no_ocsp_check() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
     let waiting = realm.client("waiting", Known::Good);
@@ -390,7 +390,7 @@ fn refusals_are_published_in_the_system_account() {
 
 #[test]
 #[ignore = "long"]
-fn monitoring_asks_for_certificates_as_well() {
+fn https_monitoring_requires_a_client_certificate_with_a_good_ocsp_status() {
     let realm = Realm::new();
     let config = realm.config("true", "").replace("http:", "https:");
     let server = Server::start(&config);

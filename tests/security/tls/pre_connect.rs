@@ -36,7 +36,7 @@ fn handshake_first_sends_info_encrypted() {
 }
 
 #[test]
-fn handshake_first_gives_a_client_that_waits_for_info_no_byte() {
+fn handshake_first_sends_nothing_to_a_client_that_waits_for_info() {
     let authority = Authority::new();
     let server = start(&authority, "handshake_first: true, timeout: 0.2", "");
     let mut waiting = Wire::raw(server.address());
@@ -80,7 +80,7 @@ fn the_fallback_serves_plain_clients_where_they_are_allowed() {
 
 #[test]
 #[ignore = "long"]
-fn a_notice_says_whether_tls_is_required() {
+fn the_startup_log_says_whether_tls_is_required() {
     let authority = Authority::new();
     let allowed = "allow_non_tls: true";
     for (tls, others, word) in [
@@ -115,7 +115,7 @@ fn plain_and_encrypted_clients_share_a_port_where_allowed() {
 }
 
 #[test]
-fn a_silent_client_is_served_in_the_clear_after_the_timeout_where_allowed() {
+fn allow_non_tls_treats_a_silent_client_as_plaintext_after_the_tls_timeout() {
     let authority = Authority::new();
     let server = start(
         &authority,
@@ -152,7 +152,7 @@ fn a_proxy_header_precedes_the_handshake() {
 }
 
 #[test]
-fn what_follows_a_proxy_header_decides_about_tls_where_both_are_allowed() {
+fn allow_non_tls_detects_tls_from_the_bytes_after_the_proxy_header() {
     let authority = Authority::new();
     let others = "proxy_protocol: true\nallow_non_tls: true\nhttp: \"127.0.0.1:-1\"";
     let server = start(&authority, "", others);

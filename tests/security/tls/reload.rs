@@ -86,7 +86,7 @@ fn several_certificates_can_be_added_and_removed() {
 }
 
 #[test]
-fn handshake_changes_are_logged_and_user_mapping_and_rate_limit_cannot_change() {
+fn handshake_options_can_be_reloaded_but_verify_and_map_and_rate_limit_cannot() {
     let authority = Authority::new();
     let files = members(&authority, "a");
     let server = Server::start(&format!("tls {{ {files} }}"));
@@ -118,7 +118,7 @@ fn handshake_changes_are_logged_and_user_mapping_and_rate_limit_cannot_change() 
 }
 
 #[test]
-fn tls_that_is_optional_stays_so_through_a_reload() {
+fn allow_non_tls_stays_in_effect_after_a_reload() {
     let authority = Authority::new();
     let tls = format!("tls {{ {} }}\nallow_non_tls: true", members(&authority, "a"));
     let server = Server::start(&format!("ping_interval: \"10s\"\n{tls}"));

@@ -149,7 +149,7 @@ fn status(
 
 #[test]
 #[ignore = "long"]
-fn mode_and_certificate_decide_what_is_stapled() {
+fn the_ocsp_mode_and_must_staple_determine_whether_a_status_is_stapled() {
     for (must_staple, options, want) in [
         (true, "", Some(Status::Good)),
         (true, "ocsp: true", Some(Status::Good)),
@@ -270,7 +270,7 @@ fn a_status_is_renewed_before_it_expires() {
 
 #[test]
 #[ignore = "long"]
-fn the_status_is_stored_and_found_again() {
+fn the_ocsp_status_is_cached_on_disk_and_reused_after_a_restart() {
     let stapled = Stapled::new(true);
     let store = tempfile::tempdir().unwrap();
     let config = stapled.config(&format!("store_dir: {:?}", store.path()));
@@ -379,7 +379,7 @@ fn a_reload_enables_and_disables_stapling() {
 }
 
 #[test]
-fn a_certificate_that_is_rotated_brings_its_own_status() {
+fn a_rotated_certificate_gets_its_own_staple() {
     let mut stapled = Stapled::new(false);
     let server = Server::start(&stapled.config("ocsp: true"));
     assert_eq!(stapled.status(&server), None);
@@ -405,7 +405,7 @@ fn a_certificate_that_is_rotated_brings_its_own_status() {
 /// Regression test: a silent responder blocked every login once the status had expired.
 #[test]
 #[ignore = "long"]
-fn a_silent_responder_keeps_nobody_waiting() {
+fn a_silent_responder_does_not_block_handshakes() {
     let stapled = Stapled::new(true);
     stapled.realm.responder.holds(-60, Some(2));
     let server = Server::start(&stapled.config(""));

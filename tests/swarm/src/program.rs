@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_program_is_the_same_program() {
+    fn a_program_round_trips_through_its_text() {
         for program in (0..50).map(crate::generate) {
             assert_eq!(program.to_string().parse(), Ok(program));
         }

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_steps_and_settings_that_the_failure_needs_remain() {
+    fn shrinking_keeps_only_the_steps_and_settings_needed_for_the_failure() {
         let program = r#"
             setup servers=3 encrypted=true
             stream name="A" config={"max_msgs":5,"storage":"memory"}

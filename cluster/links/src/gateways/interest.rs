@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interest_of_a_whole_cluster_is_merged() {
+    fn gateway_interest_is_merged_across_all_origins_in_the_cluster() {
         let mut encoder = GatewayInterestEncoder::new("A");
         let mut out = Vec::new();
         let group = InterestKey { subject: b"a", queue: Some(b"q"), origin: b"" };

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn hubs_announce_all_interest_and_spokes_only_their_own_and_their_leafnodes() {
+    fn hub_announces_all_interest_but_spoke_announces_only_local_and_leafnode_interest() {
         let only = |edit: fn(&mut Counts)| {
             let mut counts = Counts::default();
             edit(&mut counts);
@@ -176,7 +176,7 @@ mod tests {
     /// A leafnode that repeats another leafnode's loop detection subject would make that leafnode
     /// disconnect.
     #[test]
-    fn isolated_leafnodes_do_not_get_the_loop_detection_subjects_of_others() {
+    fn isolated_leafnode_gets_no_loop_detection_subjects_of_other_leafnodes() {
         let counts = Counts { leafs: 1, routed: 1, ..Counts::default() };
         for hub in [true, false] {
             for origin in ["edge", "other"] {

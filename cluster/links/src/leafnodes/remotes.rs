@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_connection_is_replaced_only_long_after_the_hub_has_answered() {
+    fn suspect_connection_is_replaced_only_after_a_hub_server_has_long_been_reachable() {
         const NEVER: u32 = u32::MAX;
         assert_eq!(replacement(0, NEVER), Some((31, "b:1".to_owned())), "a vanished server");
         assert_eq!(replacement(0, 25), None, "a stall of one server");
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_is_redialed_after_the_delay_that_the_peers_error_calls_for() {
+    fn lost_connection_is_redialed_after_the_default_or_error_specific_delay() {
         let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         remotes.due(Time::ZERO);
         remotes.connected(0);

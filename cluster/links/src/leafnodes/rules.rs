@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn interest_crosses_if_a_part_of_it_is_allowed_and_each_message_is_checked() {
+    fn partly_allowed_wildcard_interest_is_sent_and_messages_are_checked_individually() {
         let rules = Subjects::new(Some(&lists(&["a.*", "b q"], &["a.secret", "c g", "a.x.>"])));
         for (subject, queue, interest) in [
             ("a.b", None, true),
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_a_queue_name_applies_only_to_matching_groups() {
+    fn permission_with_a_queue_name_applies_only_to_matching_queue_groups() {
         let rules = Subjects::new(Some(&lists(&["a q1", "b v1.*", "c"], &["c v1.*"])));
         for (text, allowed) in [
             ("a", false),
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn each_side_keeps_its_own_jetstream_and_reaches_the_other_side_by_domain() {
+    fn separate_jetstream_domains_block_the_plain_api_but_allow_the_remote_domain_api() {
         let mut rules = Rules::default();
         rules.separate_jetstream(false, "edge", "hub");
         assert!(!rules.out.allow_message(b"$JS.API.INFO") && !rules.out.allow_message(b"$KV.b.k"));
@@ -485,7 +485,7 @@ mod tests {
     /// Regression test: a leafnode that was limited to `ok.>` could empty work queues, and read the
     /// responses of services to other accounts.
     #[test]
-    fn acknowledgements_and_responses_need_permission() {
+    fn ack_and_response_subjects_are_subject_to_the_allow_list() {
         for (allow, expected) in [(["ok.>", "_INBOX.>"], false), (["$JS.ACK.S.>", "_R_.>"], true)] {
             let rules = Subjects::new(Some(&lists(&allow, &[])));
             for subject in ["$JS.ACK.S.c.1.1.1.1.0", "_R_.a.b", "_GR_.aaaaaa.bbbbbb._R_.a.b"] {
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_is_denied_only_by_an_entry_that_covers_it() {
+    fn wildcard_interest_is_denied_only_if_a_deny_entry_covers_the_whole_wildcard() {
         let rules = Subjects::new(Some(&lists(&[], &["a.*", "b.>"])));
         for (subject, allowed) in [("a.*", false), ("a.>", true), ("b.*.>", false), (">", true)] {
             assert_eq!(rules.allow_interest(subject.as_bytes(), None), allowed, "{subject}");
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_or_invalid_allow_list_gives_no_further_rights() {
+    fn oversized_or_invalid_allow_list_does_not_allow_unlisted_subjects() {
         let allow = (0..2 * MAX_STEPS).map(|n| format!("$JS.{n}.API.INFO")).collect();
         for publish in [SubjectLists { allow, deny: Vec::new() }, lists(&["a..b"], &[])] {
             let taken = Rules::of_acceptor(Some(&publish), None, &[]).taken;
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn denials_apply_to_mapped_subjects_if_strict_or_if_they_cover_a_part_of_jetstream() {
+    fn deny_list_covers_mapped_subjects_in_strict_mode_or_for_narrow_jetstream_entries() {
         let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
         let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
         // The last column says whether the message is allowed by default, and whether it is allowed

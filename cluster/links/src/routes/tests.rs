@@ -90,7 +90,7 @@ fn an_invalid_route_connect_is_refused_with_the_go_servers_error_text() {
 }
 
 #[test]
-fn a_generated_cluster_name_yields_to_the_peers_name() {
+fn generated_cluster_name_is_replaced_by_the_peers_configured_name() {
     let mut own = settings("A");
     own.info.cluster_dynamic = true;
     let (mut routes, id) = (Routes::new(own, 1), ConnectionId(1));
@@ -128,7 +128,7 @@ fn invalid_pool_indexes_and_unpinned_accounts_are_refused() {
 }
 
 #[test]
-fn a_server_without_pools_has_one_connection_for_everything() {
+fn peer_without_route_pooling_gets_a_single_connection_for_all_accounts() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { server_id: "X".to_owned(), ..Info::default() };
     routes.info(id, info.clone(), NOW);
@@ -153,7 +153,7 @@ fn a_server_without_pools_has_one_connection_for_everything() {
 }
 
 #[test]
-fn a_connection_that_the_peer_has_given_up_is_replaced() {
+fn new_connection_for_the_same_pool_index_replaces_the_old_connection() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { route_pool_idx: 1, ..settings("B").info };
     routes.info(id, info.clone(), NOW);
@@ -174,7 +174,7 @@ fn a_connection_that_the_peer_has_given_up_is_replaced() {
 }
 
 #[test]
-fn a_server_that_leaves_is_not_reported_twice() {
+fn connect_urls_of_a_lame_duck_server_are_withdrawn_only_once() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { connect_urls: vec!["10.0.0.2:4222".into()], ..settings("B").info };
     routes.info(id, info.clone(), NOW);
@@ -192,7 +192,7 @@ fn a_server_that_leaves_is_not_reported_twice() {
 /// Regression test: a reload removed a route while further connections of its pool were being
 /// established.
 #[test]
-fn the_pool_of_a_removed_route_is_not_completed() {
+fn removing_a_configured_route_closes_its_connection_during_the_handshake() {
     let there = Endpoint { address: "10.0.0.2:6222".to_owned(), user: None };
     let mut routes = Routes::new(Settings { routes: vec![there], ..settings("A") }, 1);
     routes.tick(NOW);
@@ -222,7 +222,7 @@ fn pauses_between_attempts_double_with_connect_backoff() {
 }
 
 #[test]
-fn a_server_is_joining_until_its_pools_are_full_or_it_has_waited_too_long() {
+fn server_counts_as_joining_until_its_route_pools_are_full_or_a_timeout_passes() {
     let add_route = |routes: &mut Routes, index: u8| {
         let id = ConnectionId(index.into());
         routes.accepted(id, "10.0.0.2:5000", NOW);
@@ -273,12 +273,12 @@ fn assert_redials_after_a_pause(answering: &[&str]) {
 }
 
 #[test]
-fn a_pool_dial_that_reaches_this_server_is_repeated() {
+fn pool_dial_is_retried_after_a_pause_if_the_server_reaches_itself() {
     assert_redials_after_a_pause(&["B", "A"]);
 }
 
 #[test]
-fn a_pool_dial_that_reaches_the_full_pool_of_another_server_pauses() {
+fn pool_dial_is_retried_after_a_pause_if_the_reached_server_has_a_full_pool() {
     assert_redials_after_a_pause(&["B", "C", "C", "C", "C"]);
 }
 
@@ -307,7 +307,7 @@ fn a_lost_server_of_another_cluster_is_redialed_only_if_it_is_configured() {
 }
 
 #[test]
-fn the_other_addresses_of_a_name_do_not_compete_with_the_first() {
+fn additional_addresses_of_a_hostname_are_dialed_after_a_delay() {
     let dials = |routes: &mut Routes| -> Vec<(Dial, String)> {
         let dial_of = |effect| match effect {
             Effect::Dial(dial, endpoint) => Some((dial, endpoint.address)),

@@ -458,7 +458,7 @@ mod tests {
     /// With three servers, the server that forwards a message may not know the plain subscriber
     /// yet.
     #[test]
-    fn a_message_for_a_departed_queue_member_reaches_its_group_and_no_subscriber_twice() {
+    fn message_for_a_departed_queue_member_reaches_another_member_without_duplicates() {
         for seed in 0..40 {
             let servers = 2 + (seed % 2) as usize;
             let mut world = World::new(Plan { seed, servers, faults: 0, log: false });

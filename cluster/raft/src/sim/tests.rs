@@ -21,7 +21,7 @@ fn attempt(options: &Options) -> Result<Report, String> {
 }
 
 #[test]
-fn nothing_confirmed_is_lost_and_groups_recover() {
+fn groups_recover_from_random_faults_without_losing_confirmed_entries() {
     let (mut coverage, mut steps, mut failures) = (Coverage::default(), 0, Vec::new());
     let log = std::env::var("RAFT_LOG").is_ok();
     for seed in seeds::chosen(0..300) {
@@ -47,7 +47,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
 
 /// Our members both lead and follow members that behave like the Go server.
 #[test]
-fn mixed_groups_lose_nothing_and_recover() {
+fn mixed_groups_recover_from_random_faults_without_losing_entries() {
     let mut failures = Vec::new();
     let log = std::env::var("RAFT_LOG").is_ok();
     // In seed 6100455, a conflict lies more than one catch-up window after the follower's commit
@@ -62,7 +62,7 @@ fn mixed_groups_lose_nothing_and_recover() {
 
 /// Runs groups on the real log, whose simulated disk loses and keeps data as a real disk may.
 #[test]
-fn groups_on_the_real_log_lose_nothing_either() {
+fn groups_with_real_log_storage_lose_no_entries_under_random_faults() {
     let mut failures = Vec::new();
     for seed in seeds::chosen(0..15) {
         let options = Options { real_log: true, steps: 4000, ..Options::new(seed) };

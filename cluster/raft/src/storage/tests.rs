@@ -167,7 +167,7 @@ fn a_lagging_member_gets_entries_while_the_log_has_them_and_otherwise_the_snapsh
 }
 
 #[test]
-fn entries_in_memory_are_lost_in_a_restart_and_the_log_reports_damage() {
+fn memory_log_is_reported_as_damaged_after_a_restart_but_keeps_its_vote() {
     let disk = SimDisk::new(1);
     let in_memory = || LogOptions { storage: StorageType::Memory, ..options(&disk, GROUP) };
     let (mut log, found) = GroupLog::open(in_memory(), at(0)).expect("opened");
@@ -211,7 +211,7 @@ fn an_idle_log_is_closed_and_opened_again_when_it_is_used() {
 }
 
 #[test]
-fn a_clock_that_was_set_back_does_not_delay_the_mark() {
+fn log_maintenance_is_not_delayed_when_the_clock_is_set_back() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(3), at(0)));
@@ -222,7 +222,7 @@ fn a_clock_that_was_set_back_does_not_delay_the_mark() {
 /// and the log's appends waited for that sync.
 #[test]
 #[ignore = "long"]
-fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
+fn log_with_a_sync_interval_syncs_only_the_snapshot_when_compacting() {
     let disk = SimDisk::new(1);
     let open = || GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     let (mut log, _) = open();
@@ -278,7 +278,7 @@ fn unsynced_entries_count_as_lost_after_an_io_error() {
 }
 
 #[test]
-fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() {
+fn log_with_a_sync_interval_syncs_early_at_the_limit_of_unsynced_operations() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a log");
     assert!(write(&mut log, &entries(1), at(0)));
@@ -295,7 +295,7 @@ fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() 
 }
 
 #[test]
-fn a_partial_job_reports_only_its_own_writes_and_a_read_waits_for_its_entries() {
+fn partial_write_job_reports_only_its_writes_and_reads_wait_for_their_entries() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a new log");
     log.write(LogWrite::HardState(HardState { term: Term(1), vote: None }));

@@ -110,7 +110,7 @@ fn last(group: &Group) -> Position {
 }
 
 #[test]
-fn every_entry_and_heartbeat_is_confirmed_except_an_immediate_commit_notice() {
+fn follower_acks_entries_and_heartbeats_except_an_immediate_commit_notice() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -250,7 +250,7 @@ fn a_vote_in_a_later_term_ends_a_catch_up() {
 }
 
 #[test]
-fn entries_that_a_new_leader_lacks_are_replaced_from_where_the_logs_agree() {
+fn follower_replaces_conflicting_entries_from_the_last_matching_index() {
     let mut group = member();
     for index in 0..3 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
@@ -273,7 +273,7 @@ fn entries_that_a_new_leader_lacks_are_replaced_from_where_the_logs_agree() {
 }
 
 #[test]
-fn an_entry_of_the_next_term_replaces_an_uncommitted_one_at_once() {
+fn entry_of_a_later_term_replaces_an_uncommitted_entry_without_a_catch_up() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -284,7 +284,7 @@ fn an_entry_of_the_next_term_replaces_an_uncommitted_one_at_once() {
 }
 
 #[test]
-fn an_uncommitted_entry_after_a_snapshot_is_replaced_by_one_of_the_next_term() {
+fn entry_of_a_later_term_replaces_an_uncommitted_entry_right_after_a_snapshot() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -347,7 +347,7 @@ fn a_member_with_an_empty_log_marks_its_vote_as_empty_unless_the_group_is_new() 
 }
 
 #[test]
-fn an_empty_log_does_not_win_with_the_vote_of_one_new_member() {
+fn candidate_with_an_empty_log_needs_the_votes_of_all_members() {
     let mut group = Group::of(true);
     group.add(0, &RecoveredState { peers: peers(3), ..RecoveredState::default() }, |_| {});
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
@@ -372,7 +372,7 @@ fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
 
 /// When a single replica moves to a Go server, that Go server campaigns like any other member.
 #[test]
-fn the_member_with_the_only_state_wins_against_an_empty_one_that_campaigns_first() {
+fn member_with_the_only_state_is_elected_although_an_empty_peer_campaigns_first() {
     let mut group = Group::of(true);
     for at in 0..2 {
         group.add(at, &RecoveredState::nothing(peers(2), false), |config| {
@@ -385,7 +385,7 @@ fn the_member_with_the_only_state_wins_against_an_empty_one_that_campaigns_first
 }
 
 #[test]
-fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
+fn joining_member_campaigns_after_a_restart_only_if_its_log_has_entries() {
     let restart = |group: &mut Group| {
         group.stop(0);
         let (recovered, _) = group.members[0].disk.open(peers(3), true, group.now);
@@ -402,7 +402,7 @@ fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
 /// Regression test for seeds 80588 and 94214 of the simulator: the members could elect no leader
 /// without this server's vote.
 #[test]
-fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
+fn non_member_with_a_newer_log_campaigns_after_refusing_three_votes_in_a_row() {
     let mut group = Group::of(true);
     let others = PeerState::expecting(2, &[id(B), id(C)]);
     group.add(0, &RecoveredState::nothing(others, false), |_| {});
@@ -420,7 +420,7 @@ fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
 }
 
 #[test]
-fn a_snapshot_from_a_later_term_than_its_senders_is_ignored() {
+fn snapshot_with_a_higher_term_than_its_sender_is_ignored() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);
     group.run(Duration::from_millis(30));
@@ -455,7 +455,7 @@ fn a_member_does_not_campaign_before_it_has_applied_all_committed_entries() {
 }
 
 #[test]
-fn a_leader_commits_older_entries_with_the_first_one_of_its_term() {
+fn leader_commits_entries_of_earlier_terms_only_with_an_entry_of_its_own_term() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 2, (1, 1), normal()), None);
@@ -471,7 +471,7 @@ fn a_leader_commits_older_entries_with_the_first_one_of_its_term() {
 }
 
 #[test]
-fn confirmations_count_for_one_term_and_for_members_only() {
+fn acks_from_non_members_or_after_a_step_down_do_not_advance_the_commit_index() {
     let mut group = Group::of(true);
     let five = RecoveredState::nothing(peers(5), false);
     group.add(0, &five, |config| config.initializing = true);
@@ -554,7 +554,7 @@ fn a_leader_sends_the_entries_that_a_member_lacks() {
 }
 
 #[test]
-fn a_leader_that_cannot_read_the_entries_that_a_member_lacks_steps_down() {
+fn leader_steps_down_if_it_cannot_read_the_entries_for_a_catch_up() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let term = elect(&mut group).0;
@@ -670,7 +670,7 @@ fn an_overrun_follower_cancels_its_catch_up() {
 
 /// The layer above pauses by not reporting [`Input::Applied`].
 #[test]
-fn a_paused_follower_is_current_only_while_no_commit_waits() {
+fn paused_follower_is_current_only_while_all_committed_entries_are_applied() {
     let mut group = member();
     let current = |group: &Group| group.raft(0).current(group.now);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
@@ -775,7 +775,7 @@ fn a_second_server_of_the_same_name_is_reported() {
 }
 
 #[test]
-fn the_layer_above_is_notified_of_every_loss_of_leadership() {
+fn leader_emits_not_leading_when_a_later_term_deposes_the_leader() {
     let mut group = member();
     let term = elect(&mut group);
     confirm(&mut group, B, (term.0, 1));
@@ -792,7 +792,7 @@ fn the_layer_above_is_notified_of_every_loss_of_leadership() {
 }
 
 #[test]
-fn a_leader_is_quiescent_only_when_every_live_follower_is() {
+fn leader_becomes_quiescent_only_after_all_live_followers_have_quiesced() {
     let mut group = member();
     let term = elect(&mut group).0;
     group.with(0, |raft, _, _| raft.set_extensions(true));
@@ -840,7 +840,7 @@ fn a_late_confirmation_does_not_add_a_removed_server_to_the_meta_group_again() {
 }
 
 #[test]
-fn a_declined_transfer_starts_an_election_only_in_its_term_and_from_a_member() {
+fn declined_transfer_starts_an_election_only_if_sent_by_a_member_in_the_same_term() {
     let stranger = 3;
     let cases = [(C, 1, State::Follower), (stranger, 2, State::Follower), (C, 2, State::Candidate)];
     for (from, term, expected) in cases {

@@ -44,7 +44,7 @@ fn all_members_apply_the_leaders_proposals_in_order() {
 }
 
 #[test]
-fn a_split_vote_of_two_survivors_does_not_wait_for_the_dead_member() {
+fn split_vote_between_two_survivors_is_resolved_within_a_second() {
     let mut group = Group::new(3);
     group.run(SECOND);
     let survivors = group.followers();
@@ -146,7 +146,7 @@ fn a_step_down_to_an_observer_costs_no_election_timeout() {
 }
 
 #[test]
-fn an_unfit_successor_leads_only_if_no_other_member_will() {
+fn unfit_successor_is_elected_only_if_no_other_member_can_lead() {
     for (count, is_needed) in [(2, false), (3, false), (2, true)] {
         let mut group = Group::new(count);
         group.run(SECOND);
@@ -198,7 +198,7 @@ fn observers_apply_but_do_not_campaign() {
 }
 
 #[test]
-fn followers_without_a_leader_elect_one() {
+fn followers_elect_a_new_leader_at_once_when_the_leader_becomes_unreachable() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let term = group.raft(leader).hard_state().term;
@@ -234,7 +234,7 @@ fn a_candidate_that_was_cut_off_raises_the_term_of_all_members() {
 }
 
 #[test]
-fn restarted_leaders_lose_nothing() {
+fn committed_entries_survive_repeated_restarts_of_the_leader() {
     let mut group = Group::new(3);
     for round in 1..=10 {
         let leader = group.wait_for_leader();
@@ -246,7 +246,7 @@ fn restarted_leaders_lose_nothing() {
 }
 
 #[test]
-fn an_entry_that_only_a_dead_leader_had_is_replaced() {
+fn unreplicated_entry_of_a_dead_leader_is_discarded_after_its_restart() {
     for diverged in [false, true] {
         let mut group = Group::new(3);
         let dead = group.leader().unwrap();
@@ -347,7 +347,7 @@ fn a_removal_needs_a_quorum_of_the_remaining_members() {
 }
 
 #[test]
-fn the_last_member_leads_alone_and_others_join_it() {
+fn group_shrinks_to_one_member_and_grows_back_to_three() {
     let mut group = Group::new(3);
     for left in [2, 1] {
         let leader = group.wait_for_leader();
@@ -393,7 +393,7 @@ fn removed_members_stay_removed_after_a_restart() {
 }
 
 #[test]
-fn a_cut_off_leader_of_two_can_remove_the_other_one() {
+fn partitioned_leader_of_a_two_member_group_can_remove_its_follower() {
     let mut group = Group::new(2);
     let leader = group.leader().unwrap();
     let follower = group.followers()[0];
@@ -428,7 +428,7 @@ fn new_members_do_not_elect_a_member_that_restarted_while_it_was_joining() {
 }
 
 #[test]
-fn a_new_member_counts_before_its_entry_is_committed() {
+fn new_member_counts_towards_the_quorum_before_its_addition_is_committed() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [first, second] = group.followers()[..] else { panic!("there are two") };
@@ -453,7 +453,7 @@ fn a_new_member_counts_before_its_entry_is_committed() {
 }
 
 #[test]
-fn a_membership_change_that_a_leader_leaves_behind_is_completed_by_the_next_leader() {
+fn next_leader_completes_a_pending_membership_change() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let new = join(&mut group, &[0, 1, 2]);
@@ -553,7 +553,7 @@ fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
 /// In this case, Go servers elect the candidate of the two empty servers, and all confirmed entries
 /// are lost.
 #[test]
-fn a_wiped_member_does_not_help_elect_a_leader_that_lacks_its_confirmed_entries() {
+fn wiped_member_does_not_help_elect_a_leader_that_lacks_committed_entries() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [wiped, behind] = group.followers()[..] else { panic!("there are two") };
@@ -580,7 +580,7 @@ fn a_wiped_member_does_not_help_elect_a_leader_that_lacks_its_confirmed_entries(
 /// Regression test for seed 95292 of the simulator, in which the member then won an election
 /// although it lacked a committed entry.
 #[test]
-fn a_reply_from_a_restarted_leader_does_not_end_a_damaged_members_recovery() {
+fn restarted_leader_alone_cannot_end_the_recovery_of_a_damaged_member() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [damaged, other] = group.followers()[..] else { panic!("there are two") };
@@ -621,7 +621,7 @@ fn cut_log(group: &mut Group, at: usize, kept: u64, assigned: &[usize]) {
 }
 
 #[test]
-fn a_member_that_lost_the_entry_that_added_another_does_not_elect_itself() {
+fn member_does_not_elect_itself_after_losing_an_add_peer_entry() {
     // `_meta_` has no assignment, and knows the other member from `peers.idx`.
     for assigned in [&[0, 1][..], &[]] {
         let mut group = Group::new(1);
@@ -639,7 +639,7 @@ fn a_member_that_lost_the_entry_that_added_another_does_not_elect_itself() {
 }
 
 #[test]
-fn a_damaged_member_stops_waiting_for_the_entries_of_a_removed_one() {
+fn damaged_member_stops_waiting_for_the_entries_of_a_removed_member() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [damaged, other] = group.followers()[..] else { panic!("there are two") };
@@ -733,7 +733,7 @@ fn a_reopened_log_is_damaged_only_if_it_lacks_data_that_was_durable() {
 }
 
 #[test]
-fn a_rescue_lets_the_remaining_members_of_a_group_continue() {
+fn rescue_lowers_the_quorum_so_that_a_minority_can_elect_a_leader() {
     let mut group = Group::new(5);
     let leader = group.leader().unwrap();
     group.propose(leader, "a");
@@ -767,7 +767,7 @@ fn a_rescue_lets_the_remaining_members_of_a_group_continue() {
 }
 
 #[test]
-fn a_rescue_expires_automatically() {
+fn lowered_rescue_quorum_expires_after_five_minutes() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [rest, other] = group.followers()[..] else { panic!("there are two") };
@@ -783,7 +783,7 @@ fn a_rescue_expires_automatically() {
 }
 
 #[test]
-fn a_group_that_lost_its_majority_evicts_the_removed_members() {
+fn minority_can_evict_removed_members_and_elect_a_leader() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [rest, other] = group.followers()[..] else { panic!("there are two") };
@@ -819,7 +819,7 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
 /// Regression test: the eviction made two of three members lose an election that they would have
 /// won without the eviction.
 #[test]
-fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
+fn election_after_an_eviction_does_not_wait_for_an_offline_new_peer() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let rest = group.followers();
@@ -840,7 +840,7 @@ fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
 }
 
 #[test]
-fn an_eviction_that_lowers_the_quorum_keeps_an_entry_that_one_remaining_member_has() {
+fn eviction_preserves_a_committed_entry_held_by_only_one_remaining_member() {
     let mut group = Group::new(5);
     let leader = group.leader().unwrap();
     let [removed, ahead, first, second] = group.followers()[..] else { panic!("four followers") };
@@ -873,7 +873,7 @@ fn an_eviction_that_lowers_the_quorum_keeps_an_entry_that_one_remaining_member_h
 
 /// The first server leads alone, and is removed when it has reached only some of its new peers.
 #[test]
-fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
+fn new_peers_without_a_leader_elect_the_most_complete_log_once_all_have_voted() {
     for (reached, added) in [(0, None), (1, None), (3, None), (3, Some(1)), (3, Some(3))] {
         let case = format!("{reached} reached, {added:?} added");
         let mut group = Group::new(1);
@@ -918,7 +918,7 @@ fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
 /// Regression test: the follower kept naming the dead server as its leader, and so refused to evict
 /// that server.
 #[test]
-fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {
+fn follower_that_cannot_campaign_forgets_an_unresponsive_leader() {
     for is_observer in [false, true] {
         let mut group = Group::new(2);
         let (leader, follower) = (group.leader().unwrap(), group.followers()[0]);
@@ -977,7 +977,7 @@ fn a_group_of_one_member_commits_by_itself() {
 
 /// The simulator does not find this case.
 #[test]
-fn a_wiped_member_confirms_no_read_of_the_leader_that_it_has_helped_to_depose() {
+fn deposed_leader_cannot_confirm_a_read_through_a_wiped_member() {
     for without in [None, Some(Safeguard::LostVotesConfirmNoReads)] {
         let mut group = Group::new(3);
         let deposed = group.leader().unwrap();

@@ -88,7 +88,7 @@ fn a_message_that_is_truncated_at_any_point_is_refused() {
 }
 
 #[test]
-fn an_inflated_count_or_length_allocates_nothing() {
+fn inflated_count_or_length_is_rejected_as_corrupt() {
     let mut sent = vec![0; APPEND_ENTRY_BASE_LEN];
     sent[40..42].copy_from_slice(&u16::MAX.to_le_bytes());
     sent.extend(u32::MAX.to_le_bytes());

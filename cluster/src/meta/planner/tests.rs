@@ -61,7 +61,7 @@ fn desired(group: &Group) -> &DesiredState {
 /// Regression test: if the stream kept the consumer's last peer, the consumer was mistaken for a
 /// move in progress, and the stream waited for it forever.
 #[test]
-fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
+fn consumer_is_remapped_to_the_remaining_peer_of_a_scaled_down_stream() {
     for stays in peers("abc") {
         let stream =
             stream(1, plan(|planner| planner.retarget('S', &group("abc"), vec![stays], "")));
@@ -72,7 +72,7 @@ fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
 }
 
 #[test]
-fn the_origin_is_the_state_before_the_first_of_several_changes() {
+fn desired_state_records_as_origin_the_assignment_before_the_first_change() {
     let origin = |stream: &StreamAssignment| {
         let origin = desired(&stream.group).origin.clone().expect("an origin");
         (origin.peers, origin.cluster, origin.replicas)
@@ -100,7 +100,7 @@ fn the_origin_is_the_state_before_the_first_of_several_changes() {
 }
 
 #[test]
-fn replicas_run_with_the_old_placement_and_retention_until_the_peers_fit() {
+fn old_placement_and_retention_stay_in_effect_until_the_peer_change_completes() {
     let in_cluster =
         |name: &str| Some(Placement { cluster: name.to_owned(), ..Placement::default() });
     let running = |stream: &StreamAssignment| {

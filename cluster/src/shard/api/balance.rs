@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn balancing_moves_nothing_unrequested_beyond_its_limit_or_after_cancellation() {
+    fn balancing_supports_dry_run_limit_and_cancellation() {
         let mut cluster = grown(10, 2);
         let before = cluster.assignments().clone();
         let plan = cluster.call_as_system("META.BALANCE", json!({ "dry_run": true }));
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_plan_needs_all_servers_and_leaves_silent_streams_in_place() {
+    fn balancing_skips_unresponsive_streams_and_is_refused_while_a_server_is_offline() {
         let mut cluster = grown(4, 1);
         cluster.mute(&["$JSC.SI."]);
         assert_has!(cluster.call_as_system("META.BALANCE", Value::Null), { "total": 0, "skipped": 4 });

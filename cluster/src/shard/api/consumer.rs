@@ -225,7 +225,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn a_malformed_request_about_a_missing_asset_is_refused_for_its_body() {
+    fn invalid_request_body_is_reported_before_a_missing_stream_or_consumer() {
         let mut cluster = TestCluster::with_stream(json!({}));
         for (call, body, code) in [
             ("CONSUMER.INFO.S.x", json!({ "a": 1 }), 10038),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_inherit_the_limits_of_their_stream_which_cannot_fall_below_them() {
+    fn consumer_limits_are_inherited_and_cannot_be_lowered_below_existing_consumers() {
         let limits = |pending: u64, seconds: i64| json!({ "consumer_limits": { "max_ack_pending": pending, "inactive_threshold": seconds * SECOND } });
         let mut cluster = TestCluster::with_stream(limits(20, 100));
         let inherited = cluster.add_consumer(json!({}));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ack_floor_of_a_consumer_without_acknowledgements_is_at_its_start() {
+    fn ack_floor_of_a_new_ack_none_consumer_is_just_before_its_start_sequence() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.send("s.a", "", "earlier");
         cluster.add_durable("c", json!({ "ack_policy": "none", "deliver_policy": "new" }));

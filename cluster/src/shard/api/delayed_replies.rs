@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_former_meta_leader_confirms_the_pause_that_it_has_committed() {
+    fn pause_is_confirmed_even_if_the_meta_leader_changes_after_the_commit() {
         let mut cluster = with_remote_consumer();
         cluster.mute(&["$JSC.CI."]);
         let replies = request_pause(&mut cluster);
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_pause_of_a_consumer_whose_server_is_down_is_confirmed_at_its_commit() {
+    fn pause_is_confirmed_on_commit_if_the_consumers_server_is_down() {
         let mut cluster = with_remote_consumer();
         cluster.take_down(1);
         let replies = request_pause(&mut cluster);

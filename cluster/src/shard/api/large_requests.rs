@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_that_has_spent_its_burst_is_limited_and_other_accounts_are_not() {
+    fn large_request_rate_limit_applies_per_account() {
         let mut budgets = LargeRequests::default();
         let mut spend = |account, bytes, now| budgets.spend(account, bytes, "", now).is_ok();
         assert_eq!((0..10).filter(|_| spend("A", 1_000_000, Time::ZERO)).count(), 4);

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_its_state_a_consumer_with_pending_messages_is_backed_up_at_its_ack_floor() {
+    fn remote_consumer_with_pending_acks_is_backed_up_at_its_ack_floor() {
         let mut remote = RemoteConsumers::new("inbox".to_owned());
         for (subject, name, pending) in
             [("inbox", "idle", 0), ("inbox", "busy", 1), ("other", "x", 0)]

@@ -1179,7 +1179,7 @@ mod tests {
     /// member of leaderless groups.
     #[test]
     #[ignore = "long"]
-    fn a_server_with_a_full_disk_leaves_replies_to_the_leaders() {
+    fn follower_with_a_full_disk_does_not_disturb_api_replies_of_the_leaders() {
         for spare_bytes in [0, 20_000] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_consumer(json!({}));
@@ -1249,7 +1249,7 @@ mod tests {
     /// Regression test: these requests got no reply, after which nats.js slept for half a minute.
     #[test]
     #[ignore = "long"]
-    fn the_requests_of_a_reconnect_get_one_reply_each_while_a_whole_cluster_starts() {
+    fn api_requests_sent_during_cluster_startup_get_at_most_one_reply_each() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_consumer(json!({ "num_replicas": replicas }));

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_meta_leader_refuses_what_a_single_server_refuses_and_assigns_nothing() {
+    fn meta_leader_rejects_invalid_requests_without_creating_assignments() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
         cluster.add_consumer(json!({ "filter_subject": "s.a" }));
         let per_subject =

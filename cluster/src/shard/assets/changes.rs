@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_deferred_change_is_resumed_and_it_waits_if_its_stream_is_blocked() {
+    fn only_the_latest_deferred_change_resumes_once_the_stream_is_unblocked() {
         let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
         queue.defer(s.clone(), "c", change("S", "a"), Origin::Log);
         queue.defer(s.clone(), "c", change("S", "b"), Origin::Log);

@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
+    fn stream_leader_unaware_of_a_new_consumer_keeps_that_consumers_messages() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         let inbox = create_behind_the_leaders_back(&mut cluster);
         cluster.seconds(12);
@@ -372,7 +372,7 @@ mod tests {
     /// the next message.
     #[test]
     #[ignore = "long"]
-    fn a_successor_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
+    fn next_stream_leader_unaware_of_a_new_consumer_keeps_that_consumers_messages() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.make_meta_leader(0);
         cluster.make_leader("S", 0);
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_successor_of_a_silent_leader_confirms_a_consumer() {
+    fn consumer_creation_succeeds_once_an_unresponsive_stream_leader_is_replaced() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.make_meta_leader(0);
         let inbox = create_behind_the_leaders_back(&mut cluster);

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retries_back_off_until_no_failure_is_left() {
+    fn retry_backoff_grows_and_resets_once_all_failures_are_cleared() {
         let (mut failures, consumer) = (Failures::default(), asset("A", "S", Some("c")));
         let retries = |failures: &mut Failures, seconds: std::ops::Range<u64>| -> Vec<u64> {
             seconds.filter(|at| !failures.take_due(Time::from_secs(*at)).is_empty()).collect()

@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
+    fn stream_info_shows_the_progress_of_a_scale_up() {
         let mut servers = half_consumed(TestCluster::new(3), replicas(1), json!({}));
         servers.transit().delay = Duration::from_millis(60);
         servers.begin_edit(replicas(3));

@@ -471,7 +471,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_server_in_lame_duck_mode_gets_no_new_streams_and_leads_nothing() {
+    fn lame_duck_server_gets_no_new_streams_and_leads_no_group() {
         let mut cluster = with_messages(TestCluster::new(3), json!({}));
         let leader = cluster.leading("");
         cluster.drain(leader);
@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
+    fn server_gives_up_leadership_after_its_leafnode_connection_stays_down() {
         let mut servers = TestCluster::with_stream(json!({ "num_replicas": 2 }));
         servers.add_consumer(json!({}));
         let cut = servers.leader("S.c");
@@ -576,7 +576,7 @@ mod tests {
     /// No single shard leads three more groups than a peer, but the server as a whole does.
     #[test]
     #[ignore = "long"]
-    fn leader_balancing_uses_the_surplus_summed_over_all_shards() {
+    fn leader_balancing_counts_the_leaders_on_all_shards_of_a_server() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);
         // Simulated servers keep their ids. A real server restarts with a new id, which starts the
@@ -596,7 +596,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn lame_duck_mode_transfers_quiescent_groups_a_few_at_a_time_and_those_in_use_first() {
+    fn lame_duck_mode_transfers_groups_in_batches_starting_with_groups_in_use() {
         let mut cluster = unused(30);
         cluster.pull("c29", json!({ "batch": 1, "expires": 60_000_000_000_u64 }));
         cluster.seconds(1);

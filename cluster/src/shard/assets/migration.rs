@@ -683,7 +683,7 @@ mod tests {
     /// leadership while that server was still fetching messages. The Go server did not campaign,
     /// and could not fetch without a leader.
     #[test]
-    fn a_go_server_that_still_fetches_messages_is_not_complete() {
+    fn go_server_that_is_still_fetching_messages_does_not_count_as_caught_up() {
         let raftz = |fields: &str| {
             let group =
                 format!(r#"{{"id":"rPnJoNnj","state":"FOLLOWER","size":2,{fields},"pindex":24}}"#);
@@ -706,7 +706,7 @@ mod tests {
     /// Regression test: a move to Go servers stalled for as long as the stream had a consumer with
     /// one replica.
     #[test]
-    fn a_go_server_that_only_misses_consumers_is_complete() {
+    fn go_server_with_only_consumer_health_errors_counts_as_caught_up() {
         for (types, is_complete) in [
             (&["CONSUMER", "CONSUMER"][..], true),
             (&["STREAM"], false),
@@ -720,7 +720,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_scheduled_once_at_the_earliest_time() {
+    fn migration_check_is_scheduled_once_per_group_at_the_earliest_time() {
         let (mut migrations, id) = (Migrations::new(&mut Random::new(1)), GroupId::new(1));
         migrations.schedule(id, INTERVAL);
         migrations.check_soon(id, Time::ZERO);

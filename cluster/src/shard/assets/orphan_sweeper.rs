@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn orphans_of_an_account_on_another_file_system_are_set_aside_and_expire_there() {
+    fn orphans_on_another_file_system_are_moved_aside_and_expire_on_that_file_system() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let layouts = [("/js/A", false), ("/js/A", true), ("/js/$SYS", true)];
         for (server, (mounted, is_link)) in layouts.into_iter().enumerate() {

@@ -671,7 +671,7 @@ mod tests {
     /// orphans meanwhile.
     #[test]
     #[ignore = "long"]
-    fn servers_without_meta_state_offer_the_streams_of_all_shards() {
+    fn streams_on_all_shards_are_adopted_after_the_meta_state_is_lost() {
         let mut cluster = with_streams([3; 3], 12, 1);
         for server in 0..3 {
             cluster.stop(server);
@@ -687,7 +687,7 @@ mod tests {
 
     /// Regression test: the job that removed the old files found the new stream in their place.
     #[test]
-    fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
+    fn stream_that_replaces_an_unloaded_stream_of_the_same_name_keeps_its_files() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
         let (server, old) = (cluster.leading("S"), cluster.assignment("S"));
         cluster.allowing_syncs(|cluster| {
@@ -710,7 +710,7 @@ mod tests {
     /// success, so the deletion continued.
     #[test]
     #[ignore = "long"]
-    fn a_stream_missing_from_a_snapshot_is_kept_whichever_disk_call_fails() {
+    fn files_of_a_stream_missing_from_the_meta_snapshot_survive_disk_errors() {
         for denied in ["/js/A/streams/S/meta.inf", "/js/$SYS/.orphans"] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
             cluster.fill(0..10);
@@ -781,7 +781,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_conflict_that_cannot_be_moved_at_first_never_becomes_an_orphan() {
+    fn conflicting_stream_is_moved_to_the_conflicts_directory_after_a_failed_attempt() {
         let conflicts = "/js/$SYS/.conflicts";
         let (mut cluster, host) = before_adoption(3);
         cluster.disk(host).deny(conflicts);
@@ -798,7 +798,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_conflict_is_reported_as_a_problem_until_its_files_are_removed() {
+    fn conflicting_stream_is_reported_as_a_problem_until_its_files_are_removed() {
         let (mut cluster, host) = before_adoption(3);
         for _ in 0..2 {
             cluster.restart_all(false);
@@ -812,7 +812,7 @@ mod tests {
 
     /// Regression test: the stream's files still specified three replicas, so it became a conflict.
     #[test]
-    fn a_replica_that_has_run_on_a_single_server_is_adopted() {
+    fn replica_is_adopted_after_its_server_has_run_in_standalone_mode() {
         let (mut cluster, host) = before_adoption(3);
         cluster.profiles[host].configure = |it| it.clustered = None;
         cluster.start(host);
@@ -827,7 +827,7 @@ mod tests {
     /// Regression test: after a start under a wrong name, the stream was recreated empty although
     /// its files had been set aside.
     #[test]
-    fn an_orphan_that_is_still_assigned_here_is_taken_back() {
+    fn orphaned_stream_directory_is_restored_if_still_assigned_to_the_server() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
         cluster.add_consumer(json!({}));
         cluster.fill(0..10);

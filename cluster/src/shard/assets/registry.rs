@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_streams_groups_list_the_stream_first_and_exclude_other_streams() {
+    fn groups_of_a_stream_are_listed_with_the_stream_before_its_consumers() {
         let mut registry = registry(&[
             ("A", "S", Some("c")),
             ("A", "S", None),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_group_gets_more_time_for_its_election_than_one_that_had_a_leader() {
+    fn new_group_gets_longer_to_elect_a_leader_than_a_group_that_lost_its_leader() {
         let (mut registry, id) = (registry(&[("A", "S", None)]), GroupId::new(1));
         assert!(!registry.is_leaderless(id, LEADERLESS_AFTER));
         assert!(registry.is_leaderless(id, QUORUM_LOST_AFTER));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_is_reported_periodically_by_a_server_that_can_judge_the_quorum() {
+    fn lost_quorum_is_reported_periodically_once_the_group_is_open() {
         let (mut registry, now) = (registry(&[("A", "S", None)]), QUORUM_LOST_AFTER);
         assert_eq!(registry.take_lost_quorums(now, |_| true), []);
         registry.opened(GroupId::new(1), Time::ZERO);

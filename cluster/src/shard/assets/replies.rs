@@ -407,14 +407,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_answered_once_however_many_assignments_repeat_it() {
+    fn repeated_assignment_does_not_answer_the_same_request_again() {
         let new = StreamAssignment { reply: "r".to_owned(), ..stream("S") };
         assert!(Reply::of_stream(&new, Some(&stream("S"))).is_some());
         assert!(Reply::of_stream(&new, Some(&new)).is_none());
     }
 
     #[test]
-    fn a_new_reply_is_not_left_to_a_leader_that_was_known_before_it() {
+    fn adding_a_reply_clears_the_left_to_leader_state_of_its_group() {
         let (mut replies, id) = (Replies::default(), GroupId::new(1));
         replies.add(id, reply(0), false);
         replies.leader_known(id, true);

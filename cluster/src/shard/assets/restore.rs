@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_consumer_that_skips_restored_messages_leaves_them_for_the_others() {
+    fn consumer_that_skips_restored_messages_leaves_them_in_the_interest_stream() {
         for (replicas, policy) in [(1, "new"), (3, "new"), (3, "last")] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
             cluster.fill(0..4);
@@ -534,7 +534,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_source_copies_a_restored_origin_exactly_once_and_a_mirror_reports_being_ahead() {
+    fn source_copies_a_restored_origin_once_and_a_mirror_that_is_ahead_reports_an_error() {
         for (ahead, restarts) in [(0, false), (3, false), (3, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_stream(json!({ "name": "ALL", "sources": [{ "name": "S" }] }));

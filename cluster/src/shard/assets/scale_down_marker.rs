@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_loss_undoes_neither_a_write_nor_a_clear() {
+    fn writing_and_clearing_the_marker_both_survive_a_power_loss() {
         for seed in 0..20 {
             let disk = SimDisk::new(seed);
             let marker = marker(&disk);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_asset_in_memory_gets_no_file() {
+    fn memory_asset_gets_no_marker_file() {
         let marker = marker(&SimDisk::new(0));
         marker.write("log").expect("no error");
         assert!(!marker.disk.try_exists(&marker.dir).expect("readable"));

@@ -98,7 +98,7 @@ mod tests {
     /// Regression test: the leader's replica was always kept, and the intact copies were deleted.
     #[test]
     #[ignore = "long"]
-    fn a_scale_down_loses_nothing_whichever_replica_has_a_bad_block() {
+    fn scale_down_loses_no_message_when_any_one_replica_has_a_bad_block() {
         for (bad, is_readable) in [(0, true), (0, false), (1, true), (1, false)] {
             let mut cluster = at_rest(json!({}));
             cluster.hand_over("S", 0);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scale_down_reads_beyond_the_first_block() {
+    fn scale_down_loses_no_messages_when_the_leaders_second_block_is_corrupt() {
         let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 100_000 }));
         let body = "x".repeat(1_000);
         assert_eq!(cluster.send_all(&vec![("s.a", "", body.as_str()); 90]).len(), 90);

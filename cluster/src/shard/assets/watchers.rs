@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_server_whose_disk_hangs_gives_up_its_watchers_and_gets_no_new_ones() {
+    fn watchers_move_off_and_avoid_a_server_whose_disk_hangs() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let watcher = |name: &str| json!({ "name": name, "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 600 * SECOND });
         cluster.add_consumer(watcher("w"));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_move_under_a_go_meta_leader() {
+    fn watchers_move_off_a_draining_server_when_the_meta_leader_is_a_go_server() {
         let mut profiles = vec![Profile::default(); 3];
         profiles[2].is_like_go = true;
         let mut cluster = TestCluster::of(profiles, Settings::default(), 0);

@@ -91,7 +91,7 @@ mod tests {
     use crate::shard::tests::fixtures::{Recorder, ms};
 
     #[test]
-    fn a_log_that_fails_again_soon_is_logged_once_and_has_not_recovered() {
+    fn repeated_log_failure_is_logged_once_until_the_log_has_recovered() {
         let (mut logs, mut out, id) = (FailedLogs::default(), Recorder::default(), GroupId::new(1));
         logs.retry_later(id, "first", ms(0), &mut out);
         assert_eq!([logs.take_due(ms(1_999)), logs.take_due(ms(2_000))], [vec![], vec![id]]);

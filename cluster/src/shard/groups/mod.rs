@@ -1292,7 +1292,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_removal_is_recognised_only_for_its_own_peer() {
+    fn is_removal_of_matches_only_a_remove_peer_entry_for_the_given_peer() {
         let entry = |kind: EntryKind| Entry { kind, data: "returned".into() };
         assert!(is_removal_of(PeerId(*b"returned"), &entry(EntryKind::RemovePeer)));
         assert!(!is_removal_of(PeerId(*b"returned"), &entry(EntryKind::AddPeer)));
@@ -1328,7 +1328,7 @@ mod tests {
     /// Regression test: the job that removed the log of the first membership found the log of the
     /// second membership in its place.
     #[test]
-    fn a_server_leaves_a_group_and_joins_it_again_at_once() {
+    fn server_removed_from_a_group_can_rejoin_in_the_same_meta_entry() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..3);
         let (follower, with) = (cluster.follower("S"), cluster.assignment("S"));
@@ -1343,7 +1343,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn idle_traffic_does_not_grow_with_the_groups_and_neither_pulls_nor_monitoring_wake_them() {
+    fn idle_groups_send_no_traffic_despite_waiting_pulls_and_monitoring() {
         let mut cluster = idle(10);
         for consumers in [10, 30] {
             add_consumers(&mut cluster, 10..consumers);

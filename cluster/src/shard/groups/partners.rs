@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_persistent_digest_difference_wakes_groups_and_only_those_of_that_digest() {
+    fn only_a_persistent_digest_mismatch_wakes_the_groups_covered_by_the_digest() {
         let (mut partners, [a, b, c]) = (Partners::new(1), [5, 1 << 32 | 6, 1 << 32 | 7]);
         partners.named(2, PeerId([2; 8]), Time::ZERO);
         for (id, hash) in [(1, 9), (1, a), (2, b), (3, c)] {

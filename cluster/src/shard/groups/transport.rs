@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_encodes_a_large_append_entry() {
+    fn large_append_entry_is_encoded_in_a_background_job() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, stream_replicas, shares) =
             (cluster.leader_of("S"), cluster.large_copies(), cluster.large_shares());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_a_free_thread_sends_a_large_entry_with_its_next_heartbeat() {
+    fn large_entry_is_sent_with_the_next_heartbeat_if_no_worker_thread_is_free() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
         cluster.saturated = Some(leader);
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn no_more_than_two_large_entries_wait_for_jobs() {
+    fn at_most_two_large_entries_wait_for_background_encoding() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
         cluster.saturated = Some(leader);
@@ -380,7 +380,7 @@ mod tests {
 
     /// If a message overtook the entry, followers would see a gap, and request a catch-up.
     #[test]
-    fn no_message_of_a_group_overtakes_its_large_entry() {
+    fn later_raft_messages_do_not_overtake_a_large_entry_that_awaits_encoding() {
         let mut servers = TestCluster::with_stream(json!({}));
         let leader = servers.leader_of("S");
         let entries = servers
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_leaves_a_group_sends_the_messages_it_holds() {
+    fn queued_large_entry_is_still_sent_when_its_stream_is_deleted() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
         cluster.saturated = Some(leader);

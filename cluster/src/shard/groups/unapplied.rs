@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_counts_only_if_it_is_ahead_of_the_owner() {
+    fn snapshot_is_restored_only_if_ahead_of_the_entries_already_handed_over() {
         let mut unapplied = UnappliedEntries::after(Index(5));
         assert!(!unapplied.restore(Index(5)) && unapplied.restore(Index(7)));
         assert_eq!((unapplied.handed_over(), unapplied.missing()), (Index(7), None));

@@ -270,7 +270,7 @@ mod tests {
     /// Regression test: a consumer that was scaled down removed its log, and a job then wrote a
     /// snapshot into the log's directory.
     #[test]
-    fn a_log_that_was_kept_at_first_is_removed_only_after_its_job_has_ended() {
+    fn removal_of_a_log_directory_waits_for_the_running_job_of_the_log() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.keep_dir_until_returned(left, options.dir.clone());
         queue.remove_dir(options.disk, options.dir);

@@ -130,7 +130,7 @@ mod tests {
     /// Regression test: a third of the watchers were placed where their clients could not reach
     /// them.
     #[test]
-    fn old_and_new_watchers_go_to_the_server_that_all_servers_can_reach() {
+    fn watchers_move_to_and_are_placed_on_the_server_reachable_by_all() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.hand_over("", 1);
         for n in 0..12 {
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leaders_move_off_a_server_that_a_server_without_a_replica_cannot_reach() {
+    fn leaders_move_off_a_server_that_is_unreachable_from_a_non_replica() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
         cluster.add_consumer(json!({}));

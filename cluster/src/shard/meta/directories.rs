@@ -233,7 +233,7 @@ mod tests {
     /// messages formed a majority, so the messages were lost.
     #[test]
     #[ignore = "long"]
-    fn a_server_disables_jetstream_on_a_directory_that_it_has_since_replaced() {
+    fn server_disables_jetstream_when_started_on_an_outdated_copy_of_its_directory() {
         let (mut cluster, volume) = without_volume();
         cluster.take_down(1);
         cluster.fill(5..8);
@@ -267,7 +267,7 @@ mod tests {
     /// A Go server that repopulates an empty disk does not record the cluster id.
     #[test]
     #[ignore = "long"]
-    fn a_group_makes_no_second_cluster_id_while_the_member_with_the_first_is_down() {
+    fn no_new_cluster_id_is_created_while_the_only_member_with_the_id_is_down() {
         let mut cluster = TestCluster::new(3);
         cluster.seconds(3);
         let id = cluster_ids(&cluster)[0].expect("an id");

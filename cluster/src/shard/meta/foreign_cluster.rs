@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_follows_a_leader_that_has_joined_in_its_absence() {
+    fn returning_member_follows_a_leader_that_joined_while_the_member_was_down() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let away = (cluster.leading("") + 1) % 3;
         cluster.stop(away);
@@ -387,7 +387,7 @@ mod tests {
     /// the other site's leader.
     #[test]
     #[ignore = "long"]
-    fn linked_clusters_serve_their_own_clients_and_report_each_other() {
+    fn accidentally_linked_clusters_keep_their_own_streams_and_report_a_foreign_cluster() {
         let mut cluster = linked_clusters();
         (3..6).for_each(|server| cluster.stop(server));
         for server in 3..6 {
@@ -411,7 +411,7 @@ mod tests {
     /// two logs were spliced.
     #[test]
     #[ignore = "long"]
-    fn a_volume_from_another_cluster_with_the_same_names_stops_only_its_own_server() {
+    fn volume_from_another_cluster_disables_jetstream_only_on_the_server_that_mounts_it() {
         for (elections, restarts_all) in [(0, false), (4, false), (4, true)] {
             let profile = Profile { id_suffix: "x", ..Profile::default() };
             let mut other = TestCluster::of(vec![profile; 3], Settings::default(), 100);
@@ -446,7 +446,7 @@ mod tests {
     /// Regression test: all replicated streams were set aside.
     #[test]
     #[ignore = "long"]
-    fn leafnodes_join_their_hub_only_when_it_can_take_over_all_streams() {
+    fn leafnodes_join_the_hubs_meta_group_only_if_the_hub_can_adopt_all_their_streams() {
         let mut cluster = linked_clusters();
         let extend = |cluster: &mut TestCluster, extends: bool| {
             cluster.allowing_syncs(|cluster| {

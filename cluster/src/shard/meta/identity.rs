@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
+    fn startup_with_a_changed_identity_is_refused_only_if_data_would_be_lost() {
         // For each case: whether the server starts with a stream of one replica, and with a stream
         // of three replicas.
         let cases = [
@@ -438,7 +438,7 @@ mod tests {
     /// Go servers and version 0.1 do not mark a log as superseded.
     #[test]
     #[ignore = "long"]
-    fn the_older_of_two_unmarked_meta_logs_takes_over_the_newer_streams() {
+    fn newer_streams_survive_a_switch_back_to_an_older_meta_log_not_marked_superseded() {
         let mut cluster = after_change_of_system_account();
         for server in 0..3 {
             let disk = cluster.disk(server);

@@ -284,7 +284,7 @@ mod tests {
     /// leader.
     #[test]
     #[ignore = "long"]
-    fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    fn desired_state_is_rewritten_for_a_stream_leader_of_an_old_version() {
         for (before, after, moves) in
             [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
         {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumers_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    fn desired_state_is_rewritten_for_a_consumer_leader_of_an_old_version() {
         let mut cluster = filled(3);
         let leader = cluster.consumer_leader();
         claim_old_version(&mut cluster, &[leader]);
@@ -343,7 +343,7 @@ mod tests {
     /// Version 2.14 has stopped replicating by then, so no other peer has all messages.
     #[test]
     #[ignore = "long"]
-    fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
+    fn scale_down_to_one_replica_under_an_old_version_leader_keeps_that_leaders_replica() {
         let mut cluster = filled(3);
         let leader = cluster.leader_of("S");
         claim_old_version(&mut cluster, &[leader]);

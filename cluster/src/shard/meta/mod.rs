@@ -538,7 +538,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_returning_server_ends_up_with_the_assets_that_exist_now() {
+    fn returning_server_applies_all_asset_changes_made_during_its_outage() {
         for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.fill(0..5);

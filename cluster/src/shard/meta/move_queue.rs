@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_plan_waits_for_a_killed_meta_leader_and_survives_a_power_loss() {
+    fn balance_plan_pauses_while_a_server_is_offline_and_survives_a_power_loss() {
         let mut cluster = grown(10, 2);
         assert_has!(cluster.call_as_system("META.BALANCE", Value::Null), { "total": 12 });
         let leader = cluster.meta_leader().expect("a leader");
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn evacuations_take_turns_and_avoid_a_server_that_is_evacuated_later() {
+    fn queued_evacuations_do_not_move_streams_to_another_evacuated_server() {
         let mut cluster = grown(6, 2);
         cluster.call_as_system("META.BALANCE", Value::Null);
         dismiss(&mut cluster, "SERVER.EVACUATE", 0);
@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_old_replica_stays_and_consumers_work_until_the_new_one_has_everything() {
+    fn evacuation_keeps_the_old_replica_and_serves_consumers_until_the_copy_is_complete() {
         for replicas in [1, 3] {
             let mut cluster = slow(4, replicas);
             cluster.add_consumer(json!({}));

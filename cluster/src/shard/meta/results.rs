@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_new_asset_is_removed_only_when_no_quorum_is_left() {
+    fn new_asset_is_removed_only_after_a_majority_of_its_peers_report_a_failure() {
         for (kind, consumer) in [("STREAM", ""), ("CONSUMER", "c")] {
             let mut cluster = TestCluster::new(3);
             cluster.try_stream(json!({ "name": "S", "num_replicas": 3 }));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_failure_of_its_restore_removes_a_restored_stream() {
+    fn failure_report_counts_against_a_restore_only_if_not_caused_by_a_later_request() {
         for (last_call, is_update, group, removes) in [
             ("RESTORE", false, "G", true),
             ("RESTORE", false, "", true),

@@ -120,7 +120,7 @@ mod tests {
     use crate::shard::tests::fixtures::ms;
 
     #[test]
-    fn a_large_snapshot_waits_longer_and_later_changes_do_not_postpone_it() {
+    fn snapshot_delay_grows_with_snapshot_size_and_is_not_extended_by_later_changes() {
         for (bytes, delay) in [(0, 2_000), (100_000, 10_000), (usize::MAX, 60_000)] {
             let mut snapshots = MetaSnapshots::default();
             snapshots.restored(bytes);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn exceeding_one_threshold_triggers_a_snapshot() {
+    fn snapshot_is_due_when_either_the_entry_or_the_byte_threshold_is_exceeded() {
         let both = MetaCompaction { entries: 10, bytes: 100 };
         assert!(!both.is_due(10, 100) && both.is_due(11, 0) && both.is_due(0, 101));
         assert!(!MetaCompaction { bytes: 0, ..both }.is_due(10, 1_000));

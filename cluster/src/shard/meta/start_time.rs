@@ -59,7 +59,7 @@ mod tests {
     use crate::meta::nodes::{Node, peer_id};
 
     #[test]
-    fn a_future_creation_time_counts_as_old_unless_the_leaders_clock_may_have_shown_it() {
+    fn creation_time_is_compared_with_the_server_start_allowing_for_leader_clock_skew() {
         let at = Timestamp::from_seconds;
         for (leader_origin, created, is_old) in [
             (None, 999, true),

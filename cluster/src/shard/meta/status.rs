@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_server_whose_routes_all_stall_is_the_only_one_that_gives_up_its_work() {
+    fn only_the_server_whose_routes_all_stall_is_impaired_and_loses_leadership() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.hand_over("S", 0);
         cluster.transit().stalls.extend([(0, 1), (2, 0)]);

@@ -141,7 +141,7 @@ mod tests {
     /// Regression test: one bad block impaired its whole server, so that no server was left for a
     /// watcher.
     #[test]
-    fn a_bad_block_of_another_stream_neither_excludes_a_server_nor_moves_its_watchers() {
+    fn bad_block_in_one_stream_does_not_move_the_watchers_of_another_stream() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(json!({ "name": "T" }));
         cluster.fill(0..6);

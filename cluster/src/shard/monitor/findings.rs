@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_search_for_problems_wakes_no_group_and_reports_the_effects_of_an_offline_server() {
+    fn problem_check_reports_an_offline_server_and_wakes_no_quiescent_group() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
         // In the simulation only the meta leader notices that a server has gone.
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn expiry_is_a_problem_only_for_the_unacknowledged_jobs_of_a_work_queue() {
+    fn expiry_is_reported_only_for_unacknowledged_jobs_of_a_work_queue() {
         let by_age = (json!({ "max_age": 3_000_000_000_u64 }), "");
         let by_ttl = (json!({ "allow_msg_ttl": true }), "Nats-TTL: 3s");
         for (mut config, header) in [by_age, by_ttl] {
@@ -223,7 +223,7 @@ mod tests {
     /// further messages.
     #[test]
     #[ignore = "long"]
-    fn no_stream_lacks_a_replica_after_balancing() {
+    fn no_stream_is_reported_as_degraded_after_balancing() {
         let mut cluster = grown(4, 1);
         cluster.call_as_system("META.BALANCE", json!({}));
         assert!(finish(&mut cluster)[3] > 0, "nothing has moved");

@@ -427,7 +427,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replica_is_unhealthy_while_it_catches_up_and_follows_a_purge_meanwhile() {
+    fn replica_is_unhealthy_during_a_catch_up_and_applies_a_concurrent_purge() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.take_down(2);
         cluster.fill(0..10);

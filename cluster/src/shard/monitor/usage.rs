@@ -198,7 +198,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn usage_round_trips_and_truncation_is_rejected_unless_it_leaves_the_old_format() {
+    fn usage_round_trips_and_truncated_input_is_rejected_except_in_the_old_format() {
         let tier = |name: &str, storage| TierBytes { name: name.to_owned(), memory: 1, storage };
         let usage =
             LocalUsage { tiers: vec![tier("R1", 2), tier("R3", 3)], api_total: 4, api_errors: 5 };
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn bytes_lost_in_a_restart_are_not_charged_whether_or_not_the_server_reports_them() {
+    fn account_usage_drops_when_a_restart_empties_a_memory_stream() {
         for says_so in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({
                 "storage": "memory", "num_replicas": 1, "placement": { "tags": ["s2"] },
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_server_that_is_down_is_charged_until_its_streams_are_deleted() {
+    fn usage_on_an_offline_server_counts_until_its_streams_are_deleted() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.make_meta_leader(0);
         cluster.fill(0..10);

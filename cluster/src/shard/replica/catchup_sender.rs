@@ -725,7 +725,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_serves_a_catch_up_only_from_what_it_has_applied() {
+    fn leader_serves_a_catch_up_only_if_it_has_applied_the_requested_index() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.send("s.b", "", "first");
         cluster.fill(2..100);
@@ -751,7 +751,7 @@ mod tests {
     }
 
     #[test]
-    fn small_messages_share_their_acknowledgements() {
+    fn catch_up_requests_one_ack_for_many_small_messages() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..100);
         let request = json!({ "peer": "peer", "first_seq": 1, "last_seq": 100 });
@@ -782,7 +782,7 @@ mod tests {
     /// A Go meta leader does not learn that a server is refilling a replica.
     #[test]
     #[ignore = "long"]
-    fn a_new_consumer_avoids_a_refilling_server_or_else_lifts_the_rate_limit() {
+    fn new_consumer_avoids_a_rebuilding_replica_or_lifts_its_catch_up_rate_limit() {
         for is_heard in [true, false] {
             let mut cluster = slow(3, 3);
             let followers = cluster.followers("S");
@@ -799,7 +799,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_refill_is_not_rate_limited_while_a_consumer_on_its_server_waits() {
+    fn replica_rebuild_is_not_rate_limited_while_a_consumer_on_that_server_waits() {
         let mut cluster = slow(3, 3);
         let follower = cluster.followers("S")[0];
         assert!(places_consumer_on(&mut cluster, follower));
@@ -810,7 +810,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_catch_up_keeps_to_its_rate_until_the_quorum_depends_on_it() {
+    fn catch_up_is_rate_limited_until_the_quorum_needs_the_replica() {
         let mut cluster = slow(3, 3);
         let followers = cluster.followers("S");
         let stored = |cluster: &TestCluster| stored_on(cluster, followers[0]);
@@ -860,7 +860,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_server_is_refilled_with_more_streams_than_the_catch_up_limit_despite_a_restart() {
+    fn wiped_server_rebuilds_more_streams_than_the_concurrent_catch_up_limit() {
         let mut cluster = TestCluster::new(3);
         let names: Vec<String> = (0..40).map(|n| format!("T{n}")).collect();
         for name in &names {

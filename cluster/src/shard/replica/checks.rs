@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_check_does_not_start_again_and_loses_no_replica() {
+    fn replica_check_in_progress_is_not_restarted_and_keeps_all_watched_groups() {
         let mut checks = CheckSchedule::default();
         checks.watch(GroupId::new(1));
         checks.begin_check(ids(&[2]));

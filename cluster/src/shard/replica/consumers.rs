@@ -620,7 +620,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn deliveries_and_resets_without_a_quorum_leave_no_trace() {
+    fn deliveries_and_resets_on_a_partitioned_leader_do_not_change_the_consumer() {
         for storage in ["file", "memory"] {
             let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
             cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_stream_lags_keeps_the_delivery_counts() {
+    fn consumer_leader_with_a_lagging_stream_replica_keeps_the_delivery_counts() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({ "ack_wait": SECOND / 2 }));
         let (leader, lagging) = (cluster.leader("S"), cluster.follower("S"));
@@ -697,7 +697,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn order_per_key_holds_while_the_stream_is_replayed() {
+    fn max_ack_pending_per_subject_holds_while_the_stream_log_is_replayed() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_consumer(json!({
@@ -720,7 +720,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_leadership_moves_slowly_among_replicas_that_have_all_failed() {
+    fn elections_are_infrequent_when_all_replicas_have_failed() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.seconds(1);

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_ends_with_the_leaders_hash_or_its_stream_is_skipped() {
+    fn digest_part_is_compared_with_the_leaders_hash_or_skipped_after_a_timeout() {
         let (group, last) = (GroupId::new(1), StreamSequence::new(5));
         let waiting = || DigestPass {
             group,

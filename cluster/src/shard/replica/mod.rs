@@ -751,7 +751,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn groups_return_to_their_account_after_a_restart_without_one_member() {
+    fn raft_traffic_uses_the_owning_account_after_a_restart_with_one_member_down() {
         let mut cluster = with_consumer(owning());
         (0..3).for_each(|server| cluster.kill(server, true));
         (0..2).for_each(|server| cluster.start(server));
@@ -761,7 +761,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_in_the_owners_account_does_not_hide_a_lost_leader_from_other_groups() {
+    fn wildcard_subscription_to_raft_subjects_does_not_delay_the_meta_election() {
         let mut cluster = with_consumer(owning());
         let lost = cluster.leading("S");
         cluster.hand_over("", lost);

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn received_bytes_are_granted_once_the_backlog_is_small() {
+    fn publish_credit_is_granted_in_full_only_once_the_backlog_is_small() {
         let (mut credit, stream, now) = (OwedCredit::default(), StreamId::default(), Time::ZERO);
         let (small, large) = (|_| MAX_BACKLOG_BYTES, |_| MAX_BACKLOG_BYTES + 1);
         credit.received(stream, 3 << 20, now);

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_requests_do_not_postpone_a_list() {
+    fn later_pull_requests_do_not_postpone_sending_the_list_of_open_pulls() {
         let mut pulls = NewPulls::default();
         pulls.record(GroupId::new(1), Time::ZERO);
         pulls.record(GroupId::new(2), INTERVAL / 2);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_take_turns_within_the_rate_of_their_account() {
+    fn large_lists_of_open_pulls_are_sent_in_order_within_the_accounts_rate_limit() {
         let (mut pulls, mut sent) = (NewPulls::default(), Vec::new());
         for now in (0..20).map(|round| INTERVAL * round) {
             (0..20).for_each(|id| pulls.record(GroupId::new(id), now));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_keeps_a_bounded_part_of_a_list() {
+    fn list_of_open_pulls_is_decoded_up_to_a_maximum_length() {
         let owned = OpenPull { reply: "b".into(), tag: PullTag::parse(b"5.7"), left: Some((3, 9)) };
         let decoded = decode(b"NATS/1.0\r\nDetails: - 5.7/3/9\r\n\r\n", b"G a b");
         assert!(owned.tag.is_some());

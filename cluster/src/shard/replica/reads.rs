@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_waits_for_its_own_round() {
+    fn read_is_released_only_when_its_own_round_is_confirmed() {
         let mut reads = two_reads();
         assert_eq!(popped(&mut reads, Time::from_secs(1), &[]), [false; 0]);
         assert_eq!(popped(&mut reads, Time::from_secs(1), &[1]), [true]);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_that_has_used_up_a_turn_is_last_in_the_next() {
+    fn group_that_exhausts_its_time_slice_moves_to_the_back_of_the_read_queue() {
         let mut reads = two_reads();
         let other = GroupId::new(5);
         reads.push(other, ReadTicket::for_round(1), Read::Start(None), Time::ZERO);

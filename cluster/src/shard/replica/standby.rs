@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_of_a_stream_import_is_not_part_of_a_digest() {
+    fn digest_of_a_reply_subject_excludes_the_stream_import_prefix() {
         for (reply, shared) in [
             ("_INBOX.a.1", "_INBOX.a.1"),
             ("_R_.aB3xYz.7._INBOX.a.1", "_INBOX.a.1"),
@@ -656,7 +656,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn equal_publishes_without_a_reply_subject_are_counted() {
+    fn identical_publishes_without_a_reply_subject_are_all_stored_during_a_step_down() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let leader = cluster.leading("S");
         cluster.publish(0, STEP_DOWN, "nobody", "", "");

@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_accepts_publishes_until_all_servers_reply_or_the_probe_times_out() {
+    fn step_down_waits_for_all_servers_to_answer_its_probe_or_for_a_timeout() {
         for (muted, waits) in [(&[][..], false), (&[super::PREFIX][..], true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let leader = cluster.leader_of("S");
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_queued_publish_is_refused_after_a_transfer_unless_the_successor_also_has_it() {
+    fn late_publish_is_refused_after_a_transfer_unless_the_new_leader_also_received_it() {
         assert_eq!(replies_to_late_publish(&[]), [0; 0]);
         assert_eq!(replies_to_late_publish(&[0, 1, 2]), [10008]);
     }
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn publishes_that_a_leader_has_accepted_are_stored_before_it_steps_down() {
+    fn leader_stores_all_accepted_publishes_before_stepping_down() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let leader = cluster.leader_of("S");
         cluster.transit().delay = Duration::from_millis(4);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_with_clients_go_first_and_the_others_as_elections_end() {
+    fn groups_with_clients_wake_first_and_the_rest_wake_as_elections_finish() {
         let mut wakeups = Wakeups::default();
         suspect(&mut wakeups, (0..2_000).map(|id| id % 1_000));
         let first = woken(&mut wakeups);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_slows_only_the_groups_without_clients() {
+    fn backlog_slows_the_waking_of_groups_without_clients_only() {
         let mut wakeups = Wakeups::default();
         wakeups.set_backlog(true);
         suspect(&mut wakeups, 990..1_000);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_without_a_quorum_do_not_keep_the_others_waiting() {
+    fn groups_without_a_quorum_do_not_delay_the_waking_of_other_groups() {
         let mut wakeups = Wakeups::default();
         suspect(&mut wakeups, 0..6);
         let first = woken(&mut wakeups);

@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_store_whose_sync_hangs_leaves_half_of_the_budget_to_others() {
+    fn store_with_a_hung_sync_leaves_half_of_the_write_budget_free() {
         let mut cluster = with_hung_refills(&["S"]);
         let budget = cluster.inside(1, "S", |_, cx| cx.shards.shared().write_budget.clone());
         assert!(budget.reserve(MAX_BYTES / 2).is_granted(), "{} are reserved", budget.demand());
@@ -190,7 +190,7 @@ mod tests {
     /// Regression test: a catch-up synced only at its end.
     #[test]
     #[ignore = "long"]
-    fn a_refill_has_at_most_16_mib_unsynced() {
+    fn replica_rebuild_leaves_at_most_16_mib_unsynced() {
         let mut cluster = with_hung_refills(&STREAMS);
         let (_, unsynced) = stored(&mut cluster);
         let bytes = unsynced * MESSAGE_BYTES as u64;
@@ -203,7 +203,7 @@ mod tests {
     /// Regression test: a sync of the journal released the budget, while the blocks waited for a
     /// checkpoint.
     #[test]
-    fn a_refill_that_would_fit_into_the_journal_syncs_its_block() {
+    fn small_replica_rebuild_syncs_its_block_instead_of_relying_on_the_journal() {
         let mut cluster = TestCluster::new(2);
         cluster.add_stream(json!({ "num_replicas": 1 }));
         cluster.send("s.a", "", &"x".repeat(100_000));
@@ -220,7 +220,7 @@ mod tests {
     /// Regression test: logs were not counted, and stores were counted only after they had written.
     #[test]
     #[ignore = "long"]
-    fn neither_a_log_nor_a_store_is_refilled_beyond_the_budget() {
+    fn log_and_store_catch_ups_wait_for_the_write_budget() {
         for is_in_log in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let follower = cluster.followers("S")[0];
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_repair_waits_for_the_budget() {
+    fn repair_of_a_damaged_message_waits_for_the_write_budget() {
         let mut cluster = at_rest(json!({}));
         let leader = cluster.leader_of("S");
         let others =
@@ -271,7 +271,7 @@ mod tests {
     /// with a sync interval, also in the log.
     #[test]
     #[ignore = "long"]
-    fn a_refill_from_the_log_has_at_most_16_mib_unsynced() {
+    fn replica_rebuild_from_the_log_leaves_at_most_16_mib_unsynced() {
         let mut cluster =
             TestCluster::with_stream(json!({ "metadata": { "sync_interval": "2m" } }));
         let follower = cluster.followers("S")[0];

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_of_a_request_and_its_copy_is_served() {
+    fn request_and_its_forwarded_copy_are_served_once_in_either_order() {
         let mut leader = leading(2);
         assert_eq!(pair(0).map(|it| leader.admit(&it, Time::ZERO)), [true, false]);
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_may_be_stale_is_neither_passed_on_nor_accepted() {
+    fn possibly_stale_request_is_neither_forwarded_nor_accepted() {
         let [request, copy] = pair(0);
         let mut leader = leading(2);
         assert!(!leader.admit(&copy, PASSES_FOR));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_original_of_a_served_copy_is_neither_served_nor_passed_on() {
+    fn original_request_that_arrives_after_its_copy_is_neither_served_nor_forwarded() {
         let [request, copy] = pair(0);
         let mut leader = leading(2);
         assert!(leader.admit(&copy, Time::ZERO));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_cannot_know_whether_a_request_was_served_ignores_its_copy() {
+    fn leader_ignores_a_forwarded_request_that_may_already_have_been_served() {
         let [_, copy] = pair(0);
         assert!(!leading(3).admit(&copy, Time::ZERO));
 

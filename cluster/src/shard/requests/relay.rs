@@ -361,7 +361,7 @@ mod tests {
     use jetstream_api::responses::RestoreStarted;
 
     #[test]
-    fn the_answer_to_a_restore_waits_for_interest_in_its_chunks() {
+    fn restore_reply_waits_for_interest_in_its_deliver_subject() {
         let chunks = "$JS.SNAPSHOT.RESTORE.S.x";
         let response = serde_json::to_vec(&RestoreStarted { deliver_subject: chunks.to_owned() });
         assert!(creates(b"$JS.API.STREAM.RESTORE.S") && !creates(b"$JS.API.STREAM.INFO.S"));
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_wait_for_the_cluster_and_are_bounded_in_time_and_bytes() {
+    fn relayed_request_is_resent_once_the_cluster_is_ready_within_time_and_byte_limits() {
         for (repeat, bytes, expected) in [
             (RepeatPolicy::Once, 0, 1),
             (RepeatPolicy::UntilAnswered, 0, 7),

@@ -53,7 +53,7 @@ fn independent(client: usize) -> Batch {
 
 /// Regression test: every commit waited until all earlier proposals were applied.
 #[test]
-fn eight_independent_batches_take_the_entries_and_syncs_of_one() {
+fn eight_concurrent_batches_share_one_log_entry_and_one_sync_per_server() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
     cluster.fill(0..1);
     let leader = cluster.leader_of("S");
@@ -132,7 +132,7 @@ fn draw(random: &mut Random, known: &BTreeMap<String, u64>, round: usize, counts
 /// The reference is an unreplicated stream that gets one batch at a time.
 #[test]
 #[ignore = "long"]
-fn batches_in_flight_together_get_the_replies_of_consecutive_batches() {
+fn concurrent_batches_are_answered_like_sequential_batches() {
     let per_subject =
         json!({ "discard": "new", "discard_new_per_subject": true, "max_msgs_per_subject": 2 });
     let transform = json!({ "src": "s.0", "dest": "s.1" });

@@ -110,7 +110,7 @@ fn a_restore_does_not_replace_a_stream_whose_name_differs_in_case() {
 
 #[test]
 #[ignore = "long"]
-fn no_replica_takes_or_removes_the_directory_of_another_name() {
+fn stream_whose_name_differs_only_in_case_never_touches_the_other_streams_directory() {
     for ignoring in [0, 1, 3] {
         let mut cluster = servers(3, ignoring);
         fill(&mut cluster);

@@ -139,7 +139,7 @@ fn message_ttls_expire_by_the_leaders_clock() {
 
 #[test]
 #[ignore = "long"]
-fn a_last_message_from_a_go_server_does_not_make_a_follower_expire_by_its_own_clock() {
+fn follower_with_a_fast_clock_does_not_expire_a_message_proposed_by_a_go_server() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 3_600 * SECOND }));
     restart_ahead(&mut cluster, 2, 7_200);
     let message = ReplicatedMessage {
@@ -169,7 +169,7 @@ fn a_follower_that_missed_the_update_enabling_ttls_still_expires_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
+fn emptied_stream_is_reported_even_if_the_server_starts_with_a_slow_clock() {
     for (are_all_behind, are_statistics_late) in [(true, false), (false, false), (false, true)] {
         let mut cluster = TestCluster::new(3);
         (0..3).for_each(|server| restart_ahead(&mut cluster, server, 3_600));
@@ -244,7 +244,7 @@ fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahe
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_that_loses_its_only_replica_starts_earlier_by_the_clock_skew() {
+fn consumer_that_loses_its_only_replica_misses_no_messages_despite_clock_skew() {
     let mut cluster = with_meta_leader_ahead(json!({}));
     cluster.fill(0..2);
     cluster.seconds(10);

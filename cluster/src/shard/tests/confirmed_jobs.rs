@@ -22,7 +22,7 @@ fn queue() -> TestCluster {
 /// the next consumer read a replica that had not applied the removal.
 #[test]
 #[ignore = "long"]
-fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
+fn recreated_consumer_gets_no_job_with_a_confirmed_ack_despite_a_lagging_replica() {
     for (group, lagging, is_confirmed) in
         [("C", 0, false), ("C", 2, true), ("S", 1, false), ("S", 2, true)]
     {
@@ -82,7 +82,7 @@ fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
 }
 
 #[test]
-fn a_nak_is_confirmed_immediately_and_a_purge_confirms_a_waiting_ack() {
+fn nak_is_confirmed_at_once_and_a_purge_releases_a_waiting_ack_confirmation() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);
     let confirmations = cluster.subscribe(1, "confirmed");
@@ -100,7 +100,7 @@ fn a_nak_is_confirmed_immediately_and_a_purge_confirms_a_waiting_ack() {
 /// Regression test: the confirmation waited until the other worker had finished the job too.
 #[test]
 #[ignore = "long"]
-fn a_workers_confirmation_does_not_wait_for_the_worker_that_took_over_its_subject() {
+fn ack_is_confirmed_at_once_although_another_consumer_took_over_the_subject() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND, "filter_subject": "s.b" }));

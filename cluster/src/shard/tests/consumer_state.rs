@@ -82,7 +82,7 @@ fn unconfirmed_acknowledgements_share_one_log_entry() {
 
 #[test]
 #[ignore = "long"]
-fn a_leader_that_steps_down_or_stops_first_proposes_the_acknowledgements_that_linger() {
+fn leader_proposes_its_buffered_acks_before_a_step_down_or_shutdown() {
     for stops in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
@@ -143,7 +143,7 @@ fn a_pending_message_that_is_deleted_while_there_is_no_leader_blocks_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn messages_past_their_last_delivery_are_reported_once_and_forgotten_by_a_purge() {
+fn messages_past_max_deliver_get_one_advisory_each_and_are_cleared_by_a_purge() {
     let configs = [
         json!({}),
         json!({ "mem_storage": true }),
@@ -208,7 +208,7 @@ fn each_new_leader_recounts_the_pending_messages() {
 
 #[test]
 #[ignore = "long"]
-fn an_acknowledgement_in_flight_at_a_change_of_leader_blocks_no_redelivery() {
+fn ack_in_flight_during_a_leader_change_does_not_block_redeliveries() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 3 * SECOND }));
     cluster.fill(0..3);
@@ -279,7 +279,7 @@ fn a_work_queue_drops_jobs_that_were_delivered_before_a_filter_was_narrowed() {
 /// next review, and the review considered only the filters.
 #[test]
 #[ignore = "long"]
-fn a_job_outside_a_narrowed_filter_is_removed_even_after_a_change_of_leader() {
+fn acked_job_outside_a_narrowed_filter_is_removed_despite_a_leader_crash() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.*" }));
     cluster.fill(0..2);
@@ -298,7 +298,7 @@ fn a_job_outside_a_narrowed_filter_is_removed_even_after_a_change_of_leader() {
 
 #[test]
 #[ignore = "long"]
-fn a_review_keeps_a_job_until_its_worker_and_its_mirror_have_acknowledged_it() {
+fn new_work_queue_leader_keeps_a_job_until_both_worker_and_mirror_have_acked() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({}));
     cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" } }));
@@ -505,7 +505,7 @@ fn a_late_acknowledgement_for_a_deleted_stream_does_not_affect_the_recreated_con
 
 #[test]
 #[ignore = "long"]
-fn a_full_subject_of_a_work_queue_has_room_once_its_acknowledgement_is_confirmed() {
+fn full_work_queue_subject_accepts_a_publish_once_the_ack_is_confirmed() {
     let full = json!({ "retention": "workqueue", "num_replicas": 1, "max_msgs_per_subject": 1 });
     let refusing = json!({ "discard": "new", "discard_new_per_subject": true });
     let mut cluster = TestCluster::with_stream(super::script::merged(full, refusing));
@@ -540,7 +540,7 @@ fn a_durable_in_memory_keeps_its_interest_stream_backlog_after_all_servers_resta
 
 #[test]
 #[ignore = "long"]
-fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery() {
+fn filtered_purge_clears_exhausted_messages_on_all_consumer_replicas() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "max_deliver": 2, "ack_wait": SECOND }));
     cluster.send_all(&[("s.a", "", "kept"), ("s.b", "", "purged"), ("s.b", "", "purged")]);

@@ -33,7 +33,7 @@ fn next_delivery(cluster: &mut TestCluster, inbox: usize) -> (Incoming, u64) {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_of_a_consumer_has_the_same_info_and_repeats_nothing() {
+fn new_consumer_leader_reports_the_same_info_and_redelivers_nothing() {
     for is_push in [false, true] {
         let mut cluster = TestCluster::new(5);
         cluster.add_stream(json!({}));
@@ -125,7 +125,7 @@ fn an_acknowledgement_of_an_undelivered_message_changes_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn an_acknowledgement_in_the_log_without_a_delivery_skips_no_message() {
+fn logged_ack_of_an_undelivered_message_does_not_skip_messages() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.fill(0..3);
@@ -212,7 +212,7 @@ fn the_delay_of_a_nak_survives_a_change_of_leader() {
 
 #[test]
 #[ignore = "long"]
-fn the_delay_of_a_nak_grows_with_the_backoff_for_the_next_leader_too() {
+fn nak_delay_grows_with_backoff_across_leader_changes() {
     let config = json!({ "backoff": [SECOND, 3 * SECOND, 6 * SECOND] });
     assert_nak_delays(config, [1_000, 3_000, 6_000].map(|delay| ("-NAK 1s", delay)));
 }
@@ -337,7 +337,7 @@ fn messages_that_a_consumer_filters_out_do_not_grow_its_log() {
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_keeps_each_message_for_the_consumer_of_its_subject() {
+fn interest_stream_keeps_a_message_until_its_filtered_consumer_acks_or_is_deleted() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.fill(0..3);
     assert_has!(cluster.info("S")["state"], { "messages": 0, "last_seq": 3 });
@@ -426,7 +426,7 @@ fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_restarted_server
 
 #[test]
 #[ignore = "long"]
-fn a_replica_that_has_not_heard_of_a_consumer_keeps_its_messages() {
+fn replica_unaware_of_a_new_consumer_keeps_that_consumers_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.make_meta_leader(0);
     cluster.make_leader("S", 0);
@@ -460,7 +460,7 @@ fn a_filtered_consumer_of_a_work_queue_continues_after_a_restart() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_of_new_messages_keeps_its_start_when_every_disk_is_replaced() {
+fn deliver_new_consumer_keeps_its_start_position_after_all_disks_are_replaced() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.fill(0..10);

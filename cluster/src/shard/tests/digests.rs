@@ -22,7 +22,7 @@ fn counts(cluster: &TestCluster, server: usize) -> RepairCounts {
 }
 
 #[test]
-fn a_follower_that_lacks_a_message_in_a_later_part_reports_the_difference_once() {
+fn follower_missing_a_message_publishes_one_replica_diverged_advisory() {
     let mut cluster = comparing(json!({ "storage": "memory" }));
     let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.REPLICA_DIVERGED.S");
     cluster.send_all(&[("s.a", "", "x".repeat(600_000).as_str()); 2]);
@@ -60,7 +60,7 @@ fn a_follower_that_lacks_a_message_in_a_later_part_reports_the_difference_once()
 
 #[test]
 #[ignore = "long"]
-fn expiring_messages_raise_no_alarm() {
+fn expiring_messages_cause_no_digest_mismatch() {
     let mut cluster = comparing(json!({ "max_age": 3 * SECOND, "allow_msg_ttl": true }));
     cluster.transit().delay = Duration::from_millis(100);
     for n in 0..600 {
@@ -76,7 +76,7 @@ fn expiring_messages_raise_no_alarm() {
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_length_that_no_checksum_covers_is_reported() {
+fn corrupt_length_field_outside_the_checksum_causes_a_digest_mismatch() {
     // The offsets of the subject's length field and of the header's length field.
     for (header, offset) in [("", 20), ("NATS/1.0\r\nA: b\r\n\r\n", 25)] {
         let mut cluster = comparing(json!({}));

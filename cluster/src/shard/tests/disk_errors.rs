@@ -212,7 +212,7 @@ fn a_file_that_the_journal_cannot_restore_requires_a_restart() {
 /// Regression test: the replica stalled until a restart.
 #[test]
 #[ignore = "long"]
-fn a_replica_that_could_not_read_a_replaced_message_converges_with_the_others() {
+fn replica_converges_after_failing_to_read_a_message_that_is_being_replaced() {
     for (mut config, header) in [
         (json!({ "max_msgs_per_subject": 1 }), ""),
         (json!({ "max_msgs": 2 }), ""),

@@ -17,7 +17,7 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
 /// applied until then displaced old messages, and their number differed between replicas.
 #[test]
 #[ignore = "long"]
-fn messages_after_a_rollup_can_use_the_space_that_it_frees() {
+fn messages_after_a_rollup_can_use_the_space_freed_by_the_rollup() {
     for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::with_stream(json!({
             "storage": storage, "max_msgs": 1_200, "allow_rollup_hdrs": true, "allow_atomic": true,
@@ -38,7 +38,7 @@ fn messages_after_a_rollup_can_use_the_space_that_it_frees() {
 }
 
 #[test]
-fn a_rollup_of_a_small_bucket_at_its_limit_does_not_sync_in_a_turn() {
+fn rollup_in_a_small_full_bucket_does_not_sync_on_the_shard_thread() {
     let mut cluster =
         TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
     cluster.fill(0..5);
@@ -49,7 +49,7 @@ fn a_rollup_of_a_small_bucket_at_its_limit_does_not_sync_in_a_turn() {
 /// A job for each rollup would make the last acknowledgement wait for all those jobs in turn.
 #[test]
 #[ignore = "long"]
-fn replicas_apply_small_rollups_of_a_large_stream_without_jobs() {
+fn small_rollups_in_a_large_stream_need_no_background_job() {
     const JOB_TIME: Duration = Duration::from_millis(20);
     let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
     cluster.fill(0..1_100);
@@ -68,7 +68,7 @@ fn replicas_apply_small_rollups_of_a_large_stream_without_jobs() {
 /// Replay finds a displaced message missing, and stores everything from there on again.
 #[test]
 #[ignore = "long"]
-fn a_task_truncates_a_replica_for_its_replay() {
+fn replica_is_truncated_for_log_replay_without_a_sync_on_the_shard_thread() {
     for is_batch in [false, true] {
         let mut cluster =
             TestCluster::with_stream(json!({ "max_msgs_per_subject": 2, "allow_atomic": true }));
@@ -129,7 +129,7 @@ fn a_large_batch_is_stored_in_parts_but_becomes_visible_atomically() {
 
 #[test]
 #[ignore = "long"]
-fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
+fn all_publishes_are_acknowledged_during_a_scale_up_with_slow_syncs() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     let leader = cluster.leader_of("S");
     cluster.transit().job_time = [(leader, Duration::from_millis(20))].into();

@@ -107,7 +107,7 @@ fn assert_reunited(cluster: &mut TestCluster, id: ClusterId) {
 /// Regression test: the leafnodes refused every candidate of their hub, and never campaigned.
 #[test]
 #[ignore = "long"]
-fn an_emptied_site_gets_the_meta_log_from_the_other_servers() {
+fn site_with_wiped_disks_gets_the_meta_log_from_the_other_servers() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
         empty_site(&mut cluster);
@@ -129,7 +129,7 @@ fn a_majority_of_leafnodes_elects_no_leader_while_the_hub_is_down() {
 /// and could append its entries to their logs.
 #[test]
 #[ignore = "long"]
-fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
+fn members_ignore_the_leader_of_a_second_meta_group_without_a_cluster_id() {
     // The second group has a shorter log, or a longer one in an earlier term.
     for (elections, streams) in [(0, 0), (4, 20)] {
         let (mut cluster, _) = in_use(Others::Routed);
@@ -153,7 +153,7 @@ fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
 /// without a meta leader.
 #[test]
 #[ignore = "long"]
-fn an_emptied_site_dissolves_the_group_that_it_formed_before_its_links_came_up() {
+fn wiped_site_dissolves_its_new_meta_group_after_reconnecting() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
         found_second_group(&mut cluster);
@@ -165,7 +165,7 @@ fn an_emptied_site_dissolves_the_group_that_it_formed_before_its_links_came_up()
 
 #[test]
 #[ignore = "long"]
-fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
+fn returning_member_learns_that_its_second_meta_group_was_dissolved() {
     let (mut cluster, id) = in_use(Others::Gateway);
     found_second_group(&mut cluster);
     cluster.stop(2);
@@ -180,7 +180,7 @@ fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
 /// using an empty volume.
 #[test]
 #[ignore = "long"]
-fn a_second_group_stays_for_as_long_as_it_has_a_stream() {
+fn second_meta_group_is_not_dissolved_while_it_has_a_stream() {
     for others in [Others::Routed, Others::Leafnodes(2)] {
         let (mut cluster, id) = in_use(others);
         found_second_group(&mut cluster);
@@ -217,7 +217,7 @@ fn two_groups(profiles: Vec<Profile>) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn of_two_new_meta_groups_the_one_with_streams_or_else_the_higher_id_survives() {
+fn merging_two_meta_groups_keeps_the_group_with_streams_or_else_the_higher_id() {
     for with_stream in [Some(0), Some(3), None] {
         let mut cluster = two_groups(profiles(Others::Gateway));
         let mut expected = id_of(&cluster, 0).max(id_of(&cluster, 3));
@@ -248,7 +248,7 @@ fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
 /// Regression test: the first server that got its volume back disabled JetStream.
 #[test]
 #[ignore = "long"]
-fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {
+fn cluster_recovers_when_its_original_volumes_are_remounted_one_by_one() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let id = wait_for_one_id(&mut cluster);
     cluster.fill(0..5);

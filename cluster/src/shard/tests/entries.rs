@@ -100,7 +100,7 @@ fn a_status_line_is_not_stored() {
 
 #[test]
 #[ignore = "long"]
-fn a_rollup_replaces_messages_on_a_full_subject_and_without_interest() {
+fn rollup_works_on_a_full_subject_and_on_a_subject_without_interest() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({
             "storage": storage, "allow_rollup_hdrs": true, "retention": "interest",
@@ -155,7 +155,7 @@ fn no_replica_shows_a_rollup_together_with_the_messages_that_it_replaces() {
 
 #[test]
 #[ignore = "long"]
-fn a_fast_batch_counts_duplicates_and_survives_a_batch_commit_that_found_no_quorum() {
+fn fast_batch_counts_duplicates_and_can_be_committed_again_after_a_leader_crash() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_batched": true }));
     let leader = cluster.leading("S");
     let inbox = cluster.subscribe(leader, "fast.>");

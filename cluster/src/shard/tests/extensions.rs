@@ -29,7 +29,7 @@ fn fail_over(cluster: &mut TestCluster) -> usize {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_stores_the_dead_letter() {
+fn dead_letter_is_stored_after_a_leader_change() {
     let consumer = json!({
         "durable_name": "c", "ack_policy": "explicit", "max_deliver": 1,
         "ack_wait": 1_000_000_000, "metadata": {"dead_letter_subject": "DEAD"},
@@ -51,7 +51,7 @@ fn the_next_leader_stores_the_dead_letter() {
 }
 
 #[test]
-fn the_next_leader_keeps_subjects_in_order() {
+fn per_subject_delivery_order_survives_a_leader_change() {
     let consumer = json!({
         "durable_name": "c", "ack_policy": "explicit", "ack_wait": 600_000_000_000_i64,
         "metadata": {"max_ack_pending_per_subject": "1"},

@@ -94,7 +94,7 @@ fn counters_include_increments_in_flight() {
 
 #[test]
 #[ignore = "long"]
-fn limits_that_discard_new_messages_include_messages_in_flight() {
+fn discard_new_limits_count_messages_in_flight() {
     let mut cluster = TestCluster::with_stream(json!({
         "discard": "new", "max_msgs": 3, "max_msgs_per_subject": 1, "discard_new_per_subject": true,
     }));
@@ -109,7 +109,7 @@ fn limits_that_discard_new_messages_include_messages_in_flight() {
 }
 
 #[test]
-fn refused_messages_leave_no_trace() {
+fn refused_messages_use_up_neither_a_sequence_nor_a_message_id() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_msg_ttl": true, "max_msg_size": 200 }));
     let large = "x".repeat(300);
@@ -181,7 +181,7 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
 /// In a large stream, another thread does the purge or roll-up.
 #[test]
 #[ignore = "long"]
-fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
+fn purges_and_rollups_are_replayed_in_log_order_after_a_restart() {
     for count in [10, 1_500] {
         let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
         cluster.fill(0..count);
@@ -209,7 +209,7 @@ fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
 
 #[test]
 #[ignore = "long"]
-fn a_first_sequence_survives_replay() {
+fn configured_first_seq_survives_log_replay() {
     let mut cluster = TestCluster::with_stream(json!({ "first_seq": 1_000, "max_msgs": 2 }));
     cluster.fill(0..3);
     cluster.restart_all(true);
@@ -365,7 +365,7 @@ fn a_purge_clears_the_pending_messages_on_all_replicas_of_a_consumer() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_pins_a_client_again() {
+fn new_consumer_leader_pins_a_client_with_a_new_pin_id() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "priority_policy": "pinned_client", "priority_groups": ["g"], "priority_timeout": 60 * SECOND }));
     cluster.fill(0..3);
@@ -383,7 +383,7 @@ fn the_next_leader_pins_a_client_again() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_with_one_replica_keeps_its_position_while_its_stream_refills() {
+fn unreplicated_consumer_keeps_its_position_while_its_stream_log_is_replayed() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "num_replicas": 1 }));
     cluster.fill(0..10);
@@ -420,7 +420,7 @@ pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes
 /// Regression test: a Go server that took over a directory without the consumer's configuration
 /// emptied the interest stream.
 #[test]
-fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
+fn consumer_config_of_an_interest_stream_is_stored_on_every_replica() {
     use jetstream_disk::Disk;
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     let path = std::path::Path::new("/js/A/streams/S/obs/c/meta.inf");

@@ -105,7 +105,7 @@ fn a_configuration_with_an_unknown_field_is_unsupported_and_kept() {
 }
 
 #[test]
-fn assets_without_an_api_level_get_one_from_an_update_but_not_from_a_repeated_create() {
+fn missing_api_level_is_set_by_an_update_but_not_by_a_repeated_create() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     ["S", "S.c"]

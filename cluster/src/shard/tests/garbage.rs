@@ -217,7 +217,7 @@ fn garbage_for_any_call_of_the_api_changes_nothing() {
 /// server.
 #[test]
 #[ignore = "long"]
-fn the_costliest_requests_get_one_answer_of_bounded_size_and_change_nothing() {
+fn huge_requests_get_one_reply_of_bounded_size_and_change_no_state() {
     let mut cluster = at_work(TestCluster::new(3));
     let many = |name: &str| -> Vec<String> { (0..15_000).map(|n| format!("{name}{n}")).collect() };
     let repeated = format!("NATS/1.0\r\n{}\r\n", "Nats-Request-Info: {}\r\n".repeat(9_000));

@@ -38,7 +38,7 @@ fn a_busy_worker_gets_each_message_once_and_in_order_through_step_downs() {
 }
 
 #[test]
-fn a_pull_keeps_its_count_and_its_deadline_at_the_next_leader() {
+fn pull_request_keeps_its_remaining_batch_and_expiry_across_a_step_down() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     let inbox = cluster.pull("c", json!({ "batch": 5, "expires": 4 * SECOND }));
@@ -96,7 +96,7 @@ fn balancing_hands_no_consumer_to_a_go_server() {
 /// After a 409 status, `fetch` of nats-py waits until its timeout.
 #[test]
 #[ignore = "long"]
-fn in_a_mixed_cluster_a_pull_without_heartbeats_moves_to_a_successor_of_either_kind() {
+fn pull_without_heartbeats_survives_a_leader_change_in_a_mixed_cluster() {
     for successor in [1, 2] {
         let mut cluster = mixed_with_consumers(1);
         let inbox = cluster.pull_at(0, "c0", "worker", json!({ "batch": 2 }));
@@ -113,7 +113,7 @@ fn in_a_mixed_cluster_a_pull_without_heartbeats_moves_to_a_successor_of_either_k
 /// acknowledgements.
 #[test]
 #[ignore = "long"]
-fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
+fn scaling_a_consumer_does_not_interrupt_a_busy_worker() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let settings = json!({ "ack_wait": 600 * SECOND, "max_ack_pending": 4 });
     let mut config = cluster.add_consumer(settings)["config"].clone();
@@ -141,7 +141,7 @@ fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
 }
 
 #[test]
-fn frequent_pulls_are_batched_into_few_lists_for_the_followers() {
+fn followers_are_told_about_frequent_pull_requests_in_batches() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     let lists = cluster.subscribe_as_system(0, "$JSC.PULLS.*");
@@ -157,7 +157,7 @@ fn frequent_pulls_are_batched_into_few_lists_for_the_followers() {
 /// arrived during that time.
 #[test]
 #[ignore = "long"]
-fn a_shutdown_waits_briefly_for_a_successor_and_only_if_one_can_be_elected() {
+fn shutdown_waits_briefly_for_a_new_leader_only_if_an_election_is_possible() {
     let waits = |cluster: &TestCluster| {
         cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
     };
@@ -181,7 +181,7 @@ fn a_shutdown_waits_briefly_for_a_successor_and_only_if_one_can_be_elected() {
 
 #[test]
 #[ignore = "long"]
-fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
+fn consumer_step_down_with_a_placement_prefers_successors_that_are_not_go_servers() {
     let mut cluster = mixed_with_consumers(8);
     for number in 0..8 {
         let call = format!("CONSUMER.LEADER.STEPDOWN.{}", name(number));
@@ -240,7 +240,7 @@ fn a_pin_keeps_its_deadline_through_step_downs() {
 /// Regression test: the next leader accepted any well-formed id as the pin.
 #[test]
 #[ignore = "long"]
-fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
+fn pin_survives_a_leader_crash_unless_unpinned_or_timed_out() {
     for (event, timeout) in [("nothing", 600), ("unpin", 600), ("timeout", 2)] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({
@@ -270,7 +270,7 @@ fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
 /// caught up.
 #[test]
 #[ignore = "long"]
-fn a_consumer_in_memory_gets_what_was_published_while_its_server_restarted() {
+fn memory_consumer_delivers_messages_published_while_its_server_was_down() {
     for (policy, first) in [("new", 3), ("last", 3), ("all", 0)] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..2);

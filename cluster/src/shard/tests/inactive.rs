@@ -53,7 +53,7 @@ fn ephemeral_consumers_that_expired_without_a_meta_leader_are_deleted_later() {
 
 #[test]
 #[ignore = "long"]
-fn a_lost_deletion_is_not_repeated_for_a_consumer_that_is_in_use_again() {
+fn lost_inactivity_deletion_is_not_retried_once_the_consumer_is_active_again() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "deliver_subject": "to", "inactive_threshold": 3 * SECOND }));
     let host = (cluster.leading("") + 1) % 3;

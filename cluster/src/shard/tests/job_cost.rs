@@ -68,7 +68,7 @@ impl Queue {
 /// messages.
 #[test]
 #[ignore = "long"]
-fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
+fn one_job_costs_three_log_entries_and_at_most_two_commit_notices() {
     const JOBS: usize = 20;
     // Each of the two groups sends one heartbeat per second.
     const MAX_HEARTBEATS: usize = 6;
@@ -94,7 +94,7 @@ fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
 /// only after the acknowledgement is committed.
 #[test]
 #[ignore = "long"]
-fn a_confirmed_ack_takes_two_entries_and_no_other_sync() {
+fn confirmed_ack_costs_two_log_entries_and_no_additional_sync() {
     const JOBS: u64 = 20;
     for (metadata, syncs_of_an_ack) in [(json!({}), 2), (json!({ "sync_interval": "2m" }), 0)] {
         let mut queue = Queue::steady(json!({ "metadata": metadata }));
@@ -121,7 +121,7 @@ fn a_confirmed_ack_takes_two_entries_and_no_other_sync() {
 
 #[test]
 #[ignore = "long"]
-fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
+fn deferred_removal_and_commit_notice_are_sent_when_traffic_stops() {
     let mut queue = Queue::steady(json!({}));
     assert_eq!(queue.stored(), [1; 3]);
     queue.cluster.run_for(Duration::from_millis(250));
@@ -136,7 +136,7 @@ fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
 /// time for which a removal is deferred.
 #[test]
 #[ignore = "long"]
-fn removals_are_deferred_again_right_after_a_short_pause() {
+fn job_removals_are_deferred_again_after_a_short_pause_in_traffic() {
     let mut queue = Queue::steady(json!({}));
     queue.cluster.run_for(Duration::from_millis(600));
     assert_eq!(queue.stored(), [0; 3]);
@@ -146,7 +146,7 @@ fn removals_are_deferred_again_right_after_a_short_pause() {
 
 #[test]
 #[ignore = "long"]
-fn an_info_or_a_get_shows_no_acknowledged_job() {
+fn stream_info_and_message_get_do_not_show_an_acked_job_awaiting_removal() {
     let mut queue = Queue::steady(json!({}));
     assert_eq!(queue.cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], 0);
 
@@ -163,7 +163,7 @@ fn a_queue_with_strong_reads_defers_no_removal() {
 
 #[test]
 #[ignore = "long"]
-fn no_publish_is_refused_for_an_acknowledged_job() {
+fn acked_job_awaiting_removal_does_not_cause_a_publish_to_be_refused() {
     let unique =
         json!({ "discard": "new", "max_msgs_per_subject": 1, "discard_new_per_subject": true });
     for (config, header) in [
@@ -206,7 +206,7 @@ fn a_deferred_removal_survives_the_loss_of_its_leader() {
 /// was lost with the consumer.
 #[test]
 #[ignore = "long"]
-fn a_confirmed_job_stays_done_without_its_stream_leader_and_its_consumer() {
+fn job_with_a_confirmed_ack_stays_removed_after_losing_its_leader_and_consumer() {
     for is_deleted in [true, false] {
         let mut cluster = TestCluster::new(3);
         cluster.make_meta_leader(1);

@@ -69,7 +69,7 @@ fn an_account_with_many_groups_is_removed_and_added_again() {
 
 #[test]
 #[ignore = "long"]
-fn the_limits_of_a_large_stream_are_lowered_and_it_is_scaled_in_background_tasks() {
+fn large_stream_keeps_its_messages_through_a_lowered_limit_and_scaling() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_eq!(cluster.send_all(&[("s.a", "", "x"); 1_200]).len(), 1_200);
     cluster.edit("S", json!({ "max_msgs": 1_100 }));
@@ -175,7 +175,7 @@ fn the_reply_to_a_change_of_replicas_waits_for_the_pending_count() {
 /// Regression test: the acknowledgement was confirmed, but neither stored nor replicated.
 #[test]
 #[ignore = "long"]
-fn an_ack_all_takes_effect_although_its_message_was_deleted() {
+fn ack_all_takes_effect_although_the_acked_message_was_deleted() {
     for replicas in [1, 3] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
         cluster.add_consumer(json!({ "ack_policy": "all", "max_deliver": 5 }));
@@ -192,7 +192,7 @@ fn an_ack_all_takes_effect_although_its_message_was_deleted() {
 
 /// Regression test: the batch was checked against a message that the log had purged by then.
 #[test]
-fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
+fn batch_is_refused_if_a_purge_interrupts_its_commit() {
     const MEMBERS: usize = 900;
     let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
     cluster.fill(0..1);
@@ -213,7 +213,7 @@ fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
 /// of the record as a follower would.
 #[test]
 #[ignore = "long"]
-fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
+fn leader_that_steps_down_still_acknowledges_all_committed_publishes() {
     const MESSAGES: usize = 8_000;
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.leader_of("S");
@@ -240,7 +240,7 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
 
 #[test]
 #[ignore = "long"]
-fn requests_for_many_streams_are_answered_after_their_last_part() {
+fn evacuation_and_account_purge_reply_only_after_all_streams_are_processed() {
     let mut cluster = TestCluster::new(4);
     (0..12).for_each(|number| cluster.add_stream(json!({ "name": format!("S{number}") })));
     cluster.shorten_turns();

@@ -54,7 +54,7 @@ fn replies_with_large_configurations_are_limited_in_rate() {
 
 #[test]
 #[ignore = "long"]
-fn an_account_cannot_use_all_slots_for_pending_lists() {
+fn concurrent_stream_list_requests_are_limited_per_account() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.meta_leader().expect("a meta leader");
     cluster.make_leader("S", (leader + 1) % 3);

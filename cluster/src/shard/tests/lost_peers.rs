@@ -143,7 +143,7 @@ fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
 /// whose membership was committed were evicted, so the stream stayed down permanently.
 #[test]
 #[ignore = "long"]
-fn the_destination_of_a_move_can_be_removed_at_any_step() {
+fn target_peer_of_a_move_can_be_removed_at_any_step() {
     for restarts_source in [false, true] {
         let end = (1..100).find(|steps| !lose_destination_after(*steps, restarts_source));
         assert!(end > Some(8), "{end:?}");
@@ -176,7 +176,7 @@ pub(crate) fn lose(cluster: &mut TestCluster, server: usize) {
 /// Regression test: the new peers waited for their first entry, and never campaigned.
 #[test]
 #[ignore = "long"]
-fn a_stream_starts_empty_if_its_source_is_removed_before_it_has_sent_an_entry() {
+fn stream_restarts_empty_if_its_only_replica_is_removed_before_copying_starts() {
     for moves in [false, true] {
         let (mut cluster, source) = begin_copy(moves);
         cluster.mute(&["$NRG.AE.S-"]);
@@ -247,7 +247,7 @@ fn lose_source_after(steps: usize, moves: bool, stalls: bool) -> bool {
 /// could provide.
 #[test]
 #[ignore = "long"]
-fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
+fn original_peer_of_a_move_or_scale_up_can_be_removed_at_any_step() {
     for (moves, stalls) in [(false, false), (false, true), (true, false), (true, true)] {
         let end = (1..100).find(|steps| !lose_source_after(*steps, moves, stalls));
         assert!(end > Some(4), "{end:?}");
@@ -258,7 +258,7 @@ fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
 /// therefore treated its files as a valid replica, and fetched only the messages after them.
 #[test]
 #[ignore = "long"]
-fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
+fn removed_sole_replica_does_not_restore_its_old_messages_when_reassigned() {
     for (count, by_snapshot, is_killed) in
         [(3, false, true), (15, false, true), (15, true, true), (15, true, false)]
     {
@@ -298,7 +298,7 @@ fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
 /// new messages.
 #[test]
 #[ignore = "long"]
-fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {
+fn source_gets_all_messages_of_an_origin_that_was_recreated_empty() {
     let (mut cluster, host) = unreplicated();
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
     cluster.seconds(3);
@@ -311,7 +311,7 @@ fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {
 }
 
 #[test]
-fn a_stream_that_has_started_over_is_not_removed_as_a_failed_creation() {
+fn stream_recreated_empty_is_not_removed_as_a_failed_creation() {
     let (mut cluster, host) = unreplicated();
     assert_eq!(cluster.remove_peer(host), 0);
     let report = br#"{"account":"A","stream":"S"}"#;

@@ -196,7 +196,7 @@ fn write_across_the_deadline(cluster: &mut TestCluster, lines: &str) {
 
 #[test]
 #[ignore = "long"]
-fn the_marker_of_an_expired_value_does_not_remove_a_write_in_flight() {
+fn delete_marker_does_not_remove_a_newer_write_in_flight() {
     for history in [1, 5] {
         with_markers(3, &json!({ "max_msgs_per_subject": history }), |cluster| {
             cluster.send("s.a", "Nats-TTL: 3s", "old");

@@ -23,7 +23,7 @@ pub(crate) fn change_meta_leader(cluster: &mut TestCluster) {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_joins() {
+fn stream_that_loses_a_peer_in_a_three_server_cluster_heals_when_a_server_joins() {
     for (call, replicas, peers_left, messages_left) in [
         ("STREAM.PEER.REMOVE", 1, 1, 0),
         ("STREAM.PEER.REMOVE", 3, 3, 5),
@@ -108,7 +108,7 @@ fn scaling_down_drops_the_offline_peer_that_could_not_be_evacuated() {
 }
 
 #[test]
-fn the_only_server_of_a_cluster_cannot_be_removed_from_its_stream() {
+fn stream_peer_cannot_be_removed_if_it_is_the_only_server_of_its_cluster() {
     let mut cluster = TestCluster::super_cluster(&[1, 1, 1]);
     cluster.add_stream(json!({ "num_replicas": 1 }));
     assert_refused(&dismiss(&mut cluster, "STREAM.PEER.REMOVE", 0), 10075, "");
@@ -143,7 +143,7 @@ fn an_evacuated_server_stays_excluded_only_while_the_stream_lacks_a_replica() {
 
 #[test]
 #[ignore = "long"]
-fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
+fn only_consumers_on_a_removed_or_evacuated_peer_are_moved() {
     for (call, servers, replicas) in [
         ("STREAM.PEER.REMOVE", 3, 1),
         ("STREAM.PEER.EVACUATE", 3, 1),
@@ -254,7 +254,7 @@ fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
 /// Regression test: the next server chose the start position again, at the end of the stream.
 #[test]
 #[ignore = "long"]
-fn a_durable_that_loses_its_only_replica_skips_nothing_since_its_creation() {
+fn durable_that_loses_its_only_replica_redelivers_everything_since_its_creation() {
     for event in ["STREAM.PEER.REMOVE", "SERVER.REMOVE", "CONSUMER.PEER.REMOVE.S.c", "wipe"] {
         for (policy, first) in [("new", 2), ("last", 2), ("last_per_subject", 1)] {
             let mut cluster = TestCluster::new(4);

@@ -38,7 +38,7 @@ fn last_on(cluster: &mut TestCluster, subject: &str) -> Incoming {
 
 #[test]
 #[ignore = "long"]
-fn a_retry_with_an_outdated_expectation_is_a_duplicate_under_every_leader() {
+fn duplicate_id_takes_precedence_over_a_failed_expectation_on_every_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_has!(cluster.send("s.a", "Nats-Msg-Id: 1", "0"), { "seq": 1 });
     for leader in 0..3 {
@@ -149,7 +149,7 @@ fn republished_messages_and_direct_gets_describe_the_stored_message() {
 
 #[test]
 #[ignore = "long"]
-fn a_marker_follows_a_subjects_last_message_and_expires_itself() {
+fn delete_marker_replaces_the_last_expired_message_and_later_expires() {
     for (max_age, ttl, expires_after) in [(3, "", 3), (3, "20s", 3), (0, "3s", 3), (60, "3s", 3)] {
         let config = json!({
             "max_age": max_age * SECOND, "allow_msg_ttl": true, "allow_rollup_hdrs": true, "allow_direct": true,
@@ -372,7 +372,7 @@ fn mirrors_and_sources_resume_with_their_filters_after_a_restart_of_all_servers(
 
 #[test]
 #[ignore = "long"]
-fn a_source_follows_its_filters_and_copies_nothing_twice() {
+fn source_applies_filter_changes_without_copying_a_message_twice() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     let sources = |filters: &[&str]| -> Value {
         filters.iter().map(|filter| json!({ "name": "S", "filter_subject": filter })).collect()
@@ -462,7 +462,7 @@ fn a_mirror_inherits_direct_gets_and_copies_messages_with_the_same_id() {
 
 #[test]
 #[ignore = "long"]
-fn consumers_of_mirrors_and_sources_take_any_valid_filter_and_outlive_the_origin() {
+fn consumers_of_mirrors_and_sources_accept_any_valid_filter_and_outlive_the_origin() {
     let mut cluster = TestCluster::with_stream(json!({}));
     add_mirror_and_source(&mut cluster, json!({ "name": "S" }), json!({}));
     cluster.add_stream(
@@ -518,7 +518,7 @@ fn mirrors_sources_and_pull_requests_leave_no_consumers_or_subscriptions_behind(
 
 #[test]
 #[ignore = "long"]
-fn a_source_in_another_cluster_fetches_what_a_broken_link_has_lost() {
+fn mirror_and_source_in_another_cluster_recover_messages_lost_on_the_link() {
     let mut cluster = TestCluster::super_cluster(&[1, 1]);
     cluster.add_stream(json!({ "num_replicas": 1 }));
     add_mirror_and_source(

@@ -55,7 +55,7 @@ pub(crate) fn assert_nothing_is_lost(cluster: &mut TestCluster) {
 
 #[test]
 #[ignore = "long"]
-fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
+fn scale_down_to_one_replica_drops_the_peer_with_an_old_version() {
     for place in 0..2 {
         let mut cluster = filled(3);
         let old = (cluster.leader_of("S") + place) % 3;
@@ -68,7 +68,7 @@ fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_via_two_replicas() {
+fn stream_with_mostly_old_version_peers_must_scale_to_two_replicas_before_one() {
     let mut cluster = filled(3);
     let new = (cluster.leader_of("S") + 1) % 3;
     claim_old_version(&mut cluster, &[(new + 1) % 3, (new + 2) % 3]);
@@ -86,7 +86,7 @@ fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_via_two_replicas() 
 
 #[test]
 #[ignore = "long"]
-fn a_stream_does_not_scale_to_one_replica_while_only_an_old_peer_has_a_consumer() {
+fn scale_down_to_one_replica_is_refused_if_only_an_old_version_peer_has_a_consumer() {
     let mut cluster = filled(3);
     let single = json!({ "name": "one", "durable_name": "one", "num_replicas": 1 });
     let host = cluster.add_consumer(single)["cluster"]["leader"].clone();
@@ -113,7 +113,7 @@ fn a_single_replica_moves_between_old_servers() {
 /// lost its messages, and started from the beginning.
 #[test]
 #[ignore = "long"]
-fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
+fn consumer_keeps_its_position_when_it_moves_before_its_unreplicated_stream() {
     let mut cluster = filled(1);
     let before = hosts(&cluster);
     claim_old_version(&mut cluster, &[0, 1, 2]);
@@ -132,7 +132,7 @@ fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
 /// continued without their data.
 #[test]
 #[ignore = "long"]
-fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
+fn empty_target_peer_of_a_legacy_move_is_not_elected_leader() {
     let mut cluster = filled(1);
     let from = hosts(&cluster)[0];
     let to = (from + 1) % 3;
@@ -158,7 +158,7 @@ fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
 /// gets while the stream has a 2.14 peer.
 #[test]
 #[ignore = "long"]
-fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
+fn consumer_follows_a_legacy_scale_down_that_is_converted_to_a_desired_state() {
     let mut cluster = filled(3);
     let old = (cluster.leader_of("S") + 1) % 3;
     claim_old_version(&mut cluster, &[old]);
@@ -179,7 +179,7 @@ fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
 /// Such a move needs further assignments, and each of them makes version 2.14 stop replicating.
 #[test]
 #[ignore = "long"]
-fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
+fn single_replica_cannot_move_from_a_current_go_server_to_an_old_go_server() {
     let mut cluster = filled(1);
     let host = hosts(&cluster)[0];
     cluster.make_meta_leader((host + 1) % 3);
@@ -198,7 +198,7 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
 /// next request came after it had transferred the leadership.
 #[test]
 #[ignore = "long"]
-fn a_catch_up_starts_as_soon_as_the_leader_listens() {
+fn catch_up_starts_as_soon_as_the_leader_subscribes_to_sync_requests() {
     for seconds in [4, 5] {
         let mut cluster = filled(3);
         let behind = (cluster.leader_of("S") + 1) % 3;
@@ -265,7 +265,7 @@ fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignm
 /// scales down.
 #[test]
 #[ignore = "long"]
-fn messages_above_the_ack_floor_are_redelivered_if_the_assigned_state_lacks_pending() {
+fn assigned_state_without_a_pending_list_redelivers_from_the_ack_floor() {
     let mut cluster = assigned_with_state(1, |_| {
         json!({
             "delivered": { "consumer_seq": 6, "stream_seq": 6 },
@@ -279,7 +279,7 @@ fn messages_above_the_ack_floor_are_redelivered_if_the_assigned_state_lacks_pend
 /// tar backups lacked replicated consumers.
 #[test]
 #[ignore = "long"]
-fn with_old_servers_a_backup_is_a_tar_file_with_consumers_and_a_new_server_restores_it() {
+fn backup_in_a_cluster_with_old_servers_uses_tar_and_is_restored_on_a_new_server() {
     let mut cluster = filled(3);
     claim_old_version(&mut cluster, &[0, 1]);
     let (backup, chunks) = back_up(&mut cluster);
@@ -345,7 +345,7 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
 /// assumed that it was a new peer, and waited for its own data.
 #[test]
 #[ignore = "long"]
-fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
+fn single_replica_keeps_its_data_when_moved_or_scaled_with_a_stale_scale_up_flag() {
     for (replicas, is_preferred) in [(1, true), (1, false), (3, true), (3, false)] {
         let mut cluster = filled(1);
         let host = hosts(&cluster)[0];
@@ -370,7 +370,7 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
 /// unassigned while the consumer still needed them.
 #[test]
 #[ignore = "long"]
-fn in_a_group_with_an_old_server_a_peer_stays_assigned_while_it_hosts_a_consumer() {
+fn peer_stays_assigned_while_hosting_a_consumer_in_a_group_with_an_old_server() {
     let mut cluster = filled(3);
     let leader = cluster.leader_of("S");
     let (stays, old) = ([leader, (leader + 1) % 3], (leader + 2) % 3);
@@ -401,7 +401,7 @@ fn in_a_group_with_an_old_server_a_peer_stays_assigned_while_it_hosts_a_consumer
 }
 
 #[test]
-fn the_meta_leader_assigns_restored_consumers_and_removes_inactive_ones_for_go_servers() {
+fn meta_leader_handles_consumer_create_and_delete_requests_from_go_servers() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..3);
     let send = |cluster: &mut TestCluster, verb: &str, payload: &[u8]| {

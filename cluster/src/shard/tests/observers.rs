@@ -63,7 +63,7 @@ fn a_dead_meta_leader_behind_a_gateway_is_replaced_at_once() {
 /// waited forever.
 #[test]
 #[ignore = "long"]
-fn a_move_checks_a_go_server_with_a_request_that_go_servers_answer() {
+fn move_checks_the_progress_of_a_go_server_with_a_raftz_request() {
     let stream = json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } });
     let mut cluster = observed(with_go_server(), stream);
     cluster.fill(0..3);
@@ -143,7 +143,7 @@ fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {
 /// from before the quiescence.
 #[test]
 #[ignore = "long"]
-fn the_silence_of_a_quiescent_peer_counts_from_its_death() {
+fn active_time_of_a_dead_peer_in_a_quiescent_group_counts_from_its_crash() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.hand_over("S", 0);
     cluster.seconds(50);

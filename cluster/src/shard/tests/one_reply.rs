@@ -191,7 +191,7 @@ fn every_replica_reports_its_state_to_a_go_leader() {
 /// replied. The followers treated that commit as the sign that the client had its reply.
 #[test]
 #[ignore = "long"]
-fn a_creation_gets_its_reply_no_matter_when_its_first_leader_hands_over() {
+fn creation_is_answered_even_if_its_first_leader_steps_down_at_any_time() {
     let mut unanswered = Vec::new();
     for retention in ["limits", "interest"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));

@@ -140,7 +140,7 @@ fn no_message_of_a_replaced_origin_is_lost_in_a_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn no_new_message_of_an_origin_in_memory_is_lost_after_its_restart() {
+fn copies_miss_no_new_message_after_a_memory_origin_restarts() {
     check_all(3, 1, &[Event::Restart]);
     check_all(3, 3, &[Event::Restart]);
 }
@@ -156,7 +156,7 @@ fn with_copies(origin: Value) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
+fn elections_and_restarts_cause_no_duplicates_in_sources_and_do_not_stop_mirrors() {
     for origin in [
         json!({}),
         json!({ "storage": "memory" }),
@@ -185,7 +185,7 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
 /// over.
 #[test]
 #[ignore = "long"]
-fn an_origin_without_its_epoch_record_causes_no_duplicates_and_stops_no_mirror() {
+fn lost_epoch_file_of_an_origin_causes_no_duplicates_and_does_not_stop_mirrors() {
     let mut cluster = with_copies(json!({ "num_replicas": 1 }));
     cluster.fill(0..3);
     cluster.seconds(3);
@@ -245,7 +245,7 @@ fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_misses_nothing_of_an_origin_that_is_restored_twice_while_it_is_cut_off() {
+fn disconnected_source_misses_no_messages_when_its_origin_is_restored_twice() {
     let mut cluster = with_copies(json!({}));
     cluster.fill(0..3);
     let mut backup = back_up(&mut cluster);
@@ -318,7 +318,7 @@ fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
 /// new messages.
 #[test]
 #[ignore = "long"]
-fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
+fn copies_of_a_memory_mirror_see_the_epochs_of_the_original_stream() {
     for (storage, replicas) in [("memory", 1), ("memory", 3), ("file", 1), ("file", 3)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.add_stream(json!({
@@ -341,7 +341,7 @@ fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
 /// If `T` kept its position in `M`, it would skip messages 3 and 4.
 #[test]
 #[ignore = "long"]
-fn a_stream_that_refills_from_its_sources_begins_a_new_history_for_its_copies() {
+fn source_treats_a_restarted_memory_stream_that_refills_itself_as_a_new_origin() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "M", "sources": [{ "name": "S" }], "storage": "memory" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "M" }] }));
@@ -357,7 +357,7 @@ fn a_stream_that_refills_from_its_sources_begins_a_new_history_for_its_copies() 
 
 #[test]
 #[ignore = "long"]
-fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_refuses() {
+fn mirror_serves_no_direct_gets_for_its_origin_while_stuck_on_a_refused_message() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" }, "max_msg_size": 100 }));
     publish(&mut cluster, 1);
@@ -381,7 +381,7 @@ fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_ref
 /// Regression test: the partial mirror randomly answered that the origin's other keys had no value.
 #[test]
 #[ignore = "long"]
-fn a_partial_mirror_answers_gets_only_for_the_subjects_that_it_has_in_full() {
+fn filtered_mirror_serves_direct_gets_only_for_fully_copied_subjects() {
     for (part, expected) in [
         (json!({ "filter_subject": ">" }), &["", ".>"][..]),
         (json!({ "filter_subject": "s.a" }), &[".s.a"]),
@@ -422,7 +422,7 @@ fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
 /// its epochs.
 #[test]
 #[ignore = "long"]
-fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
+fn replica_catching_up_to_a_purged_mirror_receives_the_origins_epochs() {
     let mut cluster = with_copies(json!({}));
     cluster.fill(0..3);
     let (backup, chunks) = back_up(&mut cluster);
@@ -448,7 +448,7 @@ fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
 
 #[test]
 #[ignore = "long"]
-fn a_stopped_mirror_starts_over_once_allowed_and_a_replica_that_was_down_follows() {
+fn mirror_start_over_recreates_a_stopped_mirror_on_all_replicas() {
     for (replicas, by_snapshot) in [(1, false), (3, false), (3, true)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": "memory" }));
         cluster.add_stream(

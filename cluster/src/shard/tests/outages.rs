@@ -103,7 +103,7 @@ fn a_server_with_outdated_assignments_does_not_report_a_new_consumer_as_missing(
 
 #[test]
 #[ignore = "long"]
-fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
+fn recreated_unreplicated_stream_and_consumer_keep_their_state_across_restarts() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
     cluster.add_consumer(json!({}));
@@ -234,7 +234,7 @@ fn a_replica_that_missed_messages_does_not_lead_without_them() {
 
 #[test]
 #[ignore = "long"]
-fn five_replicas_keep_a_message_as_long_as_one_disk_has_it() {
+fn message_survives_as_long_as_one_of_five_replicas_keeps_its_disk() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "num_replicas": 5 }));
     cluster.fill(0..1);
@@ -262,7 +262,7 @@ fn five_replicas_keep_a_message_as_long_as_one_disk_has_it() {
 /// did not campaign while they waited for a catch-up.
 #[test]
 #[ignore = "long"]
-fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
+fn new_replicas_that_lost_their_files_wait_for_the_original_replica() {
     for loses_logs in [true, false] {
         let mut cluster =
             TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s0"] } }));
@@ -392,7 +392,7 @@ fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
 
 #[test]
 #[ignore = "long"]
-fn messages_whose_log_a_snapshot_has_replaced_survive_a_power_loss() {
+fn messages_survive_a_power_loss_after_log_compaction() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..3);
     cluster.discard_log(Some("S"));

@@ -30,7 +30,7 @@ fn restart(cluster: &mut TestCluster, server: usize) {
 
 #[test]
 #[ignore = "long"]
-fn a_worker_gets_exactly_the_rest_of_its_request_after_any_loss_of_the_leader() {
+fn pull_request_gets_exactly_its_remaining_batch_after_any_kind_of_leader_failure() {
     for replicas in [1, 3] {
         for event in ["stop", "kill", "kill all", "cut", "pause"] {
             let mut cluster = TestCluster::new(5);
@@ -91,7 +91,7 @@ fn a_request_survives_although_its_leader_is_killed_before_any_follower_knows_of
 /// each status, until it had used all slots.
 #[test]
 #[ignore = "long"]
-fn a_worker_that_pulls_after_every_status_has_one_request_after_a_long_outage() {
+fn worker_that_keeps_retrying_has_only_one_waiting_pull_after_a_long_outage() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     let pull = json!({ "batch": 5, "expires": 8 * SECOND, "idle_heartbeat": 2 * SECOND });
@@ -120,7 +120,7 @@ fn a_worker_that_pulls_after_every_status_has_one_request_after_a_long_outage() 
 /// A paused leader ends its expired requests when it continues.
 #[test]
 #[ignore = "long"]
-fn a_request_ends_once_although_two_leaders_have_held_it() {
+fn pull_request_held_by_two_leaders_gets_only_one_timeout_status() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.hand_over("S.c", 1);
@@ -140,7 +140,7 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
 /// heartbeats.
 #[test]
 #[ignore = "long"]
-fn a_client_of_the_lost_leader_gets_a_status_after_its_reconnect_unless_it_pulls_again() {
+fn reconnected_client_gets_a_leadership_change_status_unless_it_pulls_again() {
     for pulls_again in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -185,7 +185,7 @@ fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
 /// A Go server would answer the client's next request with "no responders".
 #[test]
 #[ignore = "long"]
-fn the_client_of_a_go_server_gets_one_status_and_only_after_the_next_leader_subscribes() {
+fn client_of_a_go_server_gets_one_leadership_change_status_after_the_election() {
     for is_killed in [false, true] {
         let mut cluster = mixed();
         cluster.add_consumer(json!({}));
@@ -213,7 +213,7 @@ fn the_client_of_a_go_server_gets_one_status_and_only_after_the_next_leader_subs
 /// another server.
 #[test]
 #[ignore = "long"]
-fn a_consumer_whose_only_server_is_killed_redelivers_nothing() {
+fn unreplicated_ack_none_consumer_redelivers_no_message_after_its_server_is_killed() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({
         "name": "mailer_1", "ack_policy": "none", "num_replicas": 1, "max_deliver": 1,

@@ -71,7 +71,7 @@ fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
 /// Guards against the bugs in CockroachDB issue 9446 and TiKV issue 6596.
 #[test]
 #[ignore = "long"]
-fn a_dead_member_keeps_no_group_awake_and_finds_its_leaders_when_it_restarts() {
+fn groups_become_quiescent_with_a_dead_member_and_its_restart_causes_no_election() {
     let mut cluster = idle(6);
     let killed = cluster.leading("S");
     cluster.kill(killed, false);
@@ -103,7 +103,7 @@ fn a_leader_that_is_killed_right_after_waking_is_replaced_within_two_seconds() {
 
 #[test]
 #[ignore = "long"]
-fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
+fn pull_request_wakes_its_consumer_ahead_of_idle_consumers_after_a_leader_crash() {
     const CONSUMERS: usize = 32;
     let mut cluster = idle(CONSUMERS);
     cluster.seconds(65);
@@ -152,7 +152,7 @@ fn a_short_silence_wakes_no_group_and_a_long_silence_causes_an_election() {
 
 #[test]
 #[ignore = "long"]
-fn a_member_that_has_missed_the_waking_of_its_group_catches_up() {
+fn quiescent_member_that_missed_the_wake_up_of_its_group_catches_up() {
     // The consumers keep the shards' heartbeats going.
     let mut cluster = idle(12);
     let follower = cluster.followers("S")[0];

@@ -24,7 +24,7 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
 /// nothing for minutes.
 #[test]
 #[ignore = "long"]
-fn a_synced_replica_survives_a_power_loss_even_if_the_accounts_first_stream_never_synced() {
+fn stream_metadata_survives_a_power_loss_although_another_stream_never_synced() {
     for seed in 0..4 {
         let mut servers = TestCluster::with(3, Default::default(), seed << 16);
         servers.add_stream(json!({ "name": "FIRST" }));
@@ -87,7 +87,7 @@ fn a_creation_is_answered_no_matter_when_its_first_leader_fails() {
 
 #[test]
 #[ignore = "long"]
-fn later_leaders_do_not_answer_a_creation_again() {
+fn create_request_is_not_answered_again_by_later_leaders() {
     let mut cluster = TestCluster::new(3);
     let inbox = cluster.subscribe(0, "created");
     for (asset, call, request) in CREATIONS {
@@ -101,7 +101,7 @@ fn later_leaders_do_not_answer_a_creation_again() {
 /// No new entry follows when a follower finds its old leader again, so no entry can show that the
 /// leader has answered.
 #[test]
-fn a_follower_that_missed_its_leader_during_an_update_does_not_answer_it_later() {
+fn lagging_follower_does_not_answer_an_update_again_after_becoming_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (follower, stream) = (cluster.follower("S"), cluster.assignment("S"));
     cluster.take_down(follower);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 #[test]
 #[ignore = "long"]
-fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
+fn acknowledged_messages_are_not_lost_when_a_majority_of_disks_is_full() {
     for spared in 0..2 {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 #[test]
-fn a_new_cluster_does_not_wait_for_a_leader_that_it_never_had() {
+fn new_cluster_elects_a_meta_leader_within_one_second() {
     for seed in 0..5 {
         let profiles = vec![Profile::default(); 3];
         let mut cluster = TestCluster::started(profiles, Settings::default(), seed);
@@ -65,7 +65,7 @@ fn a_stream_is_created_as_soon_as_a_new_cluster_has_a_meta_leader() {
 }
 
 #[test]
-fn a_stream_that_no_server_can_take_is_refused_by_a_new_leader_too() {
+fn new_meta_leader_refuses_a_stream_with_more_replicas_than_servers() {
     let mut cluster = TestCluster::started(vec![Profile::default(); 3], Settings::default(), 0);
     cluster.run_until(|cluster| cluster.meta_leader().is_some());
     let config = json!({ "name": "S", "num_replicas": 5 });
@@ -132,7 +132,7 @@ fn only_the_leader_of_a_new_stream_answers_direct_gets() {
 /// a second later.
 #[test]
 #[ignore = "long"]
-fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_messages() {
+fn narrowing_a_filter_is_confirmed_only_after_excluded_messages_are_removed() {
     for (replicas, consumer_leader, lags) in
         [(1, None, false), (3, Some(0), false), (3, Some(1), false), (3, Some(0), true)]
     {
@@ -174,7 +174,7 @@ fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_
 
 #[test]
 #[ignore = "long"]
-fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_the_wait_is_limited() {
+fn narrowing_a_filter_waits_a_limited_time_for_a_lagging_stream_leader() {
     for (filter, millis) in [("s.>", 100), ("s.b", 3_400)] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.add_consumer(json!({ "filter_subject": "s.*" }));

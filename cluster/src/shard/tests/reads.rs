@@ -135,7 +135,7 @@ fn a_deposed_leader_does_not_refuse_a_publish_whose_expectation_is_correct() {
 /// Guards against the bug in etcd issue 9566.
 #[test]
 #[ignore = "long"]
-fn strong_reads_share_a_round_wake_no_group_and_survive_the_loss_of_the_leader() {
+fn strong_reads_are_batched_wake_no_group_and_survive_a_leader_crash() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     let leader = cluster.leading("S");
     put(&mut cluster, leader, "value");
@@ -154,7 +154,7 @@ fn strong_reads_share_a_round_wake_no_group_and_survive_the_loss_of_the_leader()
 
 #[test]
 #[ignore = "long"]
-fn the_info_says_whether_reads_are_strong_and_why_not() {
+fn stream_info_reports_read_consistency_and_the_reason_for_eventual_reads() {
     let of = |cluster: &mut TestCluster| cluster.api(0, "STREAM.INFO.S", "")["guarantees"].clone();
     assert_eq!(of(&mut TestCluster::with_stream(json!({}))), Value::Null);
     for mut cluster in [TestCluster::new(3), TestCluster::standalone()] {
@@ -223,7 +223,7 @@ fn get_from_all(cluster: &mut TestCluster) -> Vec<String> {
 }
 
 #[test]
-fn a_revision_whose_deletion_is_in_flight_cannot_be_renewed() {
+fn publish_that_expects_a_revision_fails_while_that_revision_is_being_deleted() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     put(&mut cluster, 0, "held");
     cluster.mute(&["$NRG.R."]);

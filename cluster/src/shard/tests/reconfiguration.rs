@@ -205,7 +205,7 @@ fn consumer_peers(cluster: &TestCluster, name: &str) -> usize {
 
 #[test]
 #[ignore = "long"]
-fn an_ephemeral_consumer_is_on_every_peer_only_while_the_retention_policy_needs_it() {
+fn ephemeral_consumer_is_replicated_only_while_the_stream_has_interest_retention() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
     cluster.add_consumer(ephemeral());
@@ -312,7 +312,7 @@ fn publishers_and_a_mirror_keep_working_while_a_stream_moves() {
 
 #[test]
 #[ignore = "long"]
-fn no_old_peer_leaves_before_the_new_ones_have_the_messages() {
+fn move_keeps_the_old_peers_until_the_new_peers_have_the_messages() {
     let mut cluster = two_clusters(3);
     cluster.discard_log(Some("S"));
     cluster.drop_messages("$JSC.SYNC", None);
@@ -345,7 +345,7 @@ fn an_old_peer_that_cannot_catch_up_does_not_hold_up_a_move() {
 
 #[test]
 #[ignore = "long"]
-fn a_target_that_keeps_changing_never_gives_a_group_the_peers_of_three_clusters() {
+fn repeated_moves_never_spread_a_group_over_three_clusters() {
     let mut cluster = TestCluster::super_cluster(&[5, 5, 5]);
     cluster.add_stream(json!({ "num_replicas": 5, "placement": { "tags": ["C0"] } }));
     cluster.add_consumer(json!({}));
@@ -445,7 +445,7 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
 /// A cancellation must return to the peers from before the move, not to the peers of both clusters.
 #[test]
 #[ignore = "long"]
-fn a_new_retention_during_a_legacy_move_records_the_peers_from_before_the_move() {
+fn retention_change_during_a_legacy_move_records_the_original_peers() {
     let mut cluster = two_clusters(1);
     let host = cluster.leader("S");
     cluster.take_down(host);
@@ -495,7 +495,7 @@ fn a_legacy_move_whose_only_replica_is_down_can_be_cancelled_but_not_changed() {
 }
 
 #[test]
-fn a_desired_state_that_no_request_has_caused_cannot_be_cancelled() {
+fn cancel_move_is_refused_for_a_desired_state_without_an_origin() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let peers = cluster.assignment("S").group.peers;
     let request = json!({ "account": "A", "stream": "S", "term": u64::MAX }).to_string();

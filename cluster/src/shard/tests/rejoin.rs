@@ -171,7 +171,7 @@ fn an_outdated_replica_never_wins_an_election_against_a_replica_that_has_the_log
 
 #[test]
 #[ignore = "long"]
-fn a_clean_stop_under_load_snapshots_only_what_is_applied() {
+fn clean_stop_under_load_snapshots_only_applied_entries() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
     cluster.transit().delay = Duration::from_millis(6);

@@ -132,7 +132,7 @@ fn a_replica_that_is_unaware_of_new_limits_and_a_new_transform_stores_the_same_m
 
 #[test]
 #[ignore = "long"]
-fn a_changed_transform_leaves_earlier_subjects_alone() {
+fn changing_the_subject_transform_does_not_affect_earlier_messages_in_a_replay() {
     let to = |dest: &str| json!({ "max_msgs_per_subject": 5, "subject_transform": { "src": "s.>", "dest": dest } });
     check_update(&to("old.>"), &to("new.>"), &numbers(5..15));
 }
@@ -166,7 +166,7 @@ fn a_raised_limit_does_not_restore_removed_messages_of_an_unreplicated_stream() 
 }
 
 #[test]
-fn the_reply_to_an_update_shows_the_lowered_limit_enforced() {
+fn update_reply_shows_the_state_after_enforcing_a_lowered_limit() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
     assert_eq!(update(&mut cluster, json!({ "max_msgs": 2 }))["state"]["messages"], 2);

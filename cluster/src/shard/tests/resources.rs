@@ -80,7 +80,7 @@ fn a_stream_reserves_its_max_bytes_for_each_replica() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_over_a_lowered_limit_is_refilled_and_can_shrink() {
+fn stream_above_a_lowered_account_limit_can_rebuild_a_replica_and_lower_max_bytes() {
     let mut cluster = limited(storage_of(3 * GB));
     cluster.add_stream(reserving("S", 3, GB));
     cluster.send("S", "", "0");
@@ -153,7 +153,7 @@ fn streams_that_are_created_at_once_overflow_into_another_cluster() {
 /// clusters had room.
 #[test]
 #[ignore = "long"]
-fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
+fn stream_refused_for_lack_of_storage_is_placed_in_the_next_cluster() {
     for (placement, full, outcome) in [
         (Value::Null, &["C0", "C1"][..], 0),
         (Value::Null, &["C0", "C1", "C2"], 10047),
@@ -225,7 +225,7 @@ fn a_stream_that_most_of_its_servers_refuse_is_not_created() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names() {
+fn stream_is_placed_in_the_clients_cluster_unless_its_placement_says_otherwise() {
     let mut profiles = Profile::clusters(&[2, 2, 2]);
     let tags = [["disk:hdd", "site:lima"], ["disk:ssd", "site:oslo"], ["disk:tape", "site:pune"]];
     for (server, profile) in profiles.iter_mut().enumerate() {
@@ -284,7 +284,7 @@ fn a_server_with_the_exclusion_tag_gets_no_stream_until_the_tag_is_gone() {
 
 #[test]
 #[ignore = "long"]
-fn replicas_differ_in_the_unique_tag_unless_the_placement_names_it() {
+fn replicas_need_distinct_unique_tags_unless_the_placement_selects_such_a_tag() {
     let mut profiles = Profile::clusters(&[2, 4]);
     for (profile, zone) in
         profiles.iter_mut().zip(["rack:only", "rack:only", "rack:1", "rack:2", "rack:1", "rack:1"])

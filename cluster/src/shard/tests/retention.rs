@@ -77,7 +77,7 @@ fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
 
 #[test]
 #[ignore = "long"]
-fn last_per_subject_releases_the_messages_that_it_skips() {
+fn last_per_subject_consumer_does_not_retain_the_messages_that_it_skips() {
     for policy in ["explicit", "all"] {
         check("interest", &["b", "2"], |cluster| {
             cluster.add_consumer(json!({}));
@@ -155,7 +155,7 @@ fn a_purge_of_the_new_filter_keeps_the_pending_jobs_of_the_former_filter() {
 /// filter, and treated the forgotten jobs as acknowledged.
 #[test]
 #[ignore = "long"]
-fn jobs_that_a_consumer_forgot_in_a_purge_stay_when_their_filter_is_restored() {
+fn unacked_jobs_stay_in_the_queue_after_a_filter_change_a_purge_and_a_change_back() {
     for (max_deliver, seconds) in [(-1, 0), (1, 6)] {
         check("workqueue", &["0", "1", "2"], |cluster| {
             let config =

@@ -55,7 +55,7 @@ fn a_group_gets_a_new_name_only_when_it_scales_to_or_from_one_replica() {
 
 #[test]
 #[ignore = "long"]
-fn a_server_that_has_missed_a_scale_down_drops_its_replica_or_joins_the_new_group() {
+fn server_that_missed_a_scale_down_drops_its_replica_or_joins_the_new_group() {
     for (asset, ends_with, is_killed, by_snapshot) in [
         ("S", 1, true, false),
         ("S", 3, true, false),
@@ -102,7 +102,7 @@ fn a_server_that_has_missed_a_scale_down_drops_its_replica_or_joins_the_new_grou
 
 #[test]
 #[ignore = "long"]
-fn consumers_follow_their_stream_with_their_state() {
+fn consumers_scale_with_their_stream_and_keep_their_state() {
     let mut cluster = half_consumed(TestCluster::new(5), replicas(5), replicas(1));
     cluster.add_durable("all", json!({}));
     cluster.add_durable("three", json!({ "num_replicas": 3, "filter_subject": "s.b" }));
@@ -179,7 +179,7 @@ fn a_scale_down_keeps_the_leader_and_the_peers_that_are_online() {
 
 #[test]
 #[ignore = "long"]
-fn a_scale_down_without_a_quorum_ends_when_the_quorum_is_back() {
+fn scale_down_without_a_quorum_completes_when_the_quorum_returns() {
     let mut cluster = half_consumed(TestCluster::new(5), replicas(2), json!({}));
     let leader = cluster.leading("S");
     cluster.cut_off(leader, true);
@@ -193,7 +193,7 @@ fn a_scale_down_without_a_quorum_ends_when_the_quorum_is_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
+fn scale_down_without_a_quorum_completes_when_the_dead_peers_are_removed() {
     for (removes_servers, was_being_removed) in [(false, false), (true, false), (false, true)] {
         let mut cluster = half_consumed(TestCluster::new(5), json!({}), json!({}));
         let (leader, followers) = (cluster.leading("S"), cluster.followers("S"));
@@ -340,7 +340,7 @@ fn an_added_source_resumes_at_the_position_from_an_earlier_snapshot() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_retention_takes_effect_when_every_peer_has_every_consumer() {
+fn retention_change_takes_effect_only_after_all_consumers_are_on_all_peers() {
     let running = |cluster: &TestCluster| {
         let config = |server| {
             let member = cluster.running(server);

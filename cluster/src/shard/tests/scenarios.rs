@@ -108,7 +108,7 @@ fn a_stream_in_memory_survives_a_rolling_restart() {
 /// The disk of one replica is full.
 #[test]
 #[ignore = "long"]
-fn a_replica_with_a_full_disk_hands_over_and_resumes() {
+fn leader_with_a_full_disk_steps_down_and_catches_up_once_space_is_freed() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
     let full = cluster.leader_of("S");
@@ -226,7 +226,7 @@ fn acknowledged_messages_are_removed_from_all_replicas_and_never_return() {
 /// A member is gone, and a pull consumer is idle.
 #[test]
 #[ignore = "long"]
-fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
+fn snapshots_limit_log_size_and_idle_consumers_cause_no_disk_writes() {
     let compaction = Compaction { stream_bytes: 400_000, ..Compaction::default() };
     let mut cluster = TestCluster::with(3, Settings { compaction, ..Settings::default() }, 0);
     cluster.add_stream(json!({ "max_msgs": 10 }));
@@ -312,7 +312,7 @@ fn time_stamps_never_run_backwards() {
 /// Many replicated consumers are idle.
 #[test]
 #[ignore = "long"]
-fn idle_groups_share_their_wake_ups_and_close_their_files() {
+fn idle_groups_share_their_timers_and_close_their_files() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..50 {
         cluster.add_consumer(json!({ "name": format!("c{n}"), "durable_name": format!("c{n}") }));
@@ -374,7 +374,7 @@ fn publishers_get_429_when_the_queue_is_full() {
 /// The origin of a source is down for hours, and is then recreated.
 #[test]
 #[ignore = "long"]
-fn a_source_resumes_after_its_last_message_and_restarts_with_a_new_origin() {
+fn source_resumes_after_an_outage_and_starts_over_with_a_recreated_origin() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "HUB", "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);

@@ -104,7 +104,7 @@ fn store_catch_ups_cross_a_slow_link_only_once() {
 
 #[test]
 #[ignore = "long"]
-fn many_logs_and_stores_share_a_link() {
+fn concurrent_log_and_store_catch_ups_cross_a_slow_link_only_once() {
     assert_sent_once(Source::Both, SLOW, 24, 100, MESSAGE_BYTES);
 }
 
@@ -158,7 +158,7 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
 /// Regression test: the rate limit applied to the new messages too, so the replica never gained on
 /// its leader.
 #[test]
-fn a_catch_up_outruns_writes_above_its_rate() {
+fn catch_up_rate_limit_does_not_count_newly_published_messages() {
     let rate = 10 * MESSAGE_BYTES;
     let mut cluster =
         TestCluster::with(3, Settings { max_catch_up_rate: rate, ..Settings::default() }, 0);

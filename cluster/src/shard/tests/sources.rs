@@ -18,7 +18,7 @@ fn consumer_names(cluster: &mut TestCluster) -> Vec<String> {
 
 #[test]
 #[ignore = "long"]
-fn origins_of_every_retention_are_copied_with_and_without_a_provided_consumer() {
+fn origins_of_any_retention_are_copied_with_or_without_a_user_provided_consumer() {
     for (retention, replicas) in
         [("limits", 3), ("interest", 3), ("workqueue", 3), ("workqueue", 1)]
     {
@@ -77,7 +77,7 @@ fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
 /// to notice.
 #[test]
 #[ignore = "long"]
-fn a_copy_resumes_immediately_when_the_leader_of_its_origin_steps_down() {
+fn mirror_or_source_resumes_at_once_when_the_origins_leader_steps_down() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -126,7 +126,7 @@ fn the_consumer_on_a_work_queue_is_deleted_with_its_mirror_or_source() {
 
 #[test]
 #[ignore = "long"]
-fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
+fn source_consumers_are_deleted_with_their_sources_unless_provided_by_the_user() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
     let first = consumer_names(&mut cluster);
@@ -141,7 +141,7 @@ fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
 
 #[test]
 #[ignore = "long"]
-fn a_copy_continues_through_changes_of_its_origins_retention() {
+fn mirror_or_source_keeps_copying_through_retention_changes_of_its_origin() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -181,7 +181,7 @@ fn a_source_misses_nothing_while_its_consumer_is_renamed() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_of_a_work_queue_knows_what_a_removed_source_has_copied() {
+fn source_added_again_after_a_leader_change_does_not_copy_purged_messages_again() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
     let sources = json!([{ "name": "S" }]);
@@ -215,7 +215,7 @@ fn a_wider_source_filter_does_not_recopy_messages_that_another_consumer_retains(
 
 #[test]
 #[ignore = "long"]
-fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
+fn mirror_consumer_is_exempt_from_max_consumers_and_work_queue_filter_checks() {
     let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
     for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {
         let mut cluster = TestCluster::with_stream(
@@ -259,7 +259,7 @@ fn a_filtered_source_leaves_other_messages_and_schedules_in_a_work_queue() {
 
 #[test]
 #[ignore = "long"]
-fn a_start_time_does_not_bring_purged_messages_back() {
+fn opt_start_time_does_not_copy_purged_messages_again_after_a_restart() {
     for config in both(json!({ "opt_start_time": "2020-01-01T00:00:00Z" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -348,7 +348,7 @@ fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
 
 #[test]
 #[ignore = "long"]
-fn losing_a_leader_with_messages_in_flight_neither_duplicates_nor_loses_any() {
+fn step_down_with_messages_in_flight_causes_no_loss_or_duplicates_in_a_copy() {
     for config in both(json!({ "filter_subject": "s.a" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -401,7 +401,7 @@ fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_i
 
 #[test]
 #[ignore = "long"]
-fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
+fn source_retries_if_its_origin_cannot_read_the_block_for_its_start_time() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
     cluster.fill(0..2);
@@ -423,7 +423,7 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
 /// acknowledged before it lost them.
 #[test]
 #[ignore = "long"]
-fn a_restarted_copy_in_memory_gets_the_messages_that_its_origin_still_has() {
+fn restarted_memory_mirror_or_source_copies_its_origins_remaining_messages_again() {
     for (retention, replicas) in [("limits", 3), ("interest", 3), ("interest", 1), ("workqueue", 3)]
     {
         for config in both(json!({})) {

@@ -95,7 +95,7 @@ fn sealed_and_append_only_streams_keep_their_messages() {
 
 #[test]
 #[ignore = "long"]
-fn lists_have_the_state_that_each_leader_knows() {
+fn stream_and_consumer_lists_show_the_state_from_each_assets_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
     cluster.fill(0..10);

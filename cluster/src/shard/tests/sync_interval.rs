@@ -106,7 +106,7 @@ fn a_member_starts_as_damaged_only_if_it_may_have_lost_entries() {
 
 #[test]
 #[ignore = "long"]
-fn two_members_that_have_lost_an_entry_elect_no_leader_without_the_member_that_has_it() {
+fn two_members_that_lost_entries_elect_no_leader_until_the_intact_member_returns() {
     let mut cluster = with_consumer("2m");
     cluster.fill(1..3);
     cluster.cut_off(2, true);
@@ -161,7 +161,7 @@ fn a_killed_member_has_lost_nothing_and_its_vote_counts_fully() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_that_has_kept_more_than_its_stream_gets_every_new_message() {
+fn consumer_ahead_of_its_stream_after_a_power_loss_gets_every_new_message() {
     for retention in ["limits", "workqueue"] {
         let mut stream = config("10m");
         stream["retention"] = json!(retention);
@@ -179,7 +179,7 @@ fn a_consumer_that_has_kept_more_than_its_stream_gets_every_new_message() {
 
 #[test]
 #[ignore = "long"]
-fn stores_that_have_kept_more_than_the_logs_lose_no_synced_key() {
+fn stores_ahead_of_their_logs_after_a_power_loss_lose_no_synced_key() {
     for ahead in [0..1, 1..2, 2..3, 0..3] {
         let mut stream = config("10m");
         stream["max_msgs_per_subject"] = json!(1);
@@ -275,7 +275,7 @@ fn a_power_loss_of_one_of_two_replicas_leaves_no_gap() {
 }
 
 #[test]
-fn a_killed_unreplicated_consumer_keeps_what_it_has_confirmed() {
+fn unreplicated_consumer_keeps_confirmed_acks_after_a_kill() {
     let mut stream = config("2m");
     stream["num_replicas"] = json!(1);
     let mut cluster = TestCluster::with_stream(stream);

@@ -105,7 +105,7 @@ fn flood(cluster: &mut TestCluster, subjects: &[&str], unit: usize) -> Vec<u64> 
 /// discarding old messages.
 #[test]
 #[ignore = "long"]
-fn streams_that_discard_old_messages_can_divide_the_whole_quota_among_them() {
+fn discard_old_streams_accept_messages_when_max_bytes_add_up_to_the_whole_quota() {
     const MAX_BYTES: i64 = 200_000;
     for (storage, replicas) in [("file", 1), ("memory", 1), ("file", 3), ("memory", 3)] {
         for (scope, names) in
@@ -142,7 +142,7 @@ fn streams_that_discard_old_messages_can_divide_the_whole_quota_among_them() {
 /// Regression test: such a message was acknowledged, and then discarded together with all older
 /// messages.
 #[test]
-fn a_message_above_both_the_quota_and_max_bytes_displaces_nothing() {
+fn message_larger_than_the_quota_is_refused_without_evicting_other_messages() {
     const QUOTA: i64 = 100_000;
     for replicas in [1, 3] {
         let mut cluster = limited(&[("", limits(QUOTA * replicas, -1, -1))]);
@@ -156,7 +156,7 @@ fn a_message_above_both_the_quota_and_max_bytes_displaces_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_gets_no_room_that_another_stream_has_taken() {
+fn stream_below_max_bytes_refuses_messages_when_another_stream_uses_up_the_quota() {
     const QUOTA: i64 = 100_000;
     for (storage, replicas) in [("file", 1), ("memory", 1), ("file", 3), ("memory", 3)] {
         for discard in ["old", "new"] {
@@ -187,7 +187,7 @@ fn a_stream_gets_no_room_that_another_stream_has_taken() {
 
 #[test]
 #[ignore = "long"]
-fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {
+fn reservation_counts_once_in_a_tier_but_once_per_replica_without_tiers() {
     let mut cluster = limited(&[("", limits(31, -1, -1))]);
     for (config, code) in [
         (stream("A", 1, 1), 0),
@@ -216,7 +216,7 @@ fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {
 }
 
 #[test]
-fn a_reservation_that_overflows_uses_the_accounts_whole_quota() {
+fn overflowing_reservation_uses_up_the_accounts_whole_quota() {
     let limits = Some(AccountLimits { max_storage: i64::MAX, ..AccountLimits::UNLIMITED });
     let mut cluster =
         TestCluster::three_of(Profile { max_store: i64::MAX, limits, ..Profile::default() });
@@ -225,7 +225,7 @@ fn a_reservation_that_overflows_uses_the_accounts_whole_quota() {
 }
 
 #[test]
-fn an_account_may_require_and_bound_the_size_of_each_stream() {
+fn max_bytes_required_and_max_stream_bytes_of_an_account_are_enforced() {
     let bounded = AccountLimits {
         max_bytes_required: true,
         storage_max_stream_bytes: 300,
@@ -246,7 +246,7 @@ fn an_account_may_require_and_bound_the_size_of_each_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_counts_in_the_tier_of_its_own_replicas() {
+fn consumer_counts_against_the_tier_of_its_own_replica_count() {
     let mut cluster = limited(&[("R1", limits(1_100, 1, 2)), ("R3", limits(1_100, 1, 3))]);
     cluster.add_stream(json!({}));
     for (n, (replicas, code)) in
@@ -266,7 +266,7 @@ fn a_consumer_counts_in_the_tier_of_its_own_replicas() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_scales_into_a_tier_that_has_room_also_when_its_own_tier_is_gone() {
+fn stream_can_scale_into_a_tier_with_room_even_if_its_own_tier_was_removed() {
     let one = ("R1", limits(1_000, 1, 1));
     let mut cluster = limited(&[one, ("R3", limits(500, 1, 1))]);
     cluster.add_stream(json!({ "num_replicas": 1, "max_bytes": 1_000 }));
@@ -286,7 +286,7 @@ fn a_stream_scales_into_a_tier_that_has_room_also_when_its_own_tier_is_gone() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_that_fills_its_limits_can_be_moved() {
+fn stream_that_uses_the_whole_account_quota_can_be_moved() {
     for (tier, replicas) in [("R1", 1), ("R3", 3), ("", 3)] {
         let mut cluster = TestCluster::new(4);
         cluster.set_tiers(&tiers(&[(
@@ -305,7 +305,7 @@ fn a_stream_that_fills_its_limits_can_be_moved() {
 
 #[test]
 #[ignore = "long"]
-fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges() {
+fn usage_and_reservations_stay_correct_through_scaling_restarts_and_purges() {
     let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 1_000 }));
     cluster.fill(0..100);
     let bytes = figures(&cluster.info_of("S"), "state/bytes")[0];

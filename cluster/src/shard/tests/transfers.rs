@@ -17,7 +17,7 @@ fn stream_replicas() -> [Value; 2] {
 /// them.
 #[test]
 #[ignore = "long"]
-fn a_copy_of_a_work_queue_misses_nothing_when_its_request_coincides_with_an_election() {
+fn work_queue_is_copied_completely_when_the_consumer_request_meets_an_election() {
     for config in stream_replicas() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
         cluster.add_stream(config);
@@ -55,7 +55,7 @@ fn with_older_origin(sources: &Value, replicas: usize) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn an_added_source_starts_where_it_is_configured_to() {
+fn added_source_starts_at_its_configured_start() {
     for (start, crashes) in [(Some("2020-01-01T00:00:00Z"), false), (None, false), (None, true)] {
         let mut cluster = with_older_origin(&json!([{ "name": "A" }]), 3);
         let sources = json!([{ "name": "A" }, { "name": "S", "opt_start_time": start }]);
@@ -71,7 +71,7 @@ fn an_added_source_starts_where_it_is_configured_to() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_that_was_never_reachable_starts_at_its_first_message() {
+fn source_that_was_never_reachable_starts_at_the_origins_first_message() {
     for scales in [false, true] {
         let mut cluster = with_older_origin(&json!([{ "name": "A" }, { "name": "S" }]), 1);
         cluster.restart_all(true);
@@ -139,7 +139,7 @@ fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactl
 
 #[test]
 #[ignore = "long"]
-fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
+fn replica_that_learns_of_a_source_late_does_not_copy_messages_again_as_leader() {
     for before in [json!([]), json!([{ "name": "A" }])] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..3);
@@ -182,7 +182,7 @@ fn a_restored_stream_resumes_its_sources_exactly() {
 
 #[test]
 #[ignore = "long"]
-fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
+fn mirror_or_source_resumes_within_five_seconds_of_its_origin_becoming_reachable() {
     for (config, outage) in stream_replicas().into_iter().zip([1, 65]) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..1);
@@ -202,7 +202,7 @@ fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
 
 #[test]
 #[ignore = "long"]
-fn a_backup_has_the_consumers_of_other_servers_or_fails() {
+fn backup_includes_consumers_on_other_servers_or_fails_if_they_are_unreachable() {
     for old_servers in [vec![], vec![0, 1, 2]] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..10);
@@ -264,7 +264,7 @@ fn last_per_subject_skips_superseded_values_after_any_interruption() {
 /// Regression test: a backup lowered every consumer position to the stream's last message.
 #[test]
 #[ignore = "long"]
-fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
+fn consumer_start_beyond_the_end_of_the_stream_survives_backup_and_restore() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
     cluster
@@ -332,7 +332,7 @@ fn a_new_replica_has_durable_metadata() {
 /// restore fail.
 #[test]
 #[ignore = "long"]
-fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
+fn backup_can_be_restored_after_any_stream_limit_was_lowered() {
     for (mut cluster, replicas) in [(TestCluster::standalone(), 1), (TestCluster::new(3), 3)] {
         for (limit, value) in
             [("max_msg_size", 10), ("max_bytes", 300), ("max_msgs", 2), ("max_msgs_per_subject", 2)]
@@ -359,7 +359,7 @@ fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
 /// The steps of docs/failover.md. The new origin has the first three messages of the old one.
 #[test]
 #[ignore = "long"]
-fn a_source_that_is_added_again_takes_a_recreated_origin_from_its_start_sequence() {
+fn source_added_again_reads_a_recreated_origin_from_opt_start_seq() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);

@@ -208,7 +208,7 @@ fn an_interest_stream_is_emptied_by_consumers_with_ack_policy_none() {
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_follows_acknowledgements_that_overtake_its_messages() {
+fn interest_stream_replica_applies_acks_that_arrive_before_their_messages() {
     for storage in ["file", "memory"] {
         let mut cluster =
             TestCluster::with_stream(json!({ "retention": "interest", "storage": storage }));
@@ -236,7 +236,7 @@ fn an_interest_stream_follows_acknowledgements_that_overtake_its_messages() {
 
 #[test]
 #[ignore = "long"]
-fn deleting_the_consumers_of_a_large_interest_stream_releases_what_only_they_needed() {
+fn deleting_a_consumer_removes_messages_that_no_other_consumer_needs() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.api(0, "STREAM.PURGE.S", r#"{"seq":100000000}"#);
     for (name, policy, filter) in
@@ -285,7 +285,7 @@ fn a_work_queue_delivers_every_message_while_it_is_scaled() {
 
 #[test]
 #[ignore = "long"]
-fn pull_consumers_of_a_full_interest_stream_end_with_nothing_pending() {
+fn consumer_has_no_pending_messages_after_draining_a_full_interest_stream() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest", "max_msgs": 50 }));
     cluster.add_consumer(json!({ "ack_wait": 2 * SECOND }));
     for round in 0..4 {
@@ -331,7 +331,7 @@ fn mirrors_skip_the_messages_that_their_origin_has_dropped_or_expired() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
+fn stream_with_many_sources_and_its_mirror_copy_all_messages_across_clusters() {
     let mut servers = TestCluster::super_cluster(&[3, 3]);
     let placed = |name: &str, cluster: &str, config| {
         merged(json!({ "name": name, "placement": { "cluster": cluster } }), config)
@@ -360,7 +360,7 @@ fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_restored_without_metadata_gets_no_stored_metadata() {
+fn stream_restored_without_metadata_shows_only_the_dynamic_version_keys() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (mut backup, chunks) = back_up(&mut cluster);
     cluster.api(0, "STREAM.DELETE.S", "");
@@ -377,7 +377,7 @@ fn a_stream_restored_without_metadata_gets_no_stored_metadata() {
 
 #[test]
 #[ignore = "long"]
-fn replicas_agree_when_the_accounts_limit_is_reached_while_one_is_away() {
+fn replicas_agree_when_the_account_limit_is_reached_while_one_replica_is_down() {
     use jetstream_api::responses::AccountLimits;
     let limits = Some(AccountLimits { max_storage: 20_000, ..AccountLimits::UNLIMITED });
     for by_snapshot in [false, true] {
@@ -465,7 +465,7 @@ fn a_replica_catches_up_while_publishers_continue_and_the_leader_stays() {
 
 #[test]
 #[ignore = "long"]
-fn copies_in_another_cluster_start_after_a_purge_and_resume_after_an_interruption() {
+fn cross_cluster_mirror_and_source_skip_purged_messages_and_survive_a_step_down() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "placement": { "cluster": "C0" } }));
     cluster.fill(0..10);

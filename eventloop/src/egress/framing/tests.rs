@@ -88,7 +88,7 @@ fn read_frame(mut peer: &TcpStream) -> Vec<u8> {
 }
 
 #[test]
-fn an_idle_connection_is_written_without_its_owner() {
+fn a_sender_writes_to_an_idle_connection_without_waking_its_owner() {
     let connection = Connection::new();
     assert_eq!(connection.send(b"hello"), HandOver::Written);
     assert_eq!(read_frame(&connection.peer), b"hello");

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_are_written_and_read_back() {
+    fn v1_and_v2_ack_subjects_round_trip() {
         let v1 = written(AckFormat::V1);
         assert_eq!(v1, "$JS.ACK.OR%DERS.c%d.1.22.333.4444.0");
         let v2 = written(AckFormat::V2);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_written_in_full() {
+    fn ack_subject_numbers_are_formatted_as_decimals_up_to_u64_max() {
         let mut out = BytesMut::new();
         for numbers in
             [[0, 9, 10, 1_234_567_890, u64::MAX], [99, 100, 101, 1_000, 10_005], [u64::MAX; 5]]
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn domain_and_account_are_part_of_the_second_version() {
+    fn v2_subjects_contain_the_domain_and_the_account_hash() {
         let context = ConsumerContext { domain: Some("HUB".to_owned()), ..context(AckFormat::V2) };
         let hash = short_hash("$G");
         assert_eq!(hash.len(), 8);

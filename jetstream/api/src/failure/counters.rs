@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_begins_and_ends_with_the_rate_and_the_share_of_failures() {
+    fn problem_is_raised_and_cleared_by_the_failure_rate_and_ratio() {
         use Failure::{MessageGivenUp, Redelivery, RequestRefused};
         type Load = fn(i64) -> (u64, u64);
         let cases: [(&str, Failure, Load, &[i64]); 11] = [
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn relieve_ends_a_problem_early_unless_another_failure_follows() {
+    fn relieved_problem_clears_early_unless_another_failure_follows() {
         for (fails_again, listed) in [(false, 0), (true, 1)] {
             let mut counters = Counters::default();
             counters.add(Failure::StreamLimit, 1);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_blocks_are_read_as_far_as_they_go() {
+    fn malformed_header_block_yields_only_its_well_formed_fields() {
         for header in [&b""[..], b"NATS/1.0", b"Nats-Msg-Id: a\r\n", b"NATS/1.0\r\nNats-Msg-Id\r\n"]
         {
             assert_eq!(PublishHeaders::parse(header).message_id, None);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn agrees_with_looking_up_each_field() {
+    fn parsed_headers_match_individual_lookups() {
         let header = b"NATS/1.0 200\r\nNats-Schedule:@at x\r\nNats-Batch-Id: 7\r\n\r\n";
         let fields = PublishHeaders::parse(header);
         assert_eq!(fields.schedule, headers::value(header, headers::SCHEDULE));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn sequences_that_cannot_be_read_match_nothing() {
+    fn malformed_expected_sequence_matches_no_sequence() {
         assert_eq!(expected_sequence(None), None);
         assert_eq!(expected_sequence(Some(b"")), None);
         assert_eq!(expected_sequence(Some(b"012")), Some(12));

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn index_name_has_origin_filters_and_destinations() {
+    fn index_name_contains_the_origin_its_filters_and_their_destinations() {
         assert_eq!(index_name(&source("A")), "A > >");
         let filtered = StreamSource { filter_subject: "foo.*".to_owned(), ..source("A") };
         assert_eq!(index_name(&filtered), "A foo.* >");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn origin_used_twice_gets_longer_consumer_names() {
+    fn consumer_name_hash_includes_the_filter_if_an_origin_is_sourced_twice() {
         let sources = [source("A"), StreamSource { filter_subject: "x".to_owned(), ..source("A") }];
         let id = mirror_hash("S", "$G", None);
         assert_eq!(source_hash("S", "$G", None, &sources[0], &sources[..1]), short_hash(&id));

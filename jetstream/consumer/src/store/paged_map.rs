@@ -300,7 +300,7 @@ mod tests {
     proptest! {
         #[test]
         #[ignore = "long"]
-        fn matches_a_btree_map_and_does_not_change_its_clones(
+        fn paged_map_matches_a_btree_map_and_clones_are_independent(
             operations in prop::collection::vec((0_u8..20, 0_u8..90, 0_u8..90), 0..400),
         ) {
             let (mut map, mut model) = (PagedMap::default(), BTreeMap::new());

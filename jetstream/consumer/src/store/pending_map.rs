@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_moves_only_the_times_that_were_inserted_before_it() {
+    fn shift_changes_only_the_timestamps_of_existing_entries() {
         let mut map = PendingMap::from([(1.into(), at(100)), (2.into(), at(200))]);
         let copy = map.clone();
         map.shift(50);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn no_shift_turns_held_messages_into_delivered_ones_or_the_reverse() {
+    fn shift_preserves_whether_a_message_is_held_or_delivered() {
         let mut map = PendingMap::from([(1.into(), at(0)), (2.into(), at(70))]);
         map.shift(-70);
         map.insert(3.into(), at(-70));

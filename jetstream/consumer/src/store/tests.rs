@@ -58,7 +58,7 @@ fn pending(store: &ConsumerStore) -> Vec<u64> {
 }
 
 #[test]
-fn without_acknowledgements_floor_and_delivered_move_together() {
+fn ack_floor_equals_delivered_with_ack_policy_none() {
     let mut store = memory(AckPolicy::None);
     assert!(!store.has_state());
     assert_eq!(deliver(&mut store, 1, 1, 1), Ok(()));
@@ -90,7 +90,7 @@ fn delivered_messages_are_pending_until_acknowledged() {
 }
 
 #[test]
-fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
+fn redelivery_keeps_the_original_consumer_sequence_and_updates_the_timestamp() {
     let mut store = memory(AckPolicy::Explicit);
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 2, 1).expect("valid");
@@ -110,7 +110,7 @@ fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
 }
 
 #[test]
-fn messages_delivered_too_often_are_no_longer_pending() {
+fn messages_past_max_deliver_are_no_longer_pending() {
     let config = ConsumerConfig { max_deliver: 2, ..config(AckPolicy::Explicit) };
     let mut store = ConsumerStore::in_memory("tap", config).expect("named");
     deliver(&mut store, 1, 1, 1).expect("valid");
@@ -144,7 +144,7 @@ fn ack_all_covers_all_earlier_messages() {
 }
 
 #[test]
-fn redelivery_count_is_removed_even_when_the_acknowledgement_fails() {
+fn redelivery_count_is_removed_even_if_the_ack_returns_an_error() {
     let mut store = memory(AckPolicy::Explicit);
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 2, 1).expect("valid");
@@ -156,7 +156,7 @@ fn redelivery_count_is_removed_even_when_the_acknowledgement_fails() {
 }
 
 #[test]
-fn inconsistent_states_are_refused_and_older_states_are_adopted() {
+fn force_update_refuses_inconsistent_states_but_accepts_older_states() {
     let mut store = memory(AckPolicy::Explicit);
     let at = |stream: u64| {
         let delivery = PendingDelivery { sequence: 1.into(), timestamp: NOW };
@@ -236,7 +236,7 @@ fn known_encoded_state_is_decoded() {
 }
 
 #[test]
-fn version_1_counts_from_the_floor() {
+fn version_1_state_stores_sequences_relative_to_the_ack_floor() {
     // Floor (5, 7), one pending entry two above the floor, one second after the base.
     let bytes = [22, 1, 5, 7, 3, 4, 1, 20, 2, 2, 0];
     let state = codec::decode(&bytes).expect("valid");
@@ -246,7 +246,7 @@ fn version_1_counts_from_the_floor() {
 }
 
 #[test]
-fn entries_below_the_floor_survive() {
+fn pending_and_redelivered_entries_below_the_ack_floor_round_trip() {
     let entry = PendingDelivery { sequence: 2.into(), timestamp: Timestamp::from_seconds(5) };
     let state = ConsumerState {
         delivered: pair(10, 10),
@@ -260,7 +260,7 @@ fn entries_below_the_floor_survive() {
 }
 
 #[test]
-fn given_up_message_at_the_floor_survives() {
+fn redelivery_count_of_an_exhausted_message_at_the_ack_floor_round_trips() {
     let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
     let mut store = ConsumerStore::in_memory("tap", config).expect("named");
     deliver(&mut store, 1, 1, 1).expect("valid");
@@ -552,7 +552,7 @@ fn corrupt_state_fails_the_opening() {
 }
 
 #[test]
-fn a_file_that_is_cut_short_is_an_error_only_after_the_first_sync() {
+fn truncated_file_is_an_error_only_after_the_first_sync() {
     let secret = key("secret", Cipher::Aes);
     for (encryption, file) in [(None, "o.dat"), (secret.clone(), "o.dat"), (secret, "meta.key")] {
         for is_synced in [false, true] {

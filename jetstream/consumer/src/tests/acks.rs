@@ -12,7 +12,7 @@ fn about(consumer_seq: u64, stream_seq: u64, deliveries: u64) -> DeliveryInfo {
 }
 
 #[test]
-fn every_form_of_acknowledgement_counts() {
+fn empty_ack_and_ok_payloads_all_acknowledge_the_message() {
     for payload in ["", "+ACK", "+OK"] {
         let mut fixture = explicit();
         fixture.publish_many(1);
@@ -25,7 +25,7 @@ fn every_form_of_acknowledgement_counts() {
 }
 
 #[test]
-fn acknowledging_out_of_order_moves_the_floor_when_the_gap_closes() {
+fn out_of_order_acks_advance_the_ack_floor_once_the_gap_closes() {
     let mut fixture = explicit();
     fixture.publish_many(4);
     fixture.ack(3);
@@ -73,7 +73,7 @@ fn later_messages_can_still_be_acknowledged_after_ack_all_of_a_redelivery() {
 }
 
 #[test]
-fn acknowledging_all_by_a_redelivery_counts_the_first_delivery_while_more_is_pending() {
+fn ack_all_of_a_redelivery_moves_the_ack_floor_only_to_the_first_delivery() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -156,7 +156,7 @@ fn nak_delivers_again_at_once() {
 }
 
 #[test]
-fn nak_with_a_delay_waits() {
+fn nak_with_a_delay_redelivers_after_that_delay() {
     for (payload, millis) in [
         (r#"-NAK {"delay":200000000}"#, 200),
         ("-NAK 250ms", 250),
@@ -241,7 +241,7 @@ fn two_naks_cause_one_redelivery() {
 }
 
 #[test]
-fn progress_restarts_the_wait() {
+fn in_progress_ack_restarts_ack_wait() {
     let mut fixture = Fixture::new(push(|config| config.ack_wait = 1_000_000_000));
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -256,7 +256,7 @@ fn progress_restarts_the_wait() {
 }
 
 #[test]
-fn progress_must_be_spelled_exactly() {
+fn in_progress_ack_with_trailing_space_is_ignored() {
     let mut fixture = Fixture::new(push(|config| config.ack_wait = 1_000_000_000));
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -285,7 +285,7 @@ fn term_stops_redelivery_and_reports_its_reason() {
 }
 
 #[test]
-fn next_acknowledges_and_asks_for_more() {
+fn nxt_acknowledges_the_message_and_requests_more() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(5);
     fixture.pull("r", "1");
@@ -302,7 +302,7 @@ fn next_acknowledges_and_asks_for_more() {
 }
 
 #[test]
-fn next_to_a_push_consumer_is_refused() {
+fn nxt_to_a_push_consumer_is_refused() {
     let mut fixture = explicit();
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -366,7 +366,7 @@ fn sampling_rate_is_about_the_configured_percentage() {
 }
 
 #[test]
-fn no_samples_unless_asked_for() {
+fn no_ack_samples_are_published_without_sample_freq() {
     let mut fixture = explicit();
     fixture.publish_many(1);
     fixture.take_events();
@@ -390,7 +390,7 @@ fn info_reports_the_times_of_the_last_delivery_and_acknowledgement() {
 }
 
 #[test]
-fn acknowledging_all_again_is_confirmed() {
+fn repeated_ack_all_is_confirmed() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(2);
     fixture.ack(2);

@@ -59,7 +59,7 @@ fn changed_filter_recounts_pending_messages_and_does_not_rewind() {
 }
 
 #[test]
-fn removed_filter_delivers_everything() {
+fn removing_the_filter_delivers_messages_of_all_subjects() {
     let mut fixture = Fixture::new(pull(|config| {
         config.filter_subjects = vec!["one".to_owned(), "two".to_owned()].into();
     }));
@@ -139,7 +139,7 @@ fn closed_consumer_cannot_change() {
 }
 
 #[test]
-fn reset_goes_back_to_the_floor() {
+fn reset_without_a_sequence_rewinds_to_the_ack_floor() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_many(4);
     fixture.ack(1);
@@ -211,7 +211,7 @@ fn invalid_reset_requests_are_refused() {
 }
 
 #[test]
-fn reset_keeps_requests_that_wait() {
+fn reset_keeps_waiting_pull_requests() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("r", "3");
@@ -222,7 +222,7 @@ fn reset_keeps_requests_that_wait() {
 }
 
 #[test]
-fn purge_up_to_a_sequence_forgets_the_deliveries_below_it() {
+fn purge_up_to_a_sequence_clears_the_pending_acks_below_that_sequence() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(10);
     fixture.pull("r", "4");
@@ -255,7 +255,7 @@ fn consumer_continues_after_a_purge_of_its_subject() {
 }
 
 #[test]
-fn purge_of_some_subjects_leaves_the_others() {
+fn purge_of_one_filter_subject_keeps_the_messages_of_the_other_filter() {
     let mut fixture = Fixture::new(pull(|config| {
         config.filter_subjects = vec!["a".to_owned(), "b".to_owned()].into();
     }));
@@ -272,7 +272,7 @@ fn purge_of_some_subjects_leaves_the_others() {
 }
 
 #[test]
-fn purge_of_a_subject_is_seen_by_a_consumer_without_filter() {
+fn purge_of_a_subject_updates_the_counts_of_an_unfiltered_consumer() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for subject in ["a", "b", "a", "b", "a"] {
         fixture.publish(subject, "");
@@ -289,7 +289,7 @@ fn purge_of_a_subject_is_seen_by_a_consumer_without_filter() {
 }
 
 #[test]
-fn purge_of_other_subjects_changes_nothing() {
+fn purge_of_other_subjects_does_not_change_the_consumers_counts() {
     let mut fixture = Fixture::new(pull(|config| config.filter_subject = "a".to_owned()));
     for subject in ["a", "b", "a"] {
         fixture.publish(subject, "");
@@ -301,7 +301,7 @@ fn purge_of_other_subjects_changes_nothing() {
 }
 
 #[test]
-fn purge_that_keeps_some_leaves_them_pending() {
+fn purge_with_keep_leaves_the_kept_messages_pending() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(10);
     purge(&mut fixture, "", 0, 3);
@@ -328,7 +328,7 @@ fn bulk_removal_recounts_messages_and_drops_their_pending_deliveries() {
 }
 
 #[test]
-fn a_restarted_consumer_gives_up_a_pending_message_whose_deletion_it_has_missed() {
+fn restarted_consumer_drops_a_pending_message_whose_deletion_was_missed() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", "3");
@@ -410,7 +410,7 @@ fn consumer_behind_the_streams_first_message_continues_at_that_message() {
 }
 
 #[test]
-fn purge_that_keeps_half_of_what_is_pending_keeps_exact_positions() {
+fn purge_of_half_the_unacked_messages_keeps_positions_and_counts_exact() {
     let mut fixture = Fixture::new(pull(|config| config.ack_wait = 1_000_000_000));
     fixture.publish_many(100);
     fixture.pull("r", "100");
@@ -440,7 +440,7 @@ fn purge_that_keeps_half_of_what_is_pending_keeps_exact_positions() {
 }
 
 #[test]
-fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
+fn last_per_subject_num_pending_is_exact_after_a_purge() {
     for (pulled, left) in [("1", &[4, 5, 6][..]), ("3", &[5, 6][..])] {
         let mut before = Fixture::new(pull(|_| {}));
         for subject in ["a", "b", "c", "b"] {
@@ -466,7 +466,7 @@ fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
 /// Regression test: with policy `all`, followers were not told of a removed message that came after
 /// a pending message.
 #[test]
-fn committed_state_awaits_only_the_remaining_messages_after_any_removal() {
+fn committed_state_has_no_pending_entries_for_purged_or_deleted_messages() {
     let cases = [(AckPolicy::All, true), (AckPolicy::All, false), (AckPolicy::Explicit, true)];
     for (policy, purges) in cases {
         for pattern in 0..16_u64 {

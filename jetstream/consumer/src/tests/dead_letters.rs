@@ -44,7 +44,7 @@ fn is_released(f: &Fixture) -> bool {
 }
 
 #[test]
-fn the_last_delivery_expires_into_a_dead_letter_without_a_pull_request() {
+fn message_is_dead_lettered_when_its_last_ack_wait_expires_without_a_pull() {
     for max_deliver in [1, 3] {
         let mut f = fixture(max_deliver);
         f.publish("foo", "x");
@@ -155,7 +155,7 @@ fn dead_letter_is_dropped_when_its_message_is_settled_or_the_setting_is_removed(
 }
 
 #[test]
-fn a_cycle_depends_on_the_subject_under_which_the_stream_stores_a_dead_letter() {
+fn dead_letter_cycle_check_uses_the_transformed_subject() {
     for (source, destination, filter, is_cycle) in [
         ("dead", "work.1", "work.*", true),
         ("dead", "work.{{random(3)}}", "work.1", true),

@@ -96,7 +96,7 @@ fn names_with_percent_signs_are_literal_in_ack_subjects() {
 }
 
 #[test]
-fn pending_counts_down_with_each_first_delivery() {
+fn num_pending_decreases_with_each_first_delivery() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for n in 0..4 {
         fixture.publish("foo", &n.to_string());
@@ -156,7 +156,7 @@ fn headers_only_omits_the_payload_and_reports_its_size() {
 }
 
 #[test]
-fn headers_only_may_be_switched() {
+fn headers_only_can_be_turned_off_by_an_update() {
     let mut fixture = Fixture::new(push(|config| config.headers_only = true));
     fixture.publish_many(1);
     let mut config = fixture.consumer.config().clone();
@@ -168,7 +168,7 @@ fn headers_only_may_be_switched() {
 }
 
 #[test]
-fn without_acknowledgements_both_positions_move_together() {
+fn ack_floor_equals_delivered_with_ack_policy_none() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::None));
     fixture.publish_many(3);
     assert_eq!(fixture.positions(), ((3, 3), (3, 3)));
@@ -177,7 +177,7 @@ fn without_acknowledgements_both_positions_move_together() {
 }
 
 #[test]
-fn too_many_unacknowledged_messages_stop_new_ones() {
+fn delivery_pauses_at_max_ack_pending() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = 2));
     fixture.publish_many(4);
     assert_eq!(fixture.take_sequences(), [1, 2]);
@@ -187,7 +187,7 @@ fn too_many_unacknowledged_messages_stop_new_ones() {
 }
 
 #[test]
-fn redeliveries_flow_while_too_many_are_unacknowledged() {
+fn redeliveries_continue_at_max_ack_pending() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = 2));
     fixture.publish_many(3);
     let first = fixture.last_of(1);
@@ -197,14 +197,14 @@ fn redeliveries_flow_while_too_many_are_unacknowledged() {
 }
 
 #[test]
-fn any_number_may_be_unacknowledged_without_limit() {
+fn negative_max_ack_pending_is_unlimited() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = -1));
     fixture.publish_many(3_000);
     assert_eq!(fixture.info().num_ack_pending, 3_000);
 }
 
 #[test]
-fn budget_bounds_one_call() {
+fn one_deliver_call_stops_at_its_message_or_byte_budget() {
     let mut fixture = Fixture::new(push(|_| {}));
     for _ in 0..5 {
         fixture.publish("foo", "x");
@@ -252,7 +252,7 @@ fn rate_limit_may_be_lifted() {
 }
 
 #[test]
-fn replay_keeps_the_pace_until_it_has_caught_up() {
+fn original_replay_paces_messages_until_the_consumer_has_caught_up() {
     for ack_policy in [AckPolicy::Explicit, AckPolicy::None] {
         replays_at_its_pace(ack_policy);
     }
@@ -499,7 +499,7 @@ fn redeliveries_precede_the_remaining_initial_messages_of_last_per_subject() {
 }
 
 #[test]
-fn positions_reflect_deliveries_and_not_skipped_messages() {
+fn delivered_and_ack_floor_do_not_advance_over_filtered_out_messages() {
     let mut fixture = Fixture::new(pull(|config| config.filter_subject = "a".to_owned()));
     fixture.publish("a", "");
     fixture.publish("b", "");
@@ -523,7 +523,7 @@ fn stream_limits_bound_the_pending_count() {
 }
 
 #[test]
-fn paced_message_that_is_removed_before_delivery_leaves_no_deadline() {
+fn rate_limited_message_that_is_purged_before_delivery_leaves_no_timer() {
     let store = memory(stream(|config| config.max_msg_size = 100));
     let mut fixture = Fixture::on(store, push(|config| config.rate_limit_bps = 800));
     for _ in 0..3 {
@@ -541,7 +541,7 @@ fn paced_message_that_is_removed_before_delivery_leaves_no_deadline() {
 }
 
 #[test]
-fn consumer_that_has_caught_up_goes_straight_to_the_next_match() {
+fn caught_up_consumer_skips_non_matching_messages_without_a_search() {
     let mut fixture = Fixture::new(push(|config| config.filter_subject = "a".to_owned()));
     fixture.publish("a", "");
     fixture.deliver();
@@ -584,7 +584,7 @@ fn late_notifications_of_stored_messages_cause_no_duplicate_delivery_or_count() 
 }
 
 #[test]
-fn a_costly_search_whose_job_has_failed_is_repeated_after_a_pause() {
+fn failed_background_search_is_retried_after_a_pause() {
     let long = "x".repeat(300);
     let mut fixture = Fixture::new(push(|config| config.filter_subject = format!("*.{long}")));
     fixture.publish(&format!("a.{long}"), "");

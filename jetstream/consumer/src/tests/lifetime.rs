@@ -39,7 +39,7 @@ fn durable_never_expires_without_an_inactive_threshold() {
 }
 
 #[test]
-fn push_consumer_lives_while_somebody_listens() {
+fn push_consumer_is_not_deleted_as_inactive_while_it_has_a_subscriber() {
     let mut fixture = Fixture::new(push(|config| {
         ephemeral(config);
         config.inactive_threshold = 10 * SECOND;
@@ -62,7 +62,7 @@ fn push_consumer_lives_while_somebody_listens() {
 }
 
 #[test]
-fn push_consumer_nobody_ever_listened_to_is_deleted() {
+fn ephemeral_push_consumer_that_never_had_a_subscriber_is_deleted() {
     let config = checked(push(ephemeral), &stream(|_| {}));
     let new = NewConsumer { active: false, ..new_consumer(config) };
     let mut fixture = Fixture::with(memory(stream(|_| {})), new);
@@ -122,7 +122,7 @@ fn unacknowledged_message_keeps_a_pull_consumer_alive() {
 }
 
 #[test]
-fn changed_threshold_counts_from_the_change() {
+fn changed_inactive_threshold_is_measured_from_the_update() {
     let mut fixture = Fixture::new(pull(|config| config.inactive_threshold = SECOND));
     fixture.advance_millis(900);
     let mut config = fixture.consumer.config().clone();
@@ -210,7 +210,7 @@ fn pause_ends_early_when_asked() {
 }
 
 #[test]
-fn pausing_needs_a_newer_api_level_and_keeps_utc() {
+fn pause_raises_the_required_api_level_and_stores_pause_until_in_utc() {
     let mut fixture = Fixture::new(push(|_| {}));
     let until = DateTime::parse("2030-01-01T02:00:00+02:00").expect("a date");
     fixture.turn(|consumer, turn| consumer.pause(turn, Some(until))).expect("written");

@@ -395,7 +395,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 192, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_message_is_lost_and_none_delivered_against_the_rules(
+    fn random_operations_lose_no_message_and_respect_the_delivery_limits(
         max_deliver in prop_oneof![Just(-1_i64), Just(2), Just(3)],
         max_ack_pending in prop_oneof![Just(-1_i64), Just(1), Just(3)],
         takes_all in any::<bool>(),

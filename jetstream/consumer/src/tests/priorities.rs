@@ -38,7 +38,7 @@ fn requests_must_name_a_group_of_the_consumer() {
 }
 
 #[test]
-fn overflow_serves_a_request_once_enough_is_pending() {
+fn overflow_serves_a_request_once_min_pending_is_reached() {
     let mut fixture = grouped(PriorityPolicy::Overflow);
     fixture.pull("over", r#"{"batch":5,"group":"A","min_pending":3}"#);
     fixture.publish_many(2);
@@ -52,7 +52,7 @@ fn overflow_serves_a_request_once_enough_is_pending() {
 }
 
 #[test]
-fn overflow_serves_a_request_once_enough_is_unacknowledged() {
+fn overflow_serves_a_request_once_min_ack_pending_is_reached() {
     let mut fixture = grouped(PriorityPolicy::Overflow);
     fixture.pull("over", r#"{"batch":5,"group":"A","min_ack_pending":2}"#);
     fixture.publish_many(4);
@@ -111,7 +111,7 @@ fn first_client_is_pinned_and_others_wait() {
 }
 
 #[test]
-fn pin_ends_when_the_client_does_not_ask_again() {
+fn pin_expires_without_a_pull_within_the_priority_timeout() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     let mut config = fixture.consumer.config().clone();
     config.priority_timeout = 1_000_000_000;
@@ -143,7 +143,7 @@ fn pin_ends_when_the_client_does_not_ask_again() {
 }
 
 #[test]
-fn request_of_an_old_pin_ends_when_nobody_is_pinned() {
+fn request_with_a_stale_pin_id_is_rejected_even_if_no_client_is_pinned() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("old", r#"{"batch":3,"group":"A","id":"old"}"#);
     fixture.publish_many(1);
@@ -172,7 +172,7 @@ fn operator_can_unpin_the_pinned_client() {
 }
 
 #[test]
-fn client_that_cannot_take_the_message_is_not_pinned() {
+fn client_whose_max_bytes_is_too_small_is_not_pinned() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.take_events();
     fixture.pull("small", r#"{"batch":1,"max_bytes":10,"group":"A"}"#);
@@ -194,7 +194,7 @@ fn client_that_is_gone_is_not_pinned() {
 }
 
 #[test]
-fn plain_request_is_served_unpinned_with_an_empty_id() {
+fn request_without_a_group_is_served_without_pinning_its_client() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("plain", "1");
     fixture.publish_many(1);
@@ -218,7 +218,7 @@ fn standby_request_keeps_its_byte_budget_while_another_client_is_served() {
 }
 
 #[test]
-fn pin_outlives_the_clients_interest_until_its_timeout() {
+fn pin_lasts_until_its_timeout_after_the_client_unsubscribes() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("one", r#"{"batch":3,"group":"A"}"#);
     fixture.pull(
@@ -240,7 +240,7 @@ fn pin_outlives_the_clients_interest_until_its_timeout() {
 }
 
 #[test]
-fn pin_ends_although_a_request_still_waits() {
+fn pin_expires_although_the_pinned_client_has_a_waiting_request() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.publish_many(1);
     fixture.pull("one", r#"{"batch":2,"group":"A","expires":300000000000}"#);
@@ -255,7 +255,7 @@ fn pin_ends_although_a_request_still_waits() {
 }
 
 #[test]
-fn a_request_that_is_never_served_does_not_hide_a_receiver_that_is_backed_up() {
+fn backed_up_receiver_gets_no_message_when_the_other_request_is_below_min_pending() {
     let mut fixture = grouped(PriorityPolicy::Overflow);
     fixture.pull("never", r#"{"batch":5,"group":"A","min_pending":99}"#);
     fixture.pull("backed.up", r#"{"batch":5,"group":"A"}"#);

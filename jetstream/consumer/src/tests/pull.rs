@@ -160,7 +160,7 @@ fn no_wait_with_expires_waits_for_the_first_messages_only() {
 }
 
 #[test]
-fn no_wait_does_not_end_while_acknowledgements_are_missing() {
+fn no_wait_request_with_expires_keeps_waiting_at_max_ack_pending() {
     let mut fixture = Fixture::new(pull(|config| config.max_ack_pending = 1));
     fixture.publish_many(2);
     fixture.pull("r", r#"{"batch":2,"no_wait":true,"expires":5000000000}"#);
@@ -181,7 +181,7 @@ fn no_wait_counts_messages_that_are_due_for_redelivery() {
 }
 
 #[test]
-fn too_many_requests_are_refused_unless_they_watch_for_heartbeats() {
+fn request_beyond_max_waiting_gets_a_409_unless_it_asks_for_heartbeats() {
     let mut fixture = Fixture::new(pull(|config| config.max_waiting = 2));
     fixture.pull("a", "1");
     fixture.pull("b", "1");
@@ -221,7 +221,7 @@ fn requests_without_reply_interest_are_dropped_silently() {
 }
 
 #[test]
-fn byte_budget_is_spent_message_by_message() {
+fn request_ends_when_the_next_message_exceeds_its_remaining_max_bytes() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for _ in 0..5 {
         fixture.publish("foo", &"x".repeat(100));
@@ -279,7 +279,7 @@ fn heartbeats_are_sent_until_a_message_is_delivered() {
 }
 
 #[test]
-fn message_that_reached_nobody_is_given_to_another_request() {
+fn message_of_a_failed_delivery_goes_to_another_request() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("gone", "1");
@@ -292,7 +292,7 @@ fn message_that_reached_nobody_is_given_to_another_request() {
 }
 
 #[test]
-fn request_that_reaches_nobody_ends_and_others_get_its_messages() {
+fn failed_delivery_ends_the_request_and_its_messages_go_to_other_requests() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("gone", "5");
@@ -308,7 +308,7 @@ fn request_that_reaches_nobody_ends_and_others_get_its_messages() {
 }
 
 #[test]
-fn requests_end_each_at_its_own_time() {
+fn requests_expire_in_the_order_of_their_deadlines() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for expires in [90, 240, 30, 160] {
         fixture.pull(&format!("i.{expires}"), &format!(r#"{{"expires":{expires}000000}}"#));

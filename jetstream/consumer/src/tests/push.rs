@@ -27,7 +27,7 @@ fn request(fixture: &mut Fixture) -> Option<String> {
 }
 
 #[test]
-fn nothing_is_sent_while_nobody_listens() {
+fn no_message_is_delivered_without_a_subscriber() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.consumer.interest_changed(false, START);
     fixture.publish_many(2);
@@ -40,7 +40,7 @@ fn nothing_is_sent_while_nobody_listens() {
 }
 
 #[test]
-fn failed_delivery_stops_until_somebody_listens_again() {
+fn failed_delivery_pauses_the_consumer_until_a_subscriber_returns() {
     let mut fixture = Fixture::new(push(|config| config.ack_wait = 100_000_000));
     fixture.publish_many(1);
     fixture.deaf.0.borrow_mut().insert(b"deliver".to_vec());
@@ -70,7 +70,7 @@ fn with_full_window(subject: &str, group: &str) -> Fixture {
 /// A connection can NAK only the messages that have reached it. The other messages used to fill the
 /// window until the ack wait ended.
 #[test]
-fn a_resumed_mqtt_session_first_gets_all_that_is_pending_in_order() {
+fn resumed_mqtt_session_first_gets_its_unacked_messages_in_order() {
     for (subject, group, expected) in [
         ("$MQTT.sub.x", "", &[1_u64, 2, 3][..]),
         ("$MQTT.deliver.pubrel.x", "", &[1, 2, 3]),
@@ -91,7 +91,7 @@ fn a_resumed_mqtt_session_first_gets_all_that_is_pending_in_order() {
 }
 
 #[test]
-fn a_new_leader_resends_to_an_mqtt_session_but_not_to_a_group() {
+fn new_leader_resends_unacked_messages_to_an_mqtt_session_but_not_to_a_queue_group() {
     for (group, expected) in [("", 3), ("group", 0)] {
         let mut fixture = with_full_window("$MQTT.sub.x", group).restarted();
         let now = fixture.now;
@@ -123,7 +123,7 @@ fn heartbeats_report_the_last_delivery() {
 }
 
 #[test]
-fn no_heartbeats_while_nobody_listens() {
+fn no_heartbeats_are_sent_without_a_subscriber() {
     let mut fixture = Fixture::new(push(|config| config.idle_heartbeat = SECOND));
     fixture.consumer.interest_changed(false, START);
     assert_eq!(fixture.consumer.next_deadline(), None);

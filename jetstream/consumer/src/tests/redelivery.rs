@@ -30,7 +30,7 @@ fn unacknowledged_messages_are_delivered_again_in_stream_order() {
 }
 
 #[test]
-fn acknowledging_a_redelivery_counts_for_the_first_delivery() {
+fn ack_of_a_redelivery_moves_the_ack_floor_to_the_first_delivery() {
     let mut fixture = waiting(|_| {});
     fixture.publish_many(2);
     fixture.advance_millis(102);
@@ -98,7 +98,7 @@ fn delay_of_a_nak_changes_with_the_backoff() {
 }
 
 #[test]
-fn nak_backoff_delays_only_a_nak_without_a_readable_delay() {
+fn nak_backoff_applies_only_to_a_nak_without_a_valid_delay() {
     let list = Some("1s, 10s,1m");
     for backoff in [&[][..], &[2, 4, 7], &[7, 4, 2]] {
         assert_nak_delays(backoff, list, "-NAK", [1, 10, 60, 60]);
@@ -132,7 +132,7 @@ fn an_invalid_stored_nak_backoff_counts_as_not_set() {
 }
 
 #[test]
-fn message_is_given_up_after_its_last_delivery() {
+fn message_is_no_longer_delivered_after_max_deliver() {
     let mut fixture = waiting(|config| config.max_deliver = 3);
     fixture.publish_many(1);
     fixture.take_events();
@@ -148,7 +148,7 @@ fn message_is_given_up_after_its_last_delivery() {
 }
 
 #[test]
-fn single_delivery_is_given_up_when_its_wait_ends() {
+fn message_is_exhausted_after_ack_wait_with_max_deliver_one() {
     let mut fixture = waiting(|config| config.max_deliver = 1);
     fixture.publish_many(2);
     fixture.take_events();
@@ -185,7 +185,7 @@ fn pull_consumer_gives_up_an_exhausted_message_at_the_next_request() {
 }
 
 #[test]
-fn giving_up_makes_room_for_new_messages() {
+fn exhausted_messages_free_their_max_ack_pending_slots() {
     let mut fixture = waiting(|config| {
         config.max_deliver = 1;
         config.max_ack_pending = 2;
@@ -196,7 +196,7 @@ fn giving_up_makes_room_for_new_messages() {
 }
 
 #[test]
-fn raised_max_deliver_does_not_bring_given_up_messages_back() {
+fn raising_max_deliver_does_not_redeliver_exhausted_messages() {
     let mut fixture = waiting(|config| config.max_deliver = 1);
     fixture.publish_many(1);
     fixture.advance_millis(150);
@@ -238,7 +238,7 @@ fn message_beyond_a_lowered_max_deliver_is_reported_once_with_all_its_deliveries
 }
 
 #[test]
-fn failed_delivery_does_not_count() {
+fn failed_delivery_does_not_count_towards_max_deliver() {
     let mut fixture = waiting(|config| config.max_deliver = 2);
     fixture.publish_many(1);
     for _ in 0..3 {
@@ -294,7 +294,7 @@ fn deleted_message_is_taken_off_the_redelivery_queue() {
 }
 
 #[test]
-fn deleting_a_given_up_message_forgets_it() {
+fn deleting_an_exhausted_message_clears_its_redelivery_count() {
     let mut fixture = waiting(|config| config.max_deliver = 2);
     fixture.publish_many(1);
     fixture.advance_millis(500);
@@ -305,7 +305,7 @@ fn deleting_a_given_up_message_forgets_it() {
 }
 
 #[test]
-fn acknowledging_a_given_up_message_late_forgets_it() {
+fn late_ack_of_an_exhausted_message_clears_its_redelivery_count() {
     let mut fixture = waiting(|config| config.max_deliver = 2);
     fixture.publish_many(1);
     fixture.advance_millis(500);
@@ -314,7 +314,7 @@ fn acknowledging_a_given_up_message_late_forgets_it() {
 }
 
 #[test]
-fn expired_messages_of_a_pull_consumer_wait_for_a_request() {
+fn pull_consumer_redelivers_only_when_a_request_arrives() {
     let mut fixture = Fixture::new(pull(|config| config.ack_wait = WAIT));
     fixture.publish_many(2);
     fixture.pull("r", "2");
@@ -326,7 +326,7 @@ fn expired_messages_of_a_pull_consumer_wait_for_a_request() {
 }
 
 #[test]
-fn request_that_cannot_take_a_redelivery_leaves_it_first_in_line() {
+fn redelivery_too_large_for_a_request_stays_first_in_the_queue() {
     let mut fixture = Fixture::new(pull(|config| config.ack_wait = WAIT));
     for payload in ["large payload, too large for a small request", "a", "b"] {
         fixture.publish("foo", payload);
@@ -363,7 +363,7 @@ fn redelivered_message_is_not_counted_as_pending_again() {
 }
 
 #[test]
-fn purge_of_the_stream_forgets_what_was_pending() {
+fn purge_of_the_stream_clears_all_pending_messages() {
     let mut fixture = waiting(|_| {});
     fixture.publish_many(3);
     fixture.take_got();
@@ -380,7 +380,7 @@ fn purge_of_the_stream_forgets_what_was_pending() {
 }
 
 #[test]
-fn every_backoff_is_applied_when_their_number_equals_max_deliver() {
+fn backoff_list_as_long_as_max_deliver_applies_to_every_redelivery() {
     let mut fixture = waiting(|config| {
         config.backoff = vec![WAIT, 2 * WAIT, 3 * WAIT].into();
         config.max_deliver = 3;
@@ -400,7 +400,7 @@ fn every_backoff_is_applied_when_their_number_equals_max_deliver() {
 }
 
 #[test]
-fn short_wait_of_a_new_message_is_not_held_up_by_a_long_one() {
+fn long_backoff_of_one_message_does_not_delay_the_redelivery_of_another() {
     let mut fixture = waiting(|config| {
         config.backoff = vec![WAIT, 40 * WAIT].into();
         config.max_deliver = 3;
@@ -416,7 +416,7 @@ fn short_wait_of_a_new_message_is_not_held_up_by_a_long_one() {
 }
 
 #[test]
-fn floor_moves_past_given_up_messages_while_others_are_pending() {
+fn ack_floor_moves_past_exhausted_messages_while_other_messages_are_pending() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 2;
@@ -436,7 +436,7 @@ fn floor_moves_past_given_up_messages_while_others_are_pending() {
 }
 
 #[test]
-fn given_up_messages_are_forgotten_when_the_stream_drops_them() {
+fn exhausted_messages_are_forgotten_after_a_purge_or_compaction() {
     let given_up = || {
         let mut fixture = waiting(|config| config.max_deliver = 2);
         fixture.publish_many(5);
@@ -499,7 +499,7 @@ fn message_is_redelivered_after_each_of_ten_naks() {
 }
 
 #[test]
-fn given_up_messages_count_as_redelivered_unless_max_deliver_is_one() {
+fn exhausted_messages_count_as_redelivered_unless_max_deliver_is_one() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 1;
@@ -555,7 +555,7 @@ fn message_stored_after_a_purge_is_still_redelivered() {
 }
 
 #[test]
-fn nak_of_the_only_allowed_delivery_gives_the_message_up() {
+fn nak_with_max_deliver_one_causes_no_redelivery() {
     let mut fixture = Fixture::new(pull(|config| config.max_deliver = 1));
     fixture.publish_many(2);
     fixture.pull("r", "2");

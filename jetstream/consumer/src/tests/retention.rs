@@ -61,7 +61,7 @@ fn ack_all_releases_only_the_pending_messages() {
 /// work queue, that removed jobs that were meant for another consumer, or that nobody had pulled
 /// yet.
 #[test]
-fn only_delivered_messages_are_released_whatever_an_acknowledgement_names() {
+fn forged_ack_sequence_releases_only_delivered_messages() {
     for ack_policy in [AckPolicy::Explicit, AckPolicy::All] {
         let config = push(|config| {
             config.ack_policy = ack_policy;
@@ -80,7 +80,7 @@ fn only_delivered_messages_are_released_whatever_an_acknowledgement_names() {
 }
 
 #[test]
-fn ack_all_releases_earlier_messages_that_were_given_up() {
+fn ack_all_releases_earlier_exhausted_messages() {
     let config = push(|config| {
         config.ack_policy = AckPolicy::All;
         config.max_deliver = 1;
@@ -107,7 +107,7 @@ fn with_ack_policy_none_a_delivery_releases_its_message() {
 }
 
 #[test]
-fn given_up_messages_are_kept() {
+fn exhausted_messages_stay_in_the_stream_until_acknowledged() {
     let mut fixture = retaining(
         RetentionPolicy::WorkQueue,
         push(|config| {
@@ -147,13 +147,13 @@ fn message_that_is_acknowledged_and_removed_does_not_count_twice() {
 
 #[test]
 #[ignore = "long"]
-fn a_state_proves_no_acknowledgement_that_was_not_sent() {
+fn consumer_state_never_marks_an_unacknowledged_job_as_acknowledged() {
     check_proofs(false);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_committed_state_proves_no_acknowledgement_that_was_not_sent() {
+fn replicated_consumer_state_never_marks_an_unacknowledged_job_as_acknowledged() {
     check_proofs(true);
 }
 
@@ -225,7 +225,7 @@ fn check_proofs(is_replicated: bool) {
 
 /// The consumer of a mirror or source is reset at each start.
 #[test]
-fn a_reset_that_skips_nothing_keeps_the_proof_of_acknowledgements() {
+fn reset_to_the_ack_floor_keeps_the_record_of_acked_messages() {
     let mut fixture = retaining(RetentionPolicy::WorkQueue, push(|_| {}));
     fixture.publish_many(2);
     fixture.ack(1);

@@ -172,7 +172,7 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
 }
 
 #[test]
-fn start_time_skips_nothing_of_a_filter_that_also_has_older_messages() {
+fn start_time_includes_later_messages_of_a_filter_that_also_has_older_messages() {
     let mut store = memory(stream(|_| {}));
     let at = |seconds: u64| START.saturating_add(Duration::from_secs(seconds));
     for (seconds, subject) in (0..).zip(["a", "a", "b", "a"]) {
@@ -205,7 +205,7 @@ fn start_sequence_ahead_of_the_stream_survives_a_restart() {
 /// Regression test: the skip list was only in memory, so superseded values were delivered after a
 /// restart.
 #[test]
-fn last_per_subject_delivers_the_same_wherever_a_restart_comes() {
+fn last_per_subject_delivers_the_same_messages_after_a_restart_at_any_point() {
     // Each case has the last message that survives the restart, and all expected deliveries.
     for (kept, expected) in [(7, vec![1, 4, 5, 6, 7, 8, 9]), (4, vec![1, 3, 4, 5, 6])] {
         let most = if kept == 7 { 5 } else { 1 };

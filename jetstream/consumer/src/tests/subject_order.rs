@@ -18,7 +18,7 @@ fn fixture(limit: u32, subjects: &str, change: impl FnOnce(&mut ConsumerConfig))
 }
 
 #[test]
-fn held_messages_wait_for_their_subject_only_and_count_as_not_delivered() {
+fn held_message_blocks_only_its_own_subject_and_counts_as_pending() {
     let mut f = fixture(1, "aaaabc", |config| config.max_ack_pending = 2);
     assert_eq!(f.take_sequences(), [1, 5]);
     let info = f.info();
@@ -33,7 +33,7 @@ fn held_messages_wait_for_their_subject_only_and_count_as_not_delivered() {
 }
 
 #[test]
-fn only_delivered_messages_expire_and_giving_up_frees_the_subject() {
+fn held_message_has_no_ack_wait_and_is_delivered_once_its_predecessor_is_exhausted() {
     let mut f = fixture(1, "aa", |config| config.max_deliver = 2);
     f.answer_with_reply("$JS.ACK.S.C.1.2.2.0.0", "", "-NAK");
     f.answer_with_reply("$JS.ACK.S.C.1.2.2.0.0", "", "+WPI");
@@ -51,7 +51,7 @@ fn reading_ahead_stops_at_max_held_messages() {
 }
 
 #[test]
-fn the_limit_can_be_changed_and_removed() {
+fn max_ack_pending_per_subject_can_be_changed_and_removed() {
     let mut f = fixture(1, "aaaaaa", |_| {});
     f.set_metadata(MAX_ACK_PENDING_PER_SUBJECT, Some("3"));
     assert_eq!(f.take_sequences(), [1, 2, 3]);
@@ -67,7 +67,7 @@ fn the_limit_can_be_changed_and_removed() {
 }
 
 #[test]
-fn a_purge_of_one_subject_leaves_the_others_in_order() {
+fn purge_of_one_subject_keeps_the_held_messages_of_other_subjects() {
     let mut f = fixture(1, "abab", |_| {});
     let request =
         jetstream_store::PurgeRequest { filter: SubjectFilter::new("a"), below: 0.into(), keep: 0 };

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_counts_as_corruption_unless_no_record_is_lost() {
+    fn every_flipped_bit_that_loses_a_record_is_reported_as_corruption() {
         let (content, ..) = segment(&[3, 40, 5]);
         assert_eq!(read(content.clone()), (3, true));
         for bit in 0..content.len() * 8 {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_that_was_not_written_is_a_tear_only_in_the_last_frame() {
+    fn unwritten_sector_counts_as_a_torn_write_only_in_the_last_frame() {
         for (lens, expected) in [(&[3, 2_000][..], true), (&[3, 2_000, 1_000], false)] {
             let (content, ..) = segment(lens);
             let second = segment(&[3, 2_000]).1;
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_after_a_lost_frame_are_used_only_if_no_client_can_have_forged_them() {
+    fn frames_after_a_lost_frame_are_used_only_in_a_segment_with_a_secret_number() {
         let mut record = Vec::new();
         put_record(&mut record, (Kind::Put, 1, 0), Path::new("a"), b"x");
         for (number, expected) in [(9, 0), (FIRST_SECRET_NUMBER + 9, 1)] {

@@ -290,7 +290,7 @@ fn creations_appends_and_replacements_share_one_sync() {
 
 /// Regression test: deleting one of 200 new consumers synced all of them, and took seconds.
 #[test]
-fn a_sync_in_a_new_directory_does_not_sync_the_other_creations_in_it() {
+fn cost_of_a_directory_sync_does_not_grow_with_its_journaled_entries() {
     let [few, many] = [2, 50].map(|count| {
         let (store, name) = (Store::new(1), |number| format!("S/obs/c{number}"));
         for name in std::iter::once("S".to_owned()).chain((0..count).map(name)) {
@@ -308,7 +308,7 @@ fn a_sync_in_a_new_directory_does_not_sync_the_other_creations_in_it() {
 }
 
 #[test]
-fn a_long_append_is_written_twice_only_if_that_saves_a_sync() {
+fn large_append_is_journaled_only_if_it_shares_a_sync_with_another_job() {
     for is_alone in [true, false] {
         let (store, block) = Store::with_old_files();
         let mut jobs = vec![store.append(&block, &[1; 40_000]).expect("written")];
@@ -352,7 +352,7 @@ fn on_a_full_disk_a_job_syncs_its_own_file_until_the_journal_has_space_again() {
 /// Regression test: a standalone Go server mistook `.journal` for an account, and never became
 /// healthy.
 #[test]
-fn a_journal_at_the_old_path_is_replayed_unless_a_go_server_has_run_and_is_removed() {
+fn journal_at_the_old_path_is_removed_and_replayed_only_if_no_go_server_has_run() {
     for has_go_run in [false, true] {
         let ((store, block), root) = (Store::with_old_files(), Path::new(ROOT));
         run(&store.append(&block, b", kept").expect("written")).expect("synced");
@@ -378,7 +378,7 @@ fn a_journal_at_the_old_path_is_replayed_unless_a_go_server_has_run_and_is_remov
 }
 
 #[test]
-fn a_journal_is_not_replayed_over_what_an_earlier_version_has_written() {
+fn journal_is_not_replayed_over_files_written_by_an_earlier_version() {
     let (store, _) = Store::with_old_files();
     run(&store.replace("S", b"ours")).expect("synced");
     store.sim.create_dir_all(&Path::new(ROOT).join(OLD_JOURNAL_DIR)).expect("made");
@@ -389,7 +389,7 @@ fn a_journal_is_not_replayed_over_what_an_earlier_version_has_written() {
 }
 
 #[test]
-fn a_journal_is_not_replayed_over_what_a_go_server_has_written() {
+fn journal_is_not_replayed_over_files_written_by_a_go_server() {
     let (store, _) = Store::with_old_files();
     run(&store.replace("S", b"ours")).expect("synced");
     store.sim.remove_dir_all(&Path::new(ROOT).join(SCRATCH_DIR)).expect("there");
@@ -413,7 +413,7 @@ fn replay_does_not_append_to_a_file_with_different_content() {
 }
 
 #[test]
-fn a_damaged_journal_overwrites_nothing_and_stays_until_the_damage_is_recorded() {
+fn corrupt_journal_overwrites_no_newer_data_and_is_set_aside() {
     let (store, block) = Store::with_old_files();
     run(&store.append(&block, b", kept").expect("written")).expect("synced");
     run(&store.replace("S", b"older")).expect("synced");
@@ -474,7 +474,7 @@ fn a_checkpoint_is_urgent_long_before_the_journal_fills_a_small_disk() {
 
 /// Regression test: an open file was tracked under its first name, so replay undid its truncation.
 #[test]
-fn an_open_file_is_guarded_under_its_new_name() {
+fn truncation_through_a_handle_opened_before_a_rename_is_not_undone_by_replay() {
     for (from, to, moved) in [("msgs/1", "msgs/2", "msgs/2"), ("msgs", "new", "new/1")] {
         let (store, block) = Store::with_old_files();
         let [from, to, moved] = [from, to, moved].map(|name| dir("S").join(name));
@@ -491,7 +491,7 @@ fn an_open_file_is_guarded_under_its_new_name() {
 
 #[test]
 #[ignore = "long"]
-fn refills_of_any_size_leave_a_bounded_part_of_their_files_unsynced() {
+fn replica_rebuild_writes_of_any_size_leave_bounded_unsynced_bytes() {
     for (len, together) in [(10_000, 1), (10_000, 300), (30_000, 7), (100_000, 4)] {
         let (store, _) = Store::with_old_files();
         let room = store.journal().room_for_refill();
@@ -516,7 +516,7 @@ fn refills_of_any_size_leave_a_bounded_part_of_their_files_unsynced() {
 }
 
 #[test]
-fn replay_keeps_a_large_write_between_two_journaled_ones() {
+fn replay_keeps_a_large_direct_write_between_two_journaled_writes() {
     let (store, block) = Store::with_old_files();
     for bytes in [vec![1; 10], vec![2; MAX_JOB_BYTES as usize + 1], vec![3; 10]] {
         run(&store.append(&block, &bytes).expect("written")).expect("synced");
@@ -541,7 +541,7 @@ fn a_damaged_journal_does_not_overwrite_a_file_that_differs_in_every_byte() {
 
 /// A sync that has to record a new length is slower.
 #[test]
-fn small_commits_do_not_each_grow_the_segment() {
+fn small_commit_does_not_extend_the_preallocated_segment() {
     let (store, block) = Store::with_old_files();
     let [first, second] = [(); 2].map(|()| {
         run(&store.append(&block, b"more").expect("written")).expect("synced");
@@ -552,7 +552,7 @@ fn small_commits_do_not_each_grow_the_segment() {
 }
 
 #[test]
-fn a_sync_does_not_cover_a_second_removal_that_came_after_its_start() {
+fn removal_recorded_after_a_sync_started_stays_pending() {
     let (mut live, path) = (LivePaths::default(), dir("S"));
     live.add_removal(&path);
     let being_synced = live.removals_below(&path);
@@ -582,7 +582,7 @@ fn different_directories_have_different_ids_through_the_journal() {
 }
 
 #[test]
-fn a_sync_of_the_file_system_covers_files_without_records() {
+fn file_system_sync_also_covers_files_without_journal_records() {
     let (store, path) = (Store::new(1), dir("file"));
     write_new(&*store.disk, &path, b"content").expect("written");
     store.disk.sync_file_system(Path::new(ROOT)).expect("synced");

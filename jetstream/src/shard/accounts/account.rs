@@ -446,7 +446,7 @@ mod tests {
     use crate::shard::tests::World;
 
     #[test]
-    fn changes_are_reported_once_and_only_enabled_accounts_count_responses() {
+    fn account_changes_are_reported_once_and_disabled_accounts_count_no_api_calls() {
         let (settings, mut world) = (Arc::new(Settings::new("/js", 1, 1)), World::default());
         let mut accounts =
             Accounts::new(ShardId::ONLY, Arc::new(Catalog::new(&settings, 1)), settings);

@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_count_all_copies_unless_they_have_tiers() {
+    fn usage_counts_every_replica_unless_the_account_has_tiers() {
         let flat = resources(&[(UNTIERED, limits(100))]);
         assert!(flat.account_allows(StorageType::File, 1, 100).is_ok());
         assert!(flat.account_allows(StorageType::File, 3, 34).is_err());
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn allowance_is_bounded_above_both_the_account_and_the_server_limit() {
+    fn allowance_permits_a_bounded_excess_over_the_account_and_server_limits() {
         let all = resources(&[(UNTIERED, limits(90))]);
         let allowance = Allowance { account_bytes: 10, server_bytes: 20 };
         all.server.used.add(StorageType::File, 1_020);
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_has_the_same_room_as_a_publish() {
+    fn restore_is_subject_to_the_same_storage_limit_as_a_publish() {
         let storage = StorageType::File;
         for (tier, num_replicas, room) in [(UNTIERED, 1, 60), (UNTIERED, 3, 20), ("R3", 3, 80)] {
             let all = resources(&[(tier, limits(90))]);
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn reservations_count_all_copies_unless_the_account_has_tiers() {
+    fn reservation_counts_every_replica_unless_the_account_has_tiers() {
         let (max, half) = (i64::MAX, i64::MAX / 2 + 1);
         for (tiered, num_replicas, max_bytes, expected) in [
             (false, 3, 0, 0),

@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
+    fn consumer_refused_after_creating_its_files_leaves_no_directory() {
         let mut watched = WatchedBench::new();
         watched.bench.create("S", "");
         watched.bench.consumer("S", "first", "");
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_answered_when_it_is_written() {
+    fn reset_is_answered_only_after_the_new_state_is_durable() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = bench(&disk);
         let before = syncs(&disk);

@@ -178,7 +178,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn versions_are_shown_and_only_the_needed_level_is_stored() {
+    fn version_metadata_is_shown_but_only_the_required_api_level_is_stored() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         let given = r#","metadata":{"_nats.ver":"mine","_nats.level":"mine","_nats.req.level":"9","a":"b"}"#;

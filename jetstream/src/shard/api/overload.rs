@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backlog_counts_as_one_burst_and_is_reported_once_at_its_end() {
+    fn requests_dropped_during_a_backlog_are_reported_once_when_the_backlog_ends() {
         let settings = Settings { info_queue_limit: 2, ..Settings::new("/js", 1, 1) };
         let (mut requests, at) = (Requests::default(), Timestamp::from_nanos);
         requests.set_backlog(Some(at(1)));

@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_created_once_and_its_unreadable_files_are_not_replaced() {
+    fn existing_stream_is_reopened_and_never_overwritten_if_its_metadata_is_unreadable() {
         let disk = Arc::new(SimDisk::new(1));
         let (mut bench, created) = host(&disk);
         assert!(matches!(created, Ok((_, true))));

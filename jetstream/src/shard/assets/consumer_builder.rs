@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn given_state_is_used_only_if_the_store_has_no_state() {
+    fn initial_consumer_state_is_used_only_if_the_store_has_no_state() {
         let mut bench = Bench::new();
         bench.create("S", "");
         (0..9).for_each(|_| drop(bench.request("S", "")));

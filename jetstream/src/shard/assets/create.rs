@@ -386,7 +386,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn jobs_create_the_files_of_streams_and_consumers() {
+    fn stream_and_consumer_creation_makes_no_disk_call_under_the_shard_lock() {
         let mut watched = WatchedBench::new();
         let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
         for (call, body) in
@@ -435,7 +435,7 @@ mod tests {
     /// created afterwards, and survives the next power loss.
     #[test]
     #[ignore = "long"]
-    fn a_creation_that_was_cut_short_can_be_repeated() {
+    fn creation_interrupted_by_a_crash_can_be_repeated() {
         let create = |bench: &mut Bench| {
             let stream = bench.create("N", r#","subjects":["n"]"#);
             let consumer = bench.consumer("N", "d", r#","deliver_policy":"new""#);

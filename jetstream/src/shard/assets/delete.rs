@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_deletion_that_is_cut_short_leaves_the_stream_whole() {
+    fn power_loss_during_a_deletion_leaves_the_stream_intact() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = crowded(&disk);
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
@@ -263,7 +263,7 @@ mod tests {
     /// Regression test: the second deletion used to remove the hidden files of the first deletion
     /// itself.
     #[test]
-    fn a_stream_is_deleted_again_before_its_old_files_are_gone() {
+    fn stream_can_be_recreated_and_deleted_before_its_old_files_are_unlinked() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         for _ in 0..3 {

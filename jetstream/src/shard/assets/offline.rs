@@ -280,7 +280,7 @@ mod tests {
     const STREAM: &str = r#"{"Created":"2024-01-01T00:00:00Z","name":"S","subjects":["a"],"retention":"limits","max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"max_msgs_per_subject":-1,"discard":"old","storage":"file","num_replicas":1,"compression":"none","allow_direct":false,"mirror_direct":false,"sealed":false,"deny_delete":false,"deny_purge":false,"allow_rollup_hdrs":false,"consumer_limits":{},"allow_msg_ttl":false}"#;
 
     #[test]
-    fn offline_streams_keep_their_names_until_their_account_leaves() {
+    fn offline_stream_reserves_its_name_until_its_account_is_removed() {
         let catalog = Catalog::new(&crate::shard::Settings::new("/js", 1, 1), 1);
         let mut offline = OfflineStreams::default();
         for account in ["A", "AB"] {
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_that_is_written_is_known() {
+    fn metadata_written_by_this_server_has_no_unknown_fields() {
         let consumer = ConsumerMeta {
             created: DateTime::ZERO,
             name: "c".into(),

@@ -89,7 +89,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_copy_has_each_message_once_after_a_power_loss() {
+    fn saved_tail_has_each_message_once_after_merges_and_a_power_loss() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S"}));
         server.publish_many("S", 5);

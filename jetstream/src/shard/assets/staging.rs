@@ -130,7 +130,7 @@ mod tests {
     /// unfinished batch.
     #[test]
     #[ignore = "long"]
-    fn a_batch_with_unwanted_messages_is_whole_or_absent_after_a_fault_at_any_call() {
+    fn batch_partly_without_interest_is_atomic_after_a_fault_at_any_disk_call() {
         for fault in [Fault::Crash, Fault::NoSpace] {
             for step in 0.. {
                 let disk = SimDisk::new(step);
@@ -169,7 +169,7 @@ mod tests {
     /// regardless.
     #[test]
     #[ignore = "long"]
-    fn a_batch_whose_recovery_failed_keeps_its_stage() {
+    fn staged_batch_is_kept_if_its_recovery_fails() {
         const MESSAGES: usize = 8;
         let stage = std::path::Path::new("/js/$G/streams/S/batches");
         let is_staged = |disk: &SimDisk| disk.list(stage).is_ok_and(|found| !found.is_empty());

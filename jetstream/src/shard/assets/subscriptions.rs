@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn giving_up_a_subject_cancels_its_pending_subscription() {
+    fn removing_a_subject_cancels_its_pending_subscription() {
         let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
         let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
         subscriptions.subjects = subjects("a");
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_that_are_yet_to_be_dropped_count_as_indexed() {
+    fn subjects_awaiting_unsubscription_still_count_as_indexed() {
         let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
         let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
         subscriptions.subjects = subjects("a b c");

@@ -62,7 +62,7 @@ mod tests {
     use crate::shard::tests::Bench;
 
     #[test]
-    fn only_a_store_that_follows_a_log_keeps_its_limits() {
+    fn replicated_store_keeps_its_old_limits_on_an_update_but_a_local_store_does_not() {
         for (follows_log, expected) in [(true, 5), (false, 2)] {
             let mut bench = Bench::new();
             bench.create("S", r#","max_msgs":5"#);

@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_keeps_no_long_list_of_messages_that_its_stream_lacks() {
+    fn restored_consumer_drops_pending_entries_for_messages_missing_from_the_stream() {
         let list = |value: fn(u64) -> String| {
             (1..=500).map(|n| format!(r#""{n}":{}"#, value(n))).collect::<Vec<_>>().join(",")
         };
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_has_expired_in_a_backup_leaves_its_marker() {
+    fn restored_message_past_its_ttl_leaves_a_delete_marker() {
         let config = r#","allow_msg_ttl":true,"allow_rollup_hdrs":true,"max_msgs_per_subject":1,"subject_delete_marker_ttl":600000000000"#;
         for mut bench in [Bench::new(), Bench::with_archives(Arc::new(SimDisk::new(1)))] {
             bench.create("S", config);

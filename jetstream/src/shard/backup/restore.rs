@@ -717,7 +717,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn interrupted_restores_leave_nothing() {
+    fn interrupted_restore_leaves_no_files_and_no_stream() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.with_data();

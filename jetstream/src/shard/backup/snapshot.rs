@@ -706,7 +706,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_ends_with_its_only_short_chunk() {
+    fn only_the_last_chunk_of_an_archive_is_short() {
         for (length, expected) in [(3, &[3][..]), (4, &[4, 0]), (9, &[4, 4, 1]), (20, &[4, 4, 4])] {
             let (chunks, error) = read_archive(&mut io::repeat(0).take(length), 3, 4);
             assert_eq!(chunks.iter().map(Vec::len).collect::<Vec<_>>(), expected);

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_archive_cannot_plant_files_that_the_server_trusts() {
+    fn tar_archive_with_unexpected_files_is_refused() {
         let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
         for name in ["last-log", "obs/c/last-log", "meta.inf.tmp", "meta.key", "batches/b/meta.inf"]
         {

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn storage_promised_to_an_account_is_reserved_until_its_last_shard_drops_it() {
+    fn account_storage_limit_stays_reserved_until_the_last_shard_drops_the_account() {
         let catalog = Catalog::new(&Settings::new("/store", 0, 100), 2);
         let shards = [0, 1].map(|index| ShardId { index, count: 2, first: 0 });
         for shard in shards {

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_is_excluded_only_while_the_name_has_another_origin() {
+    fn mirror_is_excluded_from_direct_gets_while_its_origin_name_is_ambiguous() {
         for (api, account, other, is_excluded) in [
             ("a", "V", stream("S", None), true),
             ("a", "V", stream("S", Some("b")), true),

@@ -386,7 +386,7 @@ mod tests {
     /// A stream subscribes to a hundred subjects in each turn. Regression test: another stream
     /// could take the remaining subjects in the meantime.
     #[test]
-    fn subjects_are_taken_before_their_stream_has_subscribed_to_them() {
+    fn subjects_are_reserved_before_their_stream_has_subscribed() {
         let (mut server, [a, b, _]) = (Server::new(), names());
         let subjects: Vec<String> = (0..500).map(|n| format!("s.{n}")).collect();
         let many = stream(&a, &format!(r#","subjects":{}"#, json!(subjects)));
@@ -399,7 +399,7 @@ mod tests {
     /// Each shard runs on its own thread. The assertions hold for every interleaving.
     #[test]
     #[ignore = "long"]
-    fn only_one_of_the_streams_that_race_for_a_subject_holds_it_at_a_time() {
+    fn concurrent_creations_never_give_a_subject_to_two_streams() {
         use std::sync::atomic::{AtomicUsize, Ordering};
         let mut server = Server::new();
         let (now, owners, created) = (server.now, AtomicUsize::new(0), AtomicUsize::new(0));

@@ -418,7 +418,7 @@ mod tests {
     /// Regression test: after an update had set three replicas, the Go server could not open the
     /// stream.
     #[test]
-    fn only_a_stream_of_a_cluster_has_several_replicas() {
+    fn standalone_server_refuses_an_update_to_several_replicas() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST"}));
         server.publish("TEST", "message");

@@ -531,7 +531,7 @@ mod tests {
     use jetstream_util::clock::WallClock;
 
     #[test]
-    fn a_stream_is_listed_once_and_not_while_replies_wait_for_its_job() {
+    fn dirty_stream_is_queued_once_and_not_while_an_awaited_sync_runs() {
         for (job, listed_at_once) in [(SyncJob::Background, true), (SyncJob::Awaited, false)] {
             let (mut commits, mut state) =
                 (GroupCommit::default(), SyncState { job, ..SyncState::default() });
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_is_followed_by_another_only_if_the_store_is_behind() {
+    fn stream_is_queued_for_another_sync_only_if_its_store_has_unsynced_writes() {
         for is_behind in [false, true] {
             let mut commits = GroupCommit::default();
             commits.end_sync(
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_sync_replaces_a_later_one_after_the_clock_is_set() {
+    fn earlier_sync_deadline_replaces_a_later_deadline_after_a_clock_step() {
         let mut bench = Bench::new();
         bench.create("S", "");
         let id = bench.engine.streams.values().next().expect("a stream").id();

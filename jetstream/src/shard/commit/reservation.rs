@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kill_a_stop_or_a_power_loss_at_rest_leaves_no_gap() {
+    fn kill_clean_stop_or_idle_power_loss_leaves_no_sequence_gap() {
         let disk = with_unsynced(3).disk().clone();
         disk.kill_process();
         let mut server =

@@ -814,7 +814,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_changes_before_the_election_is_encoded_again() {
+    fn consumer_state_that_changes_before_the_election_is_encoded_again() {
         let (mut bench, id) = scaled_up(|bench, id| {
             let (consumer, stream) = (ConsumerSequence::new(1), StreamSequence::new(1));
             let acked = [ConsumerOp::Acked { consumer, stream }];

@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_of_a_stream_are_counted_once_each() {
+    fn repeated_consumer_creation_counts_once_against_max_consumers() {
         let mut server = TestServer::new();
         server.stream(json!({
             "name": "DESK", "subjects": ["desk.>"], "storage": "memory", "max_consumers": 2
@@ -575,7 +575,7 @@ mod tests {
     /// In the Go server, a consumer name that was too long caused the deletion of the account's
     /// stream called `obs`.
     #[test]
-    fn a_consumer_that_is_refused_touches_nothing_else() {
+    fn refused_consumer_creation_changes_no_existing_stream_or_consumer() {
         let mut server = TestServer::new();
         for name in ["obs", "S"] {
             server.stream(json!({"name": name}));

@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_keep_what_only_a_lost_durable_needs() {
+    fn restarts_keep_messages_needed_only_by_a_lost_memory_durable() {
         for first_retention in ["interest", "limits"] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": first_retention}));
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_keep_the_jobs_that_a_reset_or_a_former_filter_has_skipped() {
+    fn restarts_keep_jobs_skipped_by_a_reset_or_an_earlier_filter() {
         for resets in [true, false] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "subjects": ["a", "b"], "retention": "workqueue"}));
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_loses_nothing_and_is_written_later() {
+    fn failed_write_of_kept_db_loses_no_message_and_is_retried() {
         for crashes in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_consumer_is_refused_if_the_file_can_be_neither_written_nor_removed() {
+    fn memory_consumer_is_refused_if_kept_db_can_be_neither_written_nor_removed() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("file", false));
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn first_recreated_durable_does_not_release_the_backlog_of_the_other() {
+    fn recreating_one_memory_durable_does_not_release_the_backlog_of_another() {
         for end in ["returns", "skips", "expires"] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_another_server_has_written_removes_no_job() {
+    fn consumer_state_written_by_another_server_removes_no_job_at_startup() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "workqueue"}));
         server.consumer("S", durable("c", false));
@@ -574,7 +574,7 @@ mod tests {
 
     /// A server that does not write `kept.db` leaves no `kept.db`, or the file from our last stop.
     #[test]
-    fn restarts_remove_nothing_after_the_crash_of_a_server_that_writes_no_kept_db() {
+    fn no_message_is_removed_after_the_crash_of_a_server_without_kept_db_support() {
         for was_ours in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_keeps_the_messages_of_a_consumer_in_memory_that_is_not_durable() {
+    fn restart_keeps_the_messages_of_an_ephemeral_memory_consumer() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_finishes_the_deletion_of_a_consumer_and_leaves_the_kept_messages() {
+    fn startup_completes_a_consumer_deletion_but_keeps_messages_of_lost_consumers() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_remove_nothing_after_a_server_that_writes_no_kept_db_has_run() {
+    fn no_message_is_removed_after_a_server_without_kept_db_support_has_run() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("memory", true));
@@ -645,7 +645,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_reset_that_is_cut_short_loses_no_job() {
+    fn interrupted_reset_loses_no_job() {
         interrupt_everywhere("CONSUMER.RESET.Q.c", r#"{"seq":3}"#, |bench, _, context| {
             assert_eq!(bench.api("STREAM.INFO.Q", "")["state"]["messages"], 3, "{context}");
         });

@@ -545,7 +545,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn updates_move_subscriptions_and_limits() {
+    fn stream_update_changes_subscriptions_and_the_storage_reservation() {
         let mut bench = Bench::new();
         bench.create("S", r#","subjects":["a","b"],"max_bytes":1000"#);
         assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 1000);
@@ -569,7 +569,7 @@ mod tests {
     /// created. After an update to interest retention, their acknowledged messages were not
     /// removed.
     #[test]
-    fn updates_of_retention_reach_consumers() {
+    fn retention_update_applies_to_existing_consumers() {
         let mut bench = Bench::new();
         bench.create("S", "");
         bench.consumer("S", "c", "");

@@ -91,7 +91,7 @@ mod tests {
     use crate::shard::{ConsumerId, StreamId};
 
     #[test]
-    fn a_refused_reader_and_the_replica_take_turns() {
+    fn consumer_and_replica_alternate_in_leasing_the_store() {
         let (mut readers, mut ready) = (Readers::default(), RunQueue::default());
         let mut queue = StoreQueue::new(StreamId::new(1));
         assert!(readers.admits_replica(true, &ready));

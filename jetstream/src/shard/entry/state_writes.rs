@@ -119,7 +119,7 @@ mod tests {
     use jetstream_store::error::StoreError;
 
     #[test]
-    fn job_blocks_changes_of_its_consumer_and_stream_and_its_result_is_taken_once() {
+    fn running_state_write_blocks_its_consumer_and_stream_and_yields_one_result() {
         let ([a, b], stream) = ([1, 2].map(ConsumerId::new), StreamId::new(3).into());
         let mut writes = StateWrites { running: vec![a], ..StateWrites::default() };
         assert!(writes.is_saving(a.into()) && writes.is_saving(stream) && !writes.has_room_for(a));

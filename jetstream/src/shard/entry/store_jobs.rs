@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_served_while_a_stream_is_purged() {
+    fn other_streams_are_served_while_a_stream_is_purged() {
         let (mut bench, job) = lease("STREAM.PURGE.s", r#"{"filter":"s.7"}"#);
         bench.publish_in("$G", "other", "served", "", "x");
         bench.publish_in("$G", "s.7", "stored", "", "new");
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn many_subjects_are_subscribed_to_before_the_answer() {
+    fn stream_with_many_subjects_subscribes_to_all_before_replying() {
         let mut bench = Bench::new();
         let subjects =
             |name: &str| -> Vec<String> { (0..2_000).map(|n| format!("{name}.{n}")).collect() };
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_waited_subscribes_to_all_its_subjects() {
+    fn update_delayed_by_a_purge_subscribes_to_all_new_subjects() {
         let (mut bench, job) = lease("STREAM.PURGE.s", r#"{"filter":"s.7"}"#);
         let subjects: Vec<String> = (0..2_000).map(|n| format!("new.{n}")).collect();
         let config = serde_json::json!({"name": "s", "subjects": subjects, "allow_direct": true});
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_served_while_a_batch_is_synced() {
+    fn other_streams_are_served_while_a_batch_is_synced() {
         let mut bench = Bench::new();
         bench.create("other", "");
         bench.create("s", r#","subjects":["s"],"allow_atomic":true"#);

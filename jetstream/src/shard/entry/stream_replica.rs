@@ -613,7 +613,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_new_leader_reviews_a_work_queue_only_as_far_as_jobs_may_be_finished() {
+    fn new_leader_scans_a_work_queue_only_up_to_the_last_delivered_or_finished_job() {
         // One step checks 250 messages.
         for (delivered, finished, steps) in [(1, 1_u64, 1), (300, 1, 2), (1, 600, 3)] {
             let mut bench = Bench::new();
@@ -643,7 +643,7 @@ mod tests {
     /// Otherwise the review would treat the messages of a consumer that does not run here yet as
     /// unwanted.
     #[test]
-    fn a_review_waits_until_the_replica_is_consistent_and_knows_all_consumers() {
+    fn retention_scan_waits_until_the_replica_is_consistent_and_knows_all_consumers() {
         for (is_consistent, knows_consumers) in [(true, false), (false, true), (true, true)] {
             let mut bench = Bench::new();
             bench.create("S", r#","storage":"memory","retention":"interest""#);
@@ -674,7 +674,7 @@ mod tests {
 
     /// Regression test: a schedule that fired during a scale-down never fired again.
     #[test]
-    fn a_former_replica_publishes_the_timed_messages_that_no_log_has_committed() {
+    fn uncommitted_schedules_and_markers_fire_after_a_stream_stops_being_replicated() {
         let timers = [
             (
                 r#""allow_msg_schedules":true"#,

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_read_with_the_key_and_the_cipher_that_it_has() {
+    fn stream_is_opened_with_the_key_and_cipher_that_match_its_key_file() {
         let sealing = EncryptionConfig::new("old", "A", Cipher::Aes);
         let (_, file) = sealing.generate("S", &mut |bytes| bytes.fill(7));
         let keys = Keys { current: "new".into(), previous: "old".into(), cipher: Cipher::ChaCha };

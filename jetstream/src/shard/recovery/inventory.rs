@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_directory_is_removed_only_if_a_deletion_has_left_it() {
+    fn hidden_directory_is_removed_only_if_left_by_an_interrupted_deletion() {
         let (mut server, streams) = (TestServer::new(), Path::new("/js/$G/streams"));
         let renames = [("A", ".A"), ("B", ".B.1"), ("C", ".C.bak"), ("D", ".saved")];
         for (name, _) in renames {
@@ -429,7 +429,7 @@ mod tests {
     /// power loss undid the rename of `meta.sum`. Startup mistook the mismatch for an operator's
     /// copy.
     #[test]
-    fn a_deletion_is_completed_if_a_power_loss_has_undone_half_an_update() {
+    fn stream_deletion_is_completed_at_startup_despite_a_half_written_meta_update() {
         let (mut server, streams) = (TestServer::new(), Path::new("/js/$G/streams"));
         let cases = [("A", ".A", "meta.sum"), ("B", ".B", "meta.inf"), ("C", ".saved", "meta.sum")];
         let mut former = Vec::new();
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_found_below_nested_names_and_behind_the_links_of_accounts_only() {
+    fn stream_search_handles_nested_account_names_and_follows_only_account_links() {
         let disk = Arc::new(SimDisk::new(1));
         let bench = Bench::on(disk.clone());
         let files = bench.engine.files();

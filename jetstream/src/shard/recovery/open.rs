@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_is_handed_out_once_and_only_after_its_job() {
+    fn opened_store_can_be_taken_once_and_only_after_its_open_job_ends() {
         let (mut openings, key) = (Openings::default(), StreamKey::new("A", "S"));
         let meta = StreamMeta {
             created: jetstream_util::time::DateTime::ZERO,

@@ -174,7 +174,7 @@ mod tests {
     use jetstream_store::error::StoreError;
 
     #[test]
-    fn a_store_is_handed_out_once_and_only_as_it_was_opened() {
+    fn opened_store_can_be_taken_once_and_only_with_the_same_account_and_config() {
         let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
         let mut opened =
             OpenedStores::stream("A", config.clone(), Err(StoreError::Closed), Timestamp::ZERO);

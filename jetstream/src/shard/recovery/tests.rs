@@ -100,7 +100,7 @@ fn messages_that_expired_during_downtime_are_removed_and_publishing_continues() 
 }
 
 #[test]
-fn messages_expire_when_they_would_have_without_the_restart() {
+fn restart_does_not_change_when_messages_expire() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S", "subjects": ["foo"], "max_age": 2_000_000_000}));
     server.publish("foo", "ok");
@@ -339,7 +339,7 @@ fn configured_first_sequence_applies_only_to_new_streams() {
 /// Regression test: a member that was started without its cluster block accepted writes, and
 /// diverged from its peers.
 #[test]
-fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
+fn standalone_server_keeps_replicated_streams_offline_while_a_meta_log_exists() {
     let meta_log = settings().paths().meta_log("SYS");
     let mut server = TestServer::new();
     for name in ["TEST", "OWN"] {

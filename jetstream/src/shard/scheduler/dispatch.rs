@@ -189,7 +189,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn no_request_overtakes_those_that_waited_for_a_deletion() {
+    fn new_request_does_not_overtake_requests_queued_behind_a_deletion() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "", "", "");
         for _ in 0..1_000 {
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn no_publish_overtakes_the_requests_behind_a_creation_that_ends_a_turn() {
+    fn publish_does_not_overtake_requests_queued_behind_a_stream_creation() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.world.is_turn_over = true;
         for (call, body) in [("DELETE", ""), ("CREATE", r#"{"name":"s"}"#), ("PURGE", "")] {

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_at_its_limit_waits_until_one_of_its_jobs_has_finished() {
+    fn job_class_at_its_concurrency_limit_waits_for_a_job_of_that_class_to_finish() {
         for (class, limit) in [(Long, MAX_LONG), (Unlink, MAX_LONG), (StateWrite, MAX_WRITING)] {
             let mut queue = queue_of([class; 10]);
             assert_eq!(take_all(&mut queue).len(), limit);

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn woken_work_goes_last_and_every_turn_is_counted() {
+    fn woken_work_joins_the_back_of_the_queue_and_is_counted() {
         let (mut queue, mut parked) =
             (RunQueue::default(), vec![RunnableTask::Consumer(ConsumerId::new(2))]);
         queue.push(RunnableTask::Stream(StreamId::new(1)));

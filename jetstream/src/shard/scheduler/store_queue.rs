@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_waited_for_a_name_go_before_those_of_its_new_stream() {
+    fn requests_queued_by_stream_name_run_before_requests_for_the_new_stream() {
         let (mut queue, mut backlog, _) = opened();
         let name = StreamKey::new("A", "S");
         backlog.push_by_name(name.clone(), backlog.admit(input("2")));
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_waits_for_the_input_that_waited_for_the_previous_reader() {
+    fn store_is_lent_to_the_next_reader_only_after_queued_input_is_served() {
         let (mut queue, backlog, _) = opened();
         queue.push_back(input("1"), &backlog);
         queue.owe_turn();
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_stream_is_busy_until_it_runs_and_has_caught_up() {
+    fn suspended_stream_stays_busy_until_resumed_and_caught_up() {
         let (mut queue, backlog, mut ready) = opened();
         assert!(!queue.defer_tick(ConsumerId::new(6)));
         queue.suspend(Phase::Starting, &backlog);

@@ -69,7 +69,7 @@ pub(crate) const EXPLICIT: &str = r#""ack_policy":"explicit""#;
 
 #[test]
 #[ignore = "long"]
-fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
+fn purge_updates_a_large_last_per_subject_consumer_in_short_turns() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, "", MESSAGES);
     let last = format!(r#"{EXPLICIT},"deliver_policy":"last_per_subject","filter_subject":"s.>""#);
     bench.api("CONSUMER.CREATE.s.c", &config(&last));
@@ -83,7 +83,7 @@ fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
 
 #[test]
 #[ignore = "long"]
-fn one_acknowledgement_of_all_releases_messages_between_gaps_in_parts() {
+fn ack_all_releases_many_non_contiguous_messages_in_short_turns() {
     let stream = format!(r#"{IN_MEMORY},"retention":"interest""#);
     let mut bench = Bench::new();
     bench.create("s", &format!(r#","subjects":["s.>"]{stream}"#));
@@ -124,7 +124,7 @@ fn a_new_deliver_subject_gets_all_pending_messages_in_order_before_new_ones() {
 
 #[test]
 #[ignore = "long"]
-fn an_inactive_consumer_lives_until_its_last_message_has_expired() {
+fn inactive_consumer_is_deleted_only_after_its_last_ack_wait_expires() {
     let rest = format!(r#"{EXPLICIT},"inactive_threshold":5000000000,"ack_wait":60000000000"#);
     let mut bench = Bench::new().with_backlog(IN_MEMORY, &rest, 2);
     let acks = bench.pull_all();
@@ -140,7 +140,7 @@ fn an_inactive_consumer_lives_until_its_last_message_has_expired() {
 
 #[test]
 #[ignore = "long"]
-fn exhausted_messages_are_given_up_in_parts() {
+fn many_messages_reach_max_deliver_in_short_turns() {
     let rest = format!(r#"{EXPLICIT},"max_deliver":2"#);
     let mut bench = Bench::new().with_backlog(IN_MEMORY, &rest, 2);
     for expected in [MESSAGES, MESSAGES, 0] {
@@ -152,7 +152,7 @@ fn exhausted_messages_are_given_up_in_parts() {
 
 #[test]
 #[ignore = "long"]
-fn a_step_of_the_clock_keeps_the_ack_wait_of_all_messages() {
+fn clock_step_preserves_the_remaining_ack_wait_of_all_messages() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     bench.pull_all();
     let mut clock = WallClock::new(bench.now, Duration::ZERO);
@@ -166,7 +166,7 @@ fn a_step_of_the_clock_keeps_the_ack_wait_of_all_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_task_indexes_many_pending_messages_for_order_per_key() {
+fn enabling_max_ack_pending_per_subject_on_a_large_backlog_takes_short_turns() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, MESSAGES);
     let acks = bench.pull_all();
     let ordered = format!(r#"{EXPLICIT},"metadata":{{"max_ack_pending_per_subject":"1"}}"#);
@@ -185,7 +185,7 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
 /// the messages that had expired meanwhile.
 #[test]
 #[ignore = "long"]
-fn a_stored_consumer_starts_in_short_turns() {
+fn consumer_with_a_large_backlog_is_recovered_in_short_turns() {
     let disk = Arc::new(SimDisk::new(1));
     let filtered = format!(r#"{EXPLICIT},"filter_subject":"s.0.*""#);
     let limited = r#","max_age":100000000000"#;
@@ -215,7 +215,7 @@ fn a_stored_consumer_starts_in_short_turns() {
 }
 
 #[test]
-fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
+fn change_to_interest_retention_indexes_all_consumer_filters_before_new_publishes() {
     const CONSUMERS: usize = 1_200;
     let mut bench = Bench::new();
     bench.create("s", r#","subjects":["s.*"],"storage":"memory""#);

@@ -194,7 +194,7 @@ fn backups_can_be_restored_from_memory_to_files_and_back() {
 
 /// The sequences after the last message and the sequences of expired messages are not reused.
 #[test]
-fn sequences_without_messages_stay_used() {
+fn restore_keeps_the_last_sequence_when_the_last_messages_were_removed() {
     let mut bench = Bench::new();
     bench.create("S", r#","allow_msg_ttl":true"#);
     bench.request("S", "stays");
@@ -264,7 +264,7 @@ fn restored_stream_starts_working_only_when_the_restore_is_complete() {
 }
 
 #[test]
-fn a_refused_backup_leaves_nothing() {
+fn refused_restore_leaves_no_stream_usage_or_files() {
     let disk = Arc::new(SimDisk::new(1));
     let limits = AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED };
     let mut bench = Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
@@ -364,7 +364,7 @@ fn a_refused_backup_leaves_nothing() {
 /// Regression test: when its last sequence was the largest number, a stream iterated over its
 /// messages forever, and listed every skipped sequence.
 #[test]
-fn largest_possible_sequences_do_no_harm() {
+fn restore_accepts_sequences_only_up_to_max_sequence() {
     let largest = jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {
         for last in [u64::MAX, u64::MAX - 1, u64::MAX >> 1, largest + 1, largest, largest - 1] {
@@ -389,7 +389,7 @@ fn largest_possible_sequences_do_no_harm() {
 
 #[test]
 #[ignore = "long"]
-fn skipping_almost_all_sequences_does_no_harm() {
+fn restored_stream_with_a_huge_sequence_gap_stays_usable() {
     let last = jetstream_api::types::MAX_SEQUENCE - 10;
     for storage in ["file", "memory"] {
         let mut bench = Bench::new();
@@ -466,7 +466,7 @@ fn restore_is_refused_unless_there_is_room_for_it() {
 }
 
 #[test]
-fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
+fn blocks_of_a_restored_sparse_stream_count_as_account_usage_until_purged() {
     const MESSAGES: u64 = 100;
     const GAP: u64 = 100_000;
     let limits = AccountLimits { max_storage: 2 << 20, ..AccountLimits::UNLIMITED };

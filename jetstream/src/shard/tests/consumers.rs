@@ -127,7 +127,7 @@ fn names_and_descriptions_are_bounded() {
 }
 
 #[test]
-fn new_messages_undelivered_before_a_restart_are_delivered_after_it() {
+fn deliver_new_consumer_keeps_its_undelivered_messages_across_a_restart() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -149,7 +149,7 @@ fn new_messages_undelivered_before_a_restart_are_delivered_after_it() {
 }
 
 #[test]
-fn given_up_messages_are_not_redelivered_after_a_restart() {
+fn exhausted_messages_are_not_redelivered_after_a_restart() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -181,7 +181,7 @@ fn given_up_messages_are_not_redelivered_after_a_restart() {
 }
 
 #[test]
-fn ephemeral_consumer_outlives_restarts_while_somebody_listens() {
+fn ephemeral_consumer_survives_restarts_while_it_has_a_subscriber() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -210,7 +210,7 @@ fn ephemeral_consumer_outlives_restarts_while_somebody_listens() {
 
 #[test]
 #[ignore = "long"]
-fn each_consumer_gets_what_its_filters_match() {
+fn each_consumer_gets_only_the_messages_that_match_its_filters() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["one","two","three","four","five.>"]"#);
     let consumers = [
@@ -247,7 +247,7 @@ fn each_consumer_gets_what_its_filters_match() {
 }
 
 #[test]
-fn messages_added_while_filters_are_served_keep_their_order() {
+fn multi_filter_consumer_delivers_stored_and_new_messages_in_stream_order() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["events.>"]"#);
     let filters = r#","filter_subjects":["events.created","events.processed"]"#;
@@ -317,7 +317,7 @@ fn last_message_of_each_filter_is_delivered() {
 }
 
 #[test]
-fn reconnecting_listener_gets_what_it_missed_once() {
+fn returning_subscriber_gets_each_missed_message_once() {
     for storage in ["memory", "file"] {
         let mut bench = Bench::new();
         bench.create("S", &format!(r#","storage":"{storage}""#));
@@ -341,7 +341,7 @@ fn reconnecting_listener_gets_what_it_missed_once() {
 }
 
 #[test]
-fn durable_moved_to_another_listener_delivers_what_was_unacknowledged() {
+fn durable_redelivers_unacked_messages_to_its_new_deliver_subject() {
     for storage in ["memory", "file"] {
         let mut bench = Bench::new();
         bench.create("S", &format!(r#","storage":"{storage}""#));
@@ -400,7 +400,7 @@ fn pending_count_is_exact_while_messages_of_other_subjects_are_interleaved() {
 }
 
 #[test]
-fn deleted_and_delivered_messages_leave_pending_exact() {
+fn num_pending_is_exact_after_deletes_and_deliveries() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.consumer("S", "c", "");

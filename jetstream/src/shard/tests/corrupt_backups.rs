@@ -232,14 +232,14 @@ fn attack(make: impl Fn(&mut Choices<'_>) -> Vec<u8>) -> usize {
 
 #[test]
 #[ignore = "long"]
-fn forged_backups_are_refused_or_become_streams_that_work() {
+fn forged_backups_are_refused_or_restore_to_usable_streams() {
     let taken = attack(forged);
     assert!((40..380).contains(&taken), "{taken} were taken: there is nothing to see");
 }
 
 #[test]
 #[ignore = "long"]
-fn damaged_backups_are_refused_or_become_streams_that_work() {
+fn corrupt_backups_are_refused_or_restore_to_usable_streams() {
     let taken = attack(|choices| {
         let archive = forged(choices);
         damaged(choices, &archive)
@@ -248,7 +248,7 @@ fn damaged_backups_are_refused_or_become_streams_that_work() {
 }
 
 #[test]
-fn damaged_archives_of_files_are_refused_or_become_streams_that_work() {
+fn corrupt_tar_backups_are_refused_or_restore_to_usable_streams() {
     let settings = Settings { tar_backups: true, ..settings() };
     let mut bench = Bench::with(
         Arc::new(SimDisk::new(1)),

@@ -36,7 +36,7 @@ fn cut(disk: &SimDisk) {
 
 #[test]
 #[ignore = "long"]
-fn lost_block_is_a_gap_and_limits_still_hold() {
+fn lost_block_becomes_a_sequence_gap_and_max_bytes_is_still_enforced() {
     let mut server = TestServer::new();
     let limit = 10 << 20;
     server.stream(json!({"name": "TEST", "subjects": ["foo"], "max_bytes": limit}));
@@ -67,7 +67,7 @@ fn lost_block_is_a_gap_and_limits_still_hold() {
 
 #[test]
 #[ignore = "long"]
-fn emptied_block_does_not_lift_the_limit() {
+fn max_bytes_is_still_enforced_after_a_block_file_is_emptied() {
     let mut server = TestServer::new();
     let limit = 10 << 20;
     server.stream(json!({"name": "TEST", "subjects": ["*"], "max_bytes": limit}));
@@ -244,7 +244,7 @@ pub(crate) fn reconfigure(disk: &SimDisk, change: &Value) {
 }
 
 #[test]
-fn a_torn_first_state_is_dropped_with_one_warning() {
+fn torn_first_consumer_state_is_discarded_with_one_warning() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("TEST", "");
@@ -305,7 +305,7 @@ fn reports_a_loss(server: &mut TestServer) -> bool {
 }
 
 #[test]
-fn sequences_that_the_index_or_a_consumer_knows_are_not_used_again() {
+fn lost_sequences_known_to_the_index_or_a_consumer_are_not_reused() {
     for (lost, next) in [(&["msgs/1.blk"][..], 6), (&["msgs/1.blk", "msgs/index.db"][..], 5)] {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
@@ -332,7 +332,7 @@ fn sequences_that_the_index_or_a_consumer_knows_are_not_used_again() {
 }
 
 #[test]
-fn a_missing_message_directory_is_a_loss() {
+fn missing_message_directory_is_reported_as_data_loss() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     server.restart();

@@ -149,7 +149,7 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
 
 /// Regression test: unlinks shared a queue with syncs, so replies waited for the unlinks.
 #[test]
-fn nothing_waits_for_the_files_of_deleted_streams_to_be_unlinked() {
+fn deletions_and_publishes_do_not_wait_for_files_to_be_unlinked() {
     let mut bench = Bench::new();
     for number in 0..=5 {
         bench.create(&format!("s{number}"), "");

@@ -57,7 +57,7 @@ fn push_consumer_delivers_from_its_start_under_the_original_subjects() {
 }
 
 #[test]
-fn interest_that_comes_later_starts_delivery_at_once() {
+fn delivery_starts_as_soon_as_a_subscriber_appears() {
     both(|server, storage| {
         server.stream(json!({"name": "ADS", "subjects": ["foo.*"], "storage": storage}));
         server.publish_many("foo.22", 100);
@@ -163,7 +163,7 @@ fn pull_batches_end_with_the_available_messages_or_at_their_expiry() {
 }
 
 #[test]
-fn consumers_get_only_what_their_filter_matches() {
+fn consumer_gets_only_messages_that_match_its_filter() {
     both(|server, storage| {
         server.stream(json!({"name": "TIDES", "subjects": ["tide.*"], "storage": storage}));
         for _ in 0..35 {
@@ -213,7 +213,7 @@ fn filters_may_have_wildcards_in_any_place() {
 }
 
 #[test]
-fn a_filter_may_be_wider_than_the_stream_s_subjects() {
+fn filter_may_be_wider_than_the_stream_subjects() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo", "bar", "baz", "N.*"], "storage": storage
@@ -232,7 +232,7 @@ fn a_filter_may_be_wider_than_the_stream_s_subjects() {
 
 #[test]
 #[ignore = "long"]
-fn pending_in_acks_and_info_follows_every_removal() {
+fn pending_count_in_ack_subjects_and_info_reflects_every_removal() {
     both(|server, storage| {
         server.stream(json!({
             "name": "JOBS", "subjects": ["job.*"], "storage": storage, "retention": "workqueue",
@@ -492,7 +492,7 @@ fn durable_moves_to_another_deliver_subject_after_a_restart() {
 }
 
 #[test]
-fn last_per_subject_with_a_wildcard_counts_only_what_it_matches() {
+fn last_per_subject_with_a_wildcard_counts_only_matching_subjects() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_home", "subjects": ["$KV.home.>"], "max_msgs_per_subject": 5, "storage": storage
@@ -515,7 +515,7 @@ fn last_per_subject_with_a_wildcard_counts_only_what_it_matches() {
 }
 
 #[test]
-fn purge_of_a_subject_leaves_the_consumers_of_others_alone() {
+fn purge_of_a_subject_does_not_affect_consumers_of_other_subjects() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["door.*"], "storage": storage}));
         for _ in 0..7 {
@@ -543,7 +543,7 @@ fn purge_of_a_subject_leaves_the_consumers_of_others_alone() {
 }
 
 #[test]
-fn requests_that_do_not_wait_keep_an_ephemeral_alive() {
+fn no_wait_requests_keep_an_ephemeral_consumer_alive() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "ECIT", "storage": "memory"}));
     let config = json!({"ack_policy": "explicit", "inactive_threshold": 100_000_000});
@@ -558,7 +558,7 @@ fn requests_that_do_not_wait_keep_an_ephemeral_alive() {
 }
 
 #[test]
-fn headers_only_and_full_consumers_do_not_disturb_each_other() {
+fn headers_only_consumer_does_not_affect_a_consumer_of_full_messages() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_bucket", "subjects": ["$KV.bucket.>"], "storage": storage,
@@ -648,7 +648,7 @@ fn several_filters_deliver_in_the_order_of_the_stream() {
 }
 
 #[test]
-fn last_values_of_keys_are_delivered_once_each_and_deletes_are_seen() {
+fn watcher_gets_the_last_value_or_delete_marker_of_each_key_once() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_d", "subjects": ["$KV.d.>"], "storage": storage,
@@ -1009,7 +1009,7 @@ fn durable_keeps_its_delivery_counts_when_its_deliver_subject_changes() {
 }
 
 #[test]
-fn consumer_can_start_at_the_last_message_of_a_subject_that_has_none() {
+fn deliver_last_consumer_on_an_empty_subject_gets_the_first_new_message() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo.>"], "storage": storage}));
         let config = json!({
@@ -1054,7 +1054,7 @@ fn acknowledgement_skips_a_huge_sequence_gap_at_once() {
 /// Regression test: a subscriber to all subjects of an account made all idle consumers deliver,
 /// although they had no real receiver.
 #[test]
-fn subscriber_to_all_subjects_does_not_count_as_a_receiver() {
+fn wildcard_subscriber_does_not_activate_a_push_consumer() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     server.publish_many("S", 3);
@@ -1128,7 +1128,7 @@ fn a_purge_drops_unacknowledged_messages_without_advisories() {
 /// Regression test: the time of the skipped sequence was rounded down to a tenth of a second, and
 /// so preceded the stored message.
 #[test]
-fn a_search_by_time_finds_a_message_before_one_without_interest() {
+fn search_by_time_finds_a_message_followed_by_a_skipped_sequence() {
     both(|server, storage| {
         server.stream(
             json!({"name": "S", "subjects": ["s.*"], "retention": "interest", "storage": storage}),

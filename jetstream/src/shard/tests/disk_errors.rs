@@ -246,7 +246,7 @@ fn failure_of_any_disk_call_with_encryption_loses_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn file_or_directory_that_is_unreadable_for_one_run_loses_nothing() {
+fn temporarily_unreadable_file_or_directory_causes_no_data_loss() {
     let stored = prepared(false, false);
     let files = stored.file_paths();
     for path in files.iter().flat_map(|file| file.ancestors()).collect::<BTreeSet<_>>() {
@@ -270,7 +270,7 @@ fn file_or_directory_that_is_unreadable_for_one_run_loses_nothing() {
 /// data is intact.
 #[test]
 #[ignore = "long"]
-fn file_that_is_damaged_for_one_run_loses_only_its_own_content() {
+fn temporarily_corrupt_file_affects_only_its_own_data() {
     let stored = prepared(false, false);
     for path in stored.file_paths() {
         let disk = stored.fork(1);
@@ -317,7 +317,7 @@ fn a_block_that_is_unreadable_for_a_moment_fails_requests_and_delays_deliveries(
 }
 
 #[test]
-fn an_interest_stream_keeps_everything_until_its_offline_consumer_is_deleted() {
+fn interest_stream_keeps_all_messages_until_its_offline_consumer_is_deleted() {
     let disk = prepared(false, false);
     disk.deny(format!("{STREAMS}/I/obs/slow/o.dat"));
     let mut server = start(disk, false);
@@ -341,7 +341,7 @@ fn an_interest_stream_keeps_everything_until_its_offline_consumer_is_deleted() {
 }
 
 #[test]
-fn a_damaged_consumer_of_an_interest_stream_gets_its_messages_when_it_is_created_again() {
+fn recreated_corrupt_consumer_gets_its_retained_interest_stream_messages() {
     let disk = prepared(false, false);
     assert!(disk.flip_bit(&Path::new(STREAMS).join("I/obs/slow/meta.inf"), 0, 0));
     let mut server = start(disk, false);

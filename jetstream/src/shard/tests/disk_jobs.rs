@@ -92,7 +92,7 @@ impl WatchedBench {
 /// Regression test: the periodic sync and the sync for a reply each queued the same job. The second
 /// completion then ran the next sync.
 #[test]
-fn a_stream_has_one_sync_job_although_its_interval_ends() {
+fn periodic_and_requested_syncs_of_a_stream_share_one_job() {
     for is_periodic_first in [true, false] {
         let mut watched = WatchedBench::with(lazy_settings(Duration::from_secs(1)));
         watched.bench.create("S", "");
@@ -128,7 +128,7 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
 }
 
 #[test]
-fn a_job_unlinks_the_files_of_dropped_blocks() {
+fn files_of_dropped_blocks_are_unlinked_in_a_background_job() {
     let mut watched = WatchedBench::new();
     // The low limit gives the stream its smallest blocks, which grow once the first is dropped.
     watched.bench.create("S", r#","max_bytes":100000"#);
@@ -215,7 +215,7 @@ fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
 }
 
 #[test]
-fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
+fn interest_stream_is_emptied_in_the_background_when_its_last_consumer_is_deleted() {
     let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","retention":"interest""#);
     watched.bench.consumer("S", "c", "");
@@ -303,7 +303,7 @@ fn a_consumer_searches_a_few_blocks_in_each_turn() {
 }
 
 #[test]
-fn an_update_that_the_store_has_taken_is_not_refused_for_limits_that_came_later() {
+fn update_in_progress_is_not_refused_by_account_limits_lowered_meanwhile() {
     let mut bench = Bench::new();
     bench.create("s", "");
     let update = r#"{"name":"s","max_bytes":100000}"#;
@@ -362,7 +362,7 @@ fn account_purge_removes_a_stream_whose_files_are_being_created() {
 }
 
 #[test]
-fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue() {
+fn full_request_queue_of_one_account_does_not_block_another_account() {
     let settings = Settings { info_queue_limit: 3, ..settings() };
     let accounts = ["A", "B"].map(|name| (name, tiers(AccountLimits::UNLIMITED)));
     let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &accounts);
@@ -481,7 +481,7 @@ fn an_atomic_batch_loads_blocks_only_in_jobs() {
 /// for the second.
 #[test]
 #[ignore = "long"]
-fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
+fn atomic_batch_that_needs_several_blocks_loads_each_in_a_job() {
     let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":9"#, |_| {});
     watched.check_loads_in_jobs("batch", |watched| {
         for (number, subject, rest) in [(1, "S.7", "58"), (2, "S.45", "96\r\nNats-Batch-Commit: 1")]
@@ -518,7 +518,7 @@ fn a_dead_letter_loads_its_block_in_a_job() {
 
 #[test]
 #[ignore = "long"]
-fn a_get_of_one_block_does_not_wait_for_long_tasks() {
+fn get_that_loads_one_block_does_not_wait_for_long_background_jobs() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
     (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
     assert_eq!(watched.bench.start_commit().len(), 2);
@@ -576,7 +576,7 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
 /// maintenance gave up.
 #[test]
 #[ignore = "long"]
-fn messages_expire_while_one_get_after_the_other_needs_a_task() {
+fn messages_expire_during_a_series_of_gets_that_load_blocks() {
     const BLOCKS: u64 = 6;
     let config = r#","retention":"workqueue","max_age":10100000000000"#;
     let mut watched = cold_stream(config, |bench| add_blocks(bench, BLOCKS));
@@ -600,7 +600,7 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
 
 #[test]
 #[ignore = "long"]
-fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
+fn concurrent_batch_gets_are_limited_and_end_when_the_client_is_gone() {
     let mut bench = Bench::new();
     bench.create("S", r#","allow_direct":true,"storage":"memory""#);
     (0..2).for_each(|_| drop(bench.request("S", &"x".repeat(300_000))));
@@ -628,7 +628,7 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
 /// in the run queue, and one reader leased the store again.
 #[test]
 #[ignore = "long"]
-fn refused_replica_gets_the_store_before_the_next_reader() {
+fn waiting_replica_gets_the_store_before_the_next_consumer() {
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
         bench.consumer("S", "a", r#","filter_subject":"*.7""#);
         bench.consumer("S", "b", r#","filter_subject":"*.8""#);
@@ -706,7 +706,7 @@ fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
 }
 
 #[test]
-fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
+fn wildcard_expectation_of_a_traced_message_is_looked_up_in_the_background() {
     let mut watched = WatchedBench::new();
     watched.bench.create("S", r#","subjects":["S.*"]"#);
     (0..1_000).for_each(|n| watched.bench.publish_in("$G", &format!("S.{n}"), "", "", "x"));
@@ -756,7 +756,7 @@ fn a_traced_batch_of_an_encrypted_stream_syncs_only_in_jobs() {
 }
 
 #[test]
-fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
+fn block_keys_are_written_without_a_sync_under_the_shard_lock() {
     let mut watched = WatchedBench::with(encrypted());
     // The low limit gives the stream its smallest blocks, and each message fills one.
     watched.bench.create("S", r#","max_bytes":100000"#);

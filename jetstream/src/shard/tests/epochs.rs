@@ -76,7 +76,7 @@ fn with_copies(origin: Value) -> TestServer {
 
 #[test]
 #[ignore = "long"]
-fn restarts_and_crashes_of_an_origin_repeat_nothing_and_stop_no_mirror() {
+fn origin_restarts_and_crashes_cause_no_duplicates_and_do_not_stop_mirrors() {
     for retention in ["limits", "interest"] {
         let mut server = with_copies(json!({"retention": retention}));
         for round in 0..12 {
@@ -94,7 +94,7 @@ fn restarts_and_crashes_of_an_origin_repeat_nothing_and_stop_no_mirror() {
 
 #[test]
 #[ignore = "long"]
-fn crash_loop_that_overflows_the_epoch_list_repeats_nothing_and_stops_no_mirror() {
+fn crash_loop_that_overflows_the_epoch_list_causes_no_duplicates_or_stopped_mirrors() {
     let mut server = with_copies(json!({}));
     let last = MAX_EPOCHS as u64 + 10;
     publish(&mut server, 0..3);
@@ -113,7 +113,7 @@ fn crash_loop_that_overflows_the_epoch_list_repeats_nothing_and_stops_no_mirror(
 
 #[test]
 #[ignore = "long"]
-fn a_source_resumes_where_an_older_directory_ends_and_a_mirror_stops() {
+fn source_resumes_but_mirror_stops_when_the_origin_directory_is_rolled_back() {
     for (retention, restarts) in [("limits", 0), ("limits", 3), ("interest", 0), ("interest", 3)] {
         let mut server = with_copies(json!({"retention": retention}));
         publish(&mut server, 0..3);
@@ -138,7 +138,7 @@ fn a_source_resumes_where_an_older_directory_ends_and_a_mirror_stops() {
 }
 
 #[test]
-fn mirror_continues_if_it_is_not_past_the_end_of_an_older_origin_directory() {
+fn mirror_continues_if_the_rolled_back_origin_lost_only_uncopied_messages() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
     let older = copy_directory(&mut server, "O");
@@ -173,7 +173,7 @@ fn rewound_source_keeps_its_position_after_a_crash() {
 
 /// No stored message records the position from which the source is rewound.
 #[test]
-fn source_rewound_from_a_dropped_message_keeps_its_position_after_a_crash() {
+fn rewound_source_keeps_its_position_after_a_crash_if_its_last_message_was_dropped() {
     let mut server = TestServer::new();
     let origin = json!({"name": "O", "subjects": ["O", "unwanted"]});
     server.stream(origin.clone());
@@ -198,7 +198,7 @@ fn source_rewound_from_a_dropped_message_keeps_its_position_after_a_crash() {
 
 #[test]
 #[ignore = "long"]
-fn the_copies_of_a_mirror_notice_that_it_went_back_together_with_its_origin() {
+fn copies_of_a_mirror_detect_a_rollback_of_both_the_mirror_and_its_origin() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
     let older = ["O", "M"].map(|stream| (stream, copy_directory(&mut server, stream)));
@@ -215,7 +215,7 @@ fn the_copies_of_a_mirror_notice_that_it_went_back_together_with_its_origin() {
 }
 
 #[test]
-fn a_source_takes_the_messages_that_replace_the_damaged_end_of_its_origin() {
+fn source_copies_new_messages_that_reuse_sequences_lost_by_its_origin() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O"}));
     server.stream(json!({"name": "S", "sources": [{"name": "O"}]}));
@@ -239,7 +239,7 @@ fn a_source_takes_the_messages_that_replace_the_damaged_end_of_its_origin() {
 }
 
 #[test]
-fn an_edited_source_takes_the_jobs_that_reuse_the_sequences_of_its_predecessor() {
+fn changed_source_copies_new_messages_that_reuse_already_copied_sequences() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O"}));
     server.stream(json!({"name": "Q", "retention": "workqueue", "sources": [{"name": "O"}]}));
@@ -257,7 +257,7 @@ fn an_edited_source_takes_the_jobs_that_reuse_the_sequences_of_its_predecessor()
 
 #[test]
 #[ignore = "long"]
-fn damaged_epoch_list_repeats_nothing_and_stops_no_mirror() {
+fn corrupt_epoch_list_causes_no_duplicates_and_does_not_stop_mirrors() {
     for damaged in ["O", "S", "M"] {
         let mut server = with_copies(json!({}));
         for round in 0..2 {

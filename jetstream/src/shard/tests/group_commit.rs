@@ -36,7 +36,7 @@ impl Bench {
 }
 
 #[test]
-fn a_sync_under_way_holds_up_no_other_stream() {
+fn slow_sync_of_one_stream_does_not_delay_another_stream() {
     let mut bench = Bench::new();
     bench.create("A", "");
     bench.create("B", "");
@@ -95,7 +95,7 @@ fn messages_are_delivered_once_they_are_durable() {
 /// Regression test: messages were delivered while the reply waited for the disk, and were due for
 /// redelivery soon after the reply.
 #[test]
-fn a_consumer_delivers_once_its_creation_was_answered() {
+fn consumer_starts_delivering_only_after_its_create_reply() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.request("S", "one");
@@ -218,7 +218,7 @@ fn slow_disk_makes_the_shard_stop_taking_input() {
 /// Regression test: an acknowledgement that changed nothing and arrived during a write waited for
 /// the next write, which never came.
 #[test]
-fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way() {
+fn ack_without_a_state_change_is_confirmed_by_the_write_in_progress() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.consumer("S", "c", r#","max_deliver":1,"metadata":{"dead_letter_subject":"dead"}"#);

@@ -7,7 +7,7 @@ use serde_json::json;
 /// billions of bytes in this test.
 #[test]
 #[ignore = "long"]
-fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
+fn purge_with_a_very_long_filter_works_with_consumers_that_have_many_filters() {
     let mut bench = Bench::new();
     turn_budget::sized(&mut bench, "s", "", 1, 1);
     let filters: Vec<String> = (0..10_000).map(|n| format!("*.{n}")).collect();
@@ -24,7 +24,7 @@ fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
 
 /// Regression test: the origin's subjects were collected for each of its sources.
 #[test]
-fn an_origin_with_many_sources_is_compared_with_a_prefix_once() {
+fn deliver_prefix_check_accepts_many_sources_of_an_origin_with_many_subjects() {
     let mut bench = Bench::new();
     let subjects: Vec<String> = (0..1_000).map(|n| format!("o.{n}.>")).collect();
     assert_eq!(code(&bench.create("O", &format!(r#","subjects":{}"#, json!(subjects)))), 0);
@@ -50,7 +50,7 @@ fn direct_status(bench: &mut Bench, body: &Value) -> String {
 }
 
 #[test]
-fn every_filter_of_a_request_has_the_same_limits() {
+fn filter_size_limits_apply_to_every_kind_of_request() {
     let mut bench = Bench::new();
     turn_budget::sized(&mut bench, "s", "", 1, 1);
     let mut lists = vec![mixes(10, ""), (0..10_001).map(|n| format!("s.{n}")).collect()];
@@ -82,7 +82,7 @@ fn every_filter_of_a_request_has_the_same_limits() {
 /// MB.
 #[test]
 #[ignore = "long"]
-fn total_weight_of_the_consumers_of_a_limited_account_is_bounded() {
+fn total_filter_complexity_of_consumers_is_bounded_in_a_limited_account() {
     let limits = AccountLimits { max_consumers: 100, ..AccountLimits::UNLIMITED };
     let deep: Vec<String> = (0..9).map(|n| format!("s.{n}{}", ".a".repeat(30_000))).collect();
     for filters in [deep, mixes(4, &"*.".repeat(1_000))] {
@@ -107,7 +107,7 @@ fn total_weight_of_the_consumers_of_a_limited_account_is_bounded() {
 /// matching them.
 #[test]
 #[ignore = "long"]
-fn searches_with_costly_filters_or_among_long_subjects_run_outside_the_turn() {
+fn searches_with_costly_filters_or_long_subjects_run_in_background_jobs() {
     let long = "s.".repeat(1_000) + "z";
     let cases = [
         ("a".to_owned(), json!({ "multi_last": mixes(8, "") })),
@@ -137,7 +137,7 @@ fn searches_with_costly_filters_or_among_long_subjects_run_outside_the_turn() {
 }
 
 #[test]
-fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
+fn num_pending_of_many_consumers_is_correct_after_a_background_recount() {
     let mut bench = Bench::new();
     turn_budget::sized(&mut bench, "s", "", 2_000, 40);
     for n in 0..40 {
@@ -151,7 +151,7 @@ fn consumers_that_are_counted_by_several_jobs_all_get_their_count() {
 
 /// Regression test: one page of 15,000 long subjects used a gigabyte.
 #[test]
-fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
+fn long_subjects_reduce_the_page_limit_equally_for_all_pages() {
     let mut server = test_server::TestServer::new();
     server.restart_with(Settings::new("/js", 1 << 30, 1 << 30));
     server.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));

@@ -61,7 +61,7 @@ fn streams_of_an_account_share_no_subjects() {
 }
 
 #[test]
-fn account_information_is_given_whatever_the_request_carries() {
+fn account_info_ignores_the_headers_and_body_of_the_request() {
     let mut server = TestServer::new();
     let fields = [("Content-Language", "pt"), ("Shift", "night")];
     let response = server.request_with("$JS.API.INFO", &fields, "no JSON at all").body;
@@ -160,7 +160,7 @@ fn streams_are_listed_by_subject() {
 }
 
 #[test]
-fn updates_change_limits_and_subjects_and_nothing_else() {
+fn update_changes_limits_and_subjects_but_not_name_storage_or_work_queue_retention() {
     both(|server, storage| {
         let hour = 3_600_000_000_000_u64;
         let config = json!({
@@ -283,7 +283,7 @@ fn deleted_messages_are_gone_before_and_after_a_restart() {
 }
 
 #[test]
-fn reservations_follow_max_bytes() {
+fn reserved_storage_tracks_changes_of_max_bytes() {
     let mut net = TestServer::new();
     net.stream(json!({"name": "FILE0"}));
     net.stream(json!({"name": "MEM0", "storage": "memory"}));
@@ -344,7 +344,7 @@ fn account_with_limits_counts_streams_and_consumers() {
 
 #[test]
 #[ignore = "long"]
-fn usage_of_an_account_is_what_its_streams_hold() {
+fn account_usage_equals_the_bytes_of_its_streams() {
     for (storage, field) in [("memory", "memory"), ("file", "storage")] {
         let limits =
             AccountLimits { max_memory: 8192, max_storage: 9600, ..AccountLimits::UNLIMITED };
@@ -426,7 +426,7 @@ fn stream_configured_for_several_replicas_uses_the_space_of_one_copy() {
 }
 
 #[test]
-fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
+fn stored_stream_with_an_oversized_configuration_runs_and_can_be_updated() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["s.*"]}));
     server.publish("s.a", "kept");
@@ -441,7 +441,7 @@ fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
 /// A Go server accepts any number of subjects, and clients recreate their streams when they start.
 /// That request used to be refused for a stream from a Go server, as if the stream were new.
 #[test]
-fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
+fn repeated_create_succeeds_for_an_existing_stream_above_the_subject_limit() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST"}));
     let subjects: Vec<String> = (0..=10_000).map(|n| format!("s{n}")).collect();
@@ -457,7 +457,7 @@ fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
 }
 
 #[test]
-fn limits_of_server_and_account_are_defaults_and_bounds() {
+fn server_and_account_limits_act_as_defaults_and_as_maximums() {
     let account = AccountLimits { max_ack_pending: 900, ..AccountLimits::UNLIMITED };
     for (of_server, limits) in [(900, AccountLimits::UNLIMITED), (0, account)] {
         let settings = Settings {
@@ -561,7 +561,7 @@ fn external_source_is_not_compared_with_the_local_stream_of_the_same_name() {
 }
 
 #[test]
-fn usage_is_given_back_by_a_purge_of_a_subject() {
+fn purge_of_a_subject_reduces_account_usage() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
         for _ in 0..100 {
@@ -578,7 +578,7 @@ fn usage_is_given_back_by_a_purge_of_a_subject() {
 }
 
 #[test]
-fn lowered_limits_give_usage_back() {
+fn lowering_stream_limits_reduces_account_usage() {
     for limit in ["max_msgs", "max_bytes"] {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
@@ -602,7 +602,7 @@ fn lowered_limits_give_usage_back() {
 
 #[test]
 #[ignore = "long"]
-fn fewer_messages_per_subject_give_usage_back_and_keep_every_subject() {
+fn lowering_max_msgs_per_subject_reduces_usage_and_keeps_every_subject() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_TEST", "subjects": ["$KV.TEST.>"], "storage": storage,
@@ -634,7 +634,7 @@ fn fewer_messages_per_subject_give_usage_back_and_keep_every_subject() {
 }
 
 #[test]
-fn streams_on_the_servers_own_subjects_require_no_ack() {
+fn streams_on_api_or_system_subjects_require_no_ack_to_be_set() {
     let mut server = TestServer::new();
     let api = "subjects that overlap with jetstream api require no-ack to be true";
     let system = "subjects that overlap with system api require no-ack to be true";
@@ -692,7 +692,7 @@ fn invalid_transforms_are_refused_with_a_specific_error() {
 }
 
 #[test]
-fn pedantic_requests_are_not_corrected() {
+fn pedantic_request_with_an_invalid_duplicate_window_is_refused() {
     let minute = 60_000_000_000_u64;
     let settings = Settings { max_duplicate_window: 60_000_000_000, ..settings() };
     let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
@@ -758,7 +758,7 @@ fn source_that_is_null_is_refused() {
 }
 
 #[test]
-fn sources_are_checked_the_same_with_an_empty_external() {
+fn source_with_an_empty_external_is_validated_like_a_local_source() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "ORIGIN"}));
     for external in [json!(null), json!({"api": ""})] {

@@ -93,7 +93,7 @@ fn mirrors_start_at_their_configured_start() {
 }
 
 #[test]
-fn origins_are_asked_for_valid_subjects_only() {
+fn invalid_filter_subject_of_a_mirror_or_source_is_refused() {
     let mut server = TestServer::new();
     let origin = json!({"name": "ORIGINAL", "filter_subject": "a."});
     for (config, expected) in [
@@ -122,7 +122,7 @@ fn update_cannot_add_subjects_to_a_mirror() {
 }
 
 #[test]
-fn consumers_of_mirrors_and_sources_filter_the_origin_s_subjects() {
+fn consumers_of_mirrors_and_sources_can_filter_by_the_origins_subjects() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["air", "rail", "sea.*"]}));
     server.stream(json!({"name": "M", "mirror": {"name": "TEST"}}));
@@ -303,7 +303,7 @@ fn consumers_of_sources_are_not_shown() {
 }
 
 #[test]
-fn one_filter_is_part_of_the_subject_of_a_source_s_request() {
+fn consumer_create_subject_includes_the_filter_only_for_a_single_filter_source() {
     let mut server = TestServer::new();
     let extended = server.subscribe("$JS.API.CONSUMER.CREATE.*.>");
     let plain = server.subscribe("$JS.API.CONSUMER.CREATE.*");
@@ -608,7 +608,7 @@ fn messages_with_repeated_ids_in_the_origin_are_copied() {
 }
 
 #[test]
-fn source_without_a_window_takes_repeated_ids() {
+fn source_without_a_duplicate_window_stores_repeated_message_ids() {
     let mut server = TestServer::new();
     server.stream(json!({
         "name": "TEST", "subjects": ["foo"], "duplicate_window": 1_000_000_000
@@ -623,7 +623,7 @@ fn source_without_a_window_takes_repeated_ids() {
 }
 
 #[test]
-fn full_subject_stalls_its_source_but_repeated_ids_do_not() {
+fn source_waits_on_a_full_subject_but_skips_duplicate_ids() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "A", "subjects": ["foo.*"], "duplicate_window": 100_000_000}));
     server.stream(json!({
@@ -653,7 +653,7 @@ fn full_subject_stalls_its_source_but_repeated_ids_do_not() {
 }
 
 #[test]
-fn provided_consumers_are_named_and_acknowledge_by_flow_control() {
+fn user_provided_source_consumer_is_validated_and_must_use_flow_control_acks() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"], "retention": "workqueue"}));
     server.consumer(

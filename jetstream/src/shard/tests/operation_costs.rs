@@ -635,7 +635,7 @@ fn cost_of_a_purge_with_a_lagging_consumer_depends_on_the_messages_removed() {
 /// Regression test: the first rollup made the consumers recount. A count that already included the
 /// second rollup was then reduced by that rollup's messages again.
 #[test]
-fn two_rollups_of_a_batch_leave_every_pending_count_right() {
+fn num_pending_is_exact_after_a_batch_with_two_rollups() {
     let mut server = TestServer::new();
     server.stream(
         json!({"name": "S", "subjects": ["s.>"], "allow_rollup_hdrs": true, "allow_atomic": true}),

@@ -179,7 +179,7 @@ fn a_direct_consumer_can_be_reset() {
 /// Regression test: after a purge and a restart, sourcing restarted from a time, or from the
 /// beginning.
 #[test]
-fn positions_of_sources_outlive_their_messages() {
+fn source_position_is_kept_after_the_copied_messages_are_purged() {
     both(|server, storage| {
         server.stream(json!({"name": "O", "subjects": ["foo"], "storage": "file"}));
         server.stream(json!({"name": "S", "sources": [{"name": "O"}], "storage": storage}));
@@ -208,7 +208,7 @@ fn positions_of_sources_outlive_their_messages() {
 /// Messages that were stored after the file was written are read again, even if they have been
 /// removed since.
 #[test]
-fn positions_are_found_after_a_crash() {
+fn source_position_is_recovered_after_a_crash_of_an_empty_work_queue() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let queue = json!({"name": "S", "sources": [{"name": "O"}], "retention": "workqueue"});
@@ -263,7 +263,7 @@ fn only_sources_may_set_the_stream_source_header() {
 
 /// Such a backup does not record the identity of its stream.
 #[test]
-fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
+fn source_starts_over_when_its_origin_is_restored_from_a_go_backup() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     server.stream(json!({"name": "ALL", "sources": [{"name": "S"}]}));
@@ -288,7 +288,7 @@ fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
 /// Regression test: after a restart, the time of the stream's last message was used instead of the
 /// time of the source's last message.
 #[test]
-fn source_is_rewound_once_in_a_restored_origin_whatever_else_its_stream_stores() {
+fn source_rewinds_only_once_after_its_origin_is_restored() {
     for stop in [TestServer::restart, TestServer::crash] {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S"}));
@@ -324,7 +324,7 @@ fn source_is_rewound_once_in_a_restored_origin_whatever_else_its_stream_stores()
 
 /// Regression test: the update was accepted, but ignored.
 #[test]
-fn a_source_that_has_copied_nothing_follows_an_update_of_its_start() {
+fn source_that_has_copied_no_message_applies_an_updated_start() {
     for retention in ["limits", "workqueue"] {
         for (source, first) in [
             (json!({"name": "O"}), 1),

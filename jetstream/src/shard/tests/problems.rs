@@ -31,7 +31,7 @@ fn lists(server: &mut TestServer, rounds: u64, work: impl Fn(&mut TestServer, u6
 
 #[test]
 #[ignore = "long"]
-fn a_worker_is_a_problem_while_most_of_its_jobs_fail() {
+fn consumer_is_reported_as_a_problem_while_most_of_its_deliveries_fail() {
     const FAILING: &[&str] = &["", "deliveries_failing"];
     const EXHAUSTED: &[&str] = &["", "messages_exhausted"];
     /// The worker's answer in a round; the empty text for no answer.
@@ -74,7 +74,7 @@ fn a_worker_is_a_problem_while_most_of_its_jobs_fail() {
 }
 
 #[test]
-fn a_queue_that_is_mostly_full_stays_listed() {
+fn stream_limit_problem_stays_reported_while_the_stream_is_mostly_full() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S", "storage": "memory", "max_msgs": 1, "discard": "new"}));
     server.publish("S", "first");
@@ -88,7 +88,7 @@ fn a_queue_that_is_mostly_full_stays_listed() {
 }
 
 #[test]
-fn steady_refusals_are_listed_and_expected_errors_are_not() {
+fn repeated_refusals_are_reported_as_problems_but_expected_errors_are_not() {
     type Work = fn(&mut TestServer, u64);
     let cases: [(Work, &[&str]); 3] = [
         (|server, _| drop(server.refusal("S", &"x".repeat(200))), &["", "publishes_refused"]),
@@ -124,7 +124,7 @@ fn requests_that_keep_exceeding_the_queue_limit_are_a_problem() {
 }
 
 #[test]
-fn every_error_of_the_api_is_counted_or_exempt_with_a_reason() {
+fn every_api_error_is_reported_as_a_problem_or_exempt_with_a_reason() {
     let mut server = TestServer::new();
     for error in ErrorKind::ALL.iter().map(|kind| ApiError::from(*kind)) {
         let response = json!({"type": "response", "error": error}).to_string();
@@ -141,7 +141,7 @@ fn every_error_of_the_api_is_counted_or_exempt_with_a_reason() {
 
 #[test]
 #[ignore = "long"]
-fn a_copy_reports_what_its_origin_has_discarded_during_an_outage() {
+fn mirror_or_source_reports_messages_that_its_origin_removed_before_copying() {
     let everything = json!({"subject_transforms": [{"src": "edge.>", "dest": "hub.>"}]});
     for (limit, origin, copied_before, missed) in [
         ("max_msgs", json!({}), 1, Some(4)),

@@ -32,7 +32,7 @@ fn every_publish_is_acknowledged_with_stream_and_sequence() {
 }
 
 #[test]
-fn full_stream_that_discards_new_names_the_limit() {
+fn discard_new_error_names_the_exceeded_limit() {
     both(|server, storage| {
         server.stream(json!({
             "name": "foo", "storage": storage, "discard": "new", "max_msgs": 10, "max_bytes": 4096
@@ -59,7 +59,7 @@ fn full_stream_that_discards_old_keeps_accepting_messages() {
 }
 
 #[test]
-fn message_above_the_stream_s_size_is_refused() {
+fn message_above_max_msg_size_is_refused() {
     both(|server, storage| {
         server.stream(json!({"name": "foo", "storage": storage, "max_msg_size": 22}));
         server.publish("foo", "Hello World!");
@@ -245,7 +245,7 @@ fn small_subject_limit_keeps_exactly_that_many_messages() {
 }
 
 #[test]
-fn full_stream_that_discards_new_still_replaces_on_full_subjects() {
+fn full_discard_new_stream_accepts_a_message_that_replaces_one_on_its_subject() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo", "bar", "baz", "x"], "storage": storage,
@@ -332,7 +332,7 @@ fn messages_that_match_the_republish_source_are_republished() {
 }
 
 #[test]
-fn rollup_leaves_the_consumers_of_other_subjects_alone() {
+fn rollup_does_not_affect_consumers_of_other_subjects() {
     both(|server, storage| {
         server.stream(json!({
             "name": "S", "subjects": ["S.*"], "storage": storage, "allow_rollup_hdrs": true

@@ -169,7 +169,7 @@ fn check_batch(server: &mut TestServer, body: Value, mut left: u64, expected: &[
 }
 
 #[test]
-fn a_message_get_returns_the_following_messages_of_its_subject_within_bounds() {
+fn message_get_with_the_following_header_returns_a_bounded_list_of_later_matches() {
     both(|server, storage| {
         server.stream(json!({
             "name": "Q", "subjects": ["q.*"], "storage": storage, "retention": "workqueue"

@@ -171,7 +171,7 @@ impl Server {
 }
 
 #[test]
-fn names_spread_evenly_and_requests_follow_their_stream() {
+fn streams_are_spread_evenly_over_shards_and_requests_go_to_their_streams_shard() {
     for count in [2, 3, 8, 16] {
         let held = |streams: usize, pattern: &str| {
             let mut held = vec![0; count];
@@ -286,7 +286,7 @@ fn streams_are_recovered_with_any_number_of_shards() {
 }
 
 #[test]
-fn an_account_that_one_shard_removes_and_adds_before_the_others_is_counted_once() {
+fn account_usage_is_counted_once_when_shards_reload_the_account_one_by_one() {
     let mut server = Server::new();
     for name in names() {
         server.create(&name, r#","max_bytes":1000"#);

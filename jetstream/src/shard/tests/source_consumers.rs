@@ -58,7 +58,7 @@ fn an_origin_is_copied_whatever_its_consumer_limits() {
 }
 
 #[test]
-fn a_consumer_that_asks_for_more_than_a_source_is_held_to_the_limits() {
+fn direct_and_sourcing_flags_do_not_let_a_client_bypass_consumer_limits() {
     let mut server = with_origin("limits");
     let limits = json!({"max_ack_pending": 5, "inactive_threshold": SECOND});
     server.change("O", &json!({"consumer_limits": limits}));
@@ -95,7 +95,7 @@ fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
 /// Regression test: only the source's first request was exempt from the rule that consumers of a
 /// work queue share no subject.
 #[test]
-fn a_filtered_source_resumes_beside_a_worker() {
+fn filtered_source_resumes_on_a_work_queue_that_also_has_a_worker() {
     let mut server = with_origin("workqueue");
     server.consumer("O", json!({"durable_name": "worker", "ack_policy": "explicit"}));
     server.stream(json!({"name": "T", "sources": sources(&["o.a"])}));
@@ -110,7 +110,7 @@ fn a_filtered_source_resumes_beside_a_worker() {
 /// its next request was mistaken for an update of the durable, and refused.
 #[test]
 #[ignore = "long"]
-fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
+fn source_consumer_adapts_to_retention_changes_of_the_origin() {
     for copy in copies() {
         let mut server = with_origin("limits");
         server.stream(copy);
@@ -140,7 +140,7 @@ fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
 }
 
 #[test]
-fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
+fn change_to_interest_retention_keeps_messages_refused_by_a_full_sourcing_stream() {
     let mut server = with_origin("limits");
     server.stream(json!({"name": "T", "sources": sources(&[""]), "max_msgs": 1, "discard": "new"}));
     server.seconds(3);
@@ -157,7 +157,7 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
 /// only every 1,000 messages.
 #[test]
 #[ignore = "long"]
-fn an_origin_releases_what_a_full_copy_has_stored() {
+fn origin_removes_only_the_messages_that_a_full_mirror_or_source_has_stored() {
     for (retention, pending) in [("interest", -1), ("workqueue", -1), ("workqueue", 5)] {
         for mut copy in copies() {
             let mut server = with_origin(retention);
@@ -178,7 +178,7 @@ fn an_origin_releases_what_a_full_copy_has_stored() {
 }
 
 #[test]
-fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
+fn change_to_interest_retention_keeps_messages_five_minutes_for_an_absent_source() {
     for restarts in [false, true] {
         let mut server = with_origin("limits");
         ask_and_leave(&mut server);
@@ -196,7 +196,7 @@ fn a_change_to_interest_waits_five_minutes_for_a_source_that_has_just_left() {
 
 /// Only the direct consumer held the messages, and it is in memory.
 #[test]
-fn a_copy_misses_nothing_if_its_origin_restarts_right_after_a_change_to_interest() {
+fn mirror_or_source_survives_an_origin_restart_right_after_a_retention_change() {
     for copy in copies() {
         for crashes in [false, true] {
             let mut server = with_origin("limits");
@@ -258,7 +258,7 @@ fn source_keeps_its_backlog_when_other_sources_are_added_and_removed() {
 }
 
 #[test]
-fn copied_jobs_are_removed_with_the_last_durable_that_has_held_them() {
+fn copied_jobs_are_removed_when_the_last_source_consumer_needing_them_is_deleted() {
     let mut server = with_origin("workqueue");
     ask_and_leave(&mut server);
     server.publish("o.b", "not copied");
@@ -273,7 +273,7 @@ fn copied_jobs_are_removed_with_the_last_durable_that_has_held_them() {
 /// Regression test: the durable went back to the start, and redelivered messages that another
 /// consumer still retained.
 #[test]
-fn a_source_with_a_wider_filter_stores_nothing_twice() {
+fn widening_a_source_filter_causes_no_duplicates() {
     for retention in ["interest", "workqueue"] {
         for restarts in [false, true] {
             let mut server = with_origin(retention);
@@ -331,7 +331,7 @@ fn with_finished_jobs() -> (TestServer, Value) {
 /// Regression test: a source lost its position when its filters changed, and started over.
 #[test]
 #[ignore = "long"]
-fn an_edited_source_repeats_no_finished_job() {
+fn changing_a_source_does_not_copy_finished_jobs_again() {
     let renaming = json!([{"src": "o.a", "dest": "z"}]);
     for (edited, expected) in [
         (None, 1),
@@ -358,7 +358,7 @@ fn an_edited_source_repeats_no_finished_job() {
 }
 
 #[test]
-fn a_source_that_returns_takes_all_of_a_recreated_origin() {
+fn source_added_again_copies_all_messages_of_a_recreated_origin() {
     let (mut server, source) = with_finished_jobs();
     server.change("T", &json!({"sources": null}));
     server.api("STREAM.DELETE.O", "");

@@ -180,7 +180,7 @@ fn with_a_sync_interval_a_confirmed_ack_waits_for_no_job_and_survives_a_kill() {
 /// A Go server reads only `o.dat`. With a `sync_interval`, that file also bounds what a power loss
 /// can undo.
 #[test]
-fn the_state_file_follows_a_steady_flow_of_confirmed_acks_within_a_second() {
+fn state_file_lags_a_steady_flow_of_confirmed_acks_by_at_most_a_second() {
     for metadata in ["", WITH_INTERVAL] {
         let (mut bench, disk) = with_waiting_jobs(1, metadata);
         let stored = || {
@@ -217,7 +217,7 @@ fn run_jobs(bench: &mut Bench, count: u64, reply: &str) {
 }
 
 #[test]
-fn a_job_in_a_steady_flow_takes_one_sync() {
+fn work_queue_job_costs_one_sync_under_steady_load() {
     let (mut bench, disk) = with_queue();
     run_jobs(&mut bench, 12, "");
     assert_eq!(syncs_of(&mut bench, &disk, |bench| run_jobs(bench, 20, "")), 20);
@@ -228,7 +228,7 @@ fn a_job_in_a_steady_flow_takes_one_sync() {
 }
 
 #[test]
-fn the_last_job_of_a_flow_is_durable_after_a_confirmation_or_a_pause() {
+fn last_ack_of_a_burst_is_durable_after_a_confirmation_or_a_pause() {
     for (reply, pause) in [("confirmed", 0), ("", 125)] {
         let (mut bench, disk) = with_queue();
         run_jobs(&mut bench, 12, "");
@@ -249,7 +249,7 @@ const ROLLUP: &str = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
 
 #[test]
 #[ignore = "long"]
-fn a_small_removal_takes_one_sync_and_none_with_a_sync_interval() {
+fn small_removal_costs_one_sync_or_no_sync_with_a_sync_interval() {
     let removals = [
         ("s.0", ROLLUP, "marker"),
         ("$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":29,"no_erase":true}"#),
@@ -391,7 +391,7 @@ fn an_erased_message_is_not_left_in_the_journal() {
 /// Regression test: erasures occupied all threads of a shard, and other accounts' publishes waited
 /// for seconds.
 #[test]
-fn few_erasures_run_at_once() {
+fn at_most_two_erasures_run_concurrently() {
     let (mut bench, _) = with_queue();
     for n in 0..12 {
         bench.create(&format!("S{n}"), "");

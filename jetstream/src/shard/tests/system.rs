@@ -94,7 +94,7 @@ impl Bench {
 /// way, and was mistaken for corruption.
 #[test]
 #[ignore = "long"]
-fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
+fn nearly_full_disk_accepts_small_messages_and_removals_across_restarts() {
     const CAPACITY: u64 = 1 << 20;
     for (reports_room, limit) in [(true, ""), (false, ""), (true, r#","max_msgs_per_subject":50"#)]
     {
@@ -235,7 +235,7 @@ fn sequences_too_large_for_a_record_are_refused() {
 }
 
 #[test]
-fn a_full_disk_stops_the_streams_that_write_to_it_only() {
+fn full_disk_stops_file_streams_but_not_memory_streams() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -298,7 +298,7 @@ fn streams_resume_when_a_full_disk_has_room_again() {
 /// A partial batch must never be visible, even if the disk had room for only a part of it.
 #[test]
 #[ignore = "long"]
-fn batches_that_met_a_full_disk_are_stored_whole_or_not_at_all() {
+fn batch_that_hits_a_full_disk_is_stored_completely_or_not_at_all() {
     const MESSAGES: u64 = 40;
     let mut whole = 0;
     for room in (0..16_000).step_by(500) {

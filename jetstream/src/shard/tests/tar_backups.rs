@@ -101,7 +101,7 @@ fn tars_of_the_go_server_become_the_same_streams_with_or_without_their_index() {
 
 #[test]
 #[ignore = "long"]
-fn a_tar_has_the_state_of_its_stream_whatever_was_removed() {
+fn tar_backup_restores_the_same_stream_state_after_random_removals() {
     let limits = [
         "",
         r#","max_msgs":6"#,
@@ -215,7 +215,7 @@ fn a_damaged_record_is_left_out_with_a_warning() {
 
 #[test]
 #[ignore = "long"]
-fn an_upload_takes_no_more_than_its_account_has() {
+fn restore_upload_cannot_exceed_the_accounts_storage_limit() {
     let (name, large) = block(1..=12, &[0; 100_000]);
     let squeezed = (name.clone(), compress_block(&large).expect("a block"));
     let consumer = br#"{"Created":"2020-01-01T00:00:00Z","Name":"c"}"#.to_vec();
@@ -251,7 +251,7 @@ fn announcing(payload_len: u64) -> Vec<u8> {
 }
 
 #[test]
-fn only_one_upload_of_an_account_has_memory_beyond_its_limit() {
+fn only_one_upload_per_account_may_exceed_the_accounts_memory_limit() {
     let mut bench = small_account(&Arc::new(SimDisk::new(1)));
     let archive = announcing(4 << 20);
     let first = bench.start_restore("S", REQUEST);

@@ -234,7 +234,7 @@ fn snapshots_of_encrypted_streams_are_in_the_clear_and_restored_encrypted() {
 }
 
 #[test]
-fn chunks_wait_for_acknowledgements_of_the_window() {
+fn snapshot_sends_only_a_window_of_unacknowledged_chunks() {
     let mut bench = Bench::with_archives(Arc::new(SimDisk::new(1)));
     bench.with_data();
     bench.world.listeners.push(BACKUP.to_owned());
@@ -255,7 +255,7 @@ fn chunks_wait_for_acknowledgements_of_the_window() {
 }
 
 #[test]
-fn a_snapshot_waits_a_moment_for_its_receiver_and_ends_without_it() {
+fn snapshot_waits_briefly_for_a_subscriber_and_ends_when_the_subscriber_leaves() {
     let mut bench = Bench::new();
     bench.with_data();
     let requested = r#"{"deliver_subject":"backup","chunk_size":1024,"window_size":1024}"#;
@@ -278,7 +278,7 @@ fn a_snapshot_waits_a_moment_for_its_receiver_and_ends_without_it() {
 }
 
 #[test]
-fn a_snapshot_waits_for_a_subscription_of_its_own() {
+fn snapshot_waits_for_an_exact_subscription_despite_a_wildcard_match() {
     let mut bench = Bench::new();
     bench.with_data();
     // Only a wildcard subscription matches, as with a client that has one subscription for all its
@@ -318,7 +318,7 @@ fn invalid_snapshot_requests_are_refused() {
 
 /// Regression test: reading and compressing a block blocked every other stream.
 #[test]
-fn others_are_served_while_a_snapshot_is_read() {
+fn other_streams_are_served_while_a_snapshot_is_read() {
     let mut bench = Bench::new();
     bench.with_data();
     bench.create("other", "");

@@ -126,7 +126,7 @@ pub(crate) fn sized(bench: &mut Bench, name: &str, rest: &str, messages: usize, 
 
 #[test]
 #[ignore = "long"]
-fn configurations_of_streams_take_short_turns() {
+fn huge_stream_configurations_stay_within_the_turn_budget() {
     let mut bench = Bench::new();
     bench.create("O", r#","subjects":["o.*.>"]"#);
     let transforms = list(|n| format!(r#"{{"src":"a.{n}","dest":"b.{n}"}}"#));
@@ -178,7 +178,7 @@ fn configurations_of_streams_take_short_turns() {
 
 #[test]
 #[ignore = "long"]
-fn configurations_of_consumers_take_short_turns() {
+fn huge_consumer_configurations_stay_within_the_turn_budget() {
     let mut bench = Bench::new();
     sized(&mut bench, "s", "", 100, 50);
     let mut fields: Vec<String> =
@@ -199,7 +199,7 @@ fn configurations_of_consumers_take_short_turns() {
 
 #[test]
 #[ignore = "long"]
-fn requests_take_short_turns() {
+fn huge_api_requests_stay_within_the_turn_budget() {
     let mut bench = Bench::new();
     sized(&mut bench, "s", "", 3_000, 1_500);
     bench.consumer("s", "c", "");
@@ -274,7 +274,7 @@ fn requests_take_short_turns() {
 
 #[test]
 #[ignore = "long"]
-fn headers_take_short_turns() {
+fn huge_publish_headers_stay_within_the_turn_budget() {
     let names = [
         headers::TTL,
         headers::ROLLUP,
@@ -381,7 +381,7 @@ fn archives_are_unpacked_in_short_parts() {
 /// The cost of common calls within a turn does not grow with the stream.
 #[test]
 #[ignore = "long"]
-fn large_streams_take_short_turns() {
+fn operations_on_large_streams_stay_within_the_turn_budget() {
     const MAX_STEPS: u64 = 60_000;
     for storage in ["file", "memory"] {
         let mut bench = Bench::new();
@@ -475,7 +475,7 @@ fn unneeded_messages_are_removed_in_short_turns() {
 /// The messages of a batch are checked and stored in steps, and nobody sees a part of them.
 #[test]
 #[ignore = "long"]
-fn batches_take_short_turns() {
+fn large_atomic_batches_stay_within_the_turn_budget() {
     // A batch has files of its own, which are made with its first message.
     for (storage, max_steps) in [("file", 70_000), ("memory", 8_000)] {
         let mut bench = Bench::new();
@@ -572,7 +572,7 @@ fn pending_messages_are_recounted_in_a_job() {
 /// A stream that begins to keep only needed messages must check all its messages.
 #[test]
 #[ignore = "long"]
-fn a_changed_retention_takes_short_turns() {
+fn retention_change_of_a_large_stream_stays_within_the_turn_budget() {
     const MAX_STEPS: u64 = 30_000;
     let mut bench = Bench::new();
     sized(&mut bench, "s", r#","storage":"memory""#, 12_000, 6_000);

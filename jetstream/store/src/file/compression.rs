@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_may_arrive_in_any_pieces() {
+    fn compressed_stream_is_decoded_from_pieces_of_any_size() {
         let data = [text(70_000), noise(70_000)].concat();
         let mut packed = Vec::new();
         let mut encoder = StreamEncoder::default();

@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn pristine_empty_index_of_an_old_server_is_read() {
+    fn empty_index_written_by_an_old_server_is_read() {
         let mut file = vec![0x0b, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 1, 0, 0, 0, 0, 1];
         file.extend_from_slice(&[0; 8]);
         file.extend_from_slice(&[0x33, 0x98, 0xfa, 0xf1, 0x77, 0x79, 0xa6, 0xcd]);

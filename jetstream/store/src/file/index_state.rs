@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tail_checksum_is_kept_until_a_sync_that_started_after_its_file_was_removed() {
+    fn tail_checksum_is_dropped_only_by_a_sync_started_after_the_index_was_removed() {
         let mut index = IndexState::default();
         for tail in [[1; 8], [2; 8]] {
             index.add_tail(tail);

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_sizes_follow_the_limits() {
+    fn block_size_is_chosen_from_retention_limits_and_encryption() {
         let sized = |edit: &dyn Fn(&mut StreamConfig), encrypted| {
             let mut config =
                 StreamConfig { subjects: vec!["foo".into()].into(), ..Default::default() };

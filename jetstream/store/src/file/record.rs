@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn run_of_records_ends_before_the_first_that_is_damaged() {
+    fn record_run_ends_before_the_first_corrupt_record() {
         let hash = NamedHash::for_block("TEST", 1);
         let mut good = Vec::new();
         let mut starts = Vec::new();

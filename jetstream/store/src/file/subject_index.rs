@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_are_found_among_others_and_after_removals() {
+    fn subject_lookups_are_correct_with_interleaved_subjects_and_removals() {
         let mut index = SubjectIndex::with_slots(0);
         let mut slots = TestSlots { live: BTreeSet::new() };
         for slot in 0..300 {

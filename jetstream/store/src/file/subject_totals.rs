@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subjects_are_counted_with_the_blocks_they_are_in() {
+    fn subject_totals_track_the_count_and_the_first_and_last_block() {
         let totals = SubjectTotals::default();
         let names: Vec<String> = (0..1000).map(|n| format!("orders.{n}")).collect();
         for block in [4, 9, 3] {

@@ -19,8 +19,8 @@ fn raw_message_must_have_the_next_sequence() {
 }
 
 #[test]
-fn discard_new_refuses_but_followers_accept() {
-    conformance::discard_new_refuses_but_followers_accept(&make);
+fn discard_new_refuses_publishes_but_accepts_replicated_messages() {
+    conformance::discard_new_refuses_publishes_but_accepts_replicated_messages(&make);
 }
 
 #[test]
@@ -34,8 +34,8 @@ fn lowering_limits_removes_no_message_with_discard_new() {
 }
 
 #[test]
-fn discard_new_lets_rollups_through() {
-    conformance::discard_new_lets_rollups_through(&make);
+fn discard_new_per_subject_accepts_a_rollup() {
+    conformance::discard_new_per_subject_accepts_a_rollup(&make);
 }
 
 #[test]
@@ -59,8 +59,8 @@ fn deleted_sequences_are_those_between_first_and_last() {
 }
 
 #[test]
-fn removing_everything_leaves_first_one_past_last() {
-    conformance::removing_everything_leaves_first_one_past_last(&make);
+fn removing_all_messages_sets_first_seq_to_last_seq_plus_one() {
+    conformance::removing_all_messages_sets_first_seq_to_last_seq_plus_one(&make);
 }
 
 #[test]
@@ -74,13 +74,13 @@ fn purge_keeps_the_last_sequence() {
 }
 
 #[test]
-fn purge_of_an_unused_store_sets_first_to_one() {
-    conformance::purge_of_an_unused_store_sets_first_to_one(&make);
+fn purge_of_an_unused_store_sets_first_seq_to_one() {
+    conformance::purge_of_an_unused_store_sets_first_seq_to_one(&make);
 }
 
 #[test]
-fn purge_up_to_one_does_nothing() {
-    conformance::purge_up_to_one_does_nothing(&make);
+fn purge_up_to_sequence_one_removes_no_message() {
+    conformance::purge_up_to_sequence_one_removes_no_message(&make);
 }
 
 #[test]
@@ -99,8 +99,8 @@ fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages() {
 }
 
 #[test]
-fn compact_moves_first_past_deletes() {
-    conformance::compact_moves_first_past_deletes(&make);
+fn compact_advances_first_seq_past_deleted_messages() {
+    conformance::compact_advances_first_seq_past_deleted_messages(&make);
 }
 
 #[test]
@@ -124,8 +124,8 @@ fn truncate_removes_everything_above() {
 }
 
 #[test]
-fn truncate_to_zero_resets() {
-    conformance::truncate_to_zero_resets(&make);
+fn truncate_to_zero_resets_the_store() {
+    conformance::truncate_to_zero_resets_the_store(&make);
 }
 
 #[test]
@@ -139,8 +139,8 @@ fn skip_uses_up_sequences() {
 }
 
 #[test]
-fn skip_keeps_the_last_time_unless_there_is_none() {
-    conformance::skip_keeps_the_last_time_unless_there_is_none(&make);
+fn skip_sets_the_last_timestamp_only_if_it_is_unset() {
+    conformance::skip_sets_the_last_timestamp_only_if_it_is_unset(&make);
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn skip_without_interest_sets_the_last_time() {
 }
 
 #[test]
-fn next_message_of_a_union_of_filters() {
-    conformance::next_message_of_a_union_of_filters(&make);
+fn load_next_finds_messages_that_match_any_of_several_filters() {
+    conformance::load_next_finds_messages_that_match_any_of_several_filters(&make);
 }
 
 #[test]
@@ -159,13 +159,13 @@ fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
 }
 
 #[test]
-fn next_message_of_a_literal_and_its_bounds() {
-    conformance::next_message_of_a_literal_and_its_bounds(&make);
+fn load_next_finds_the_first_match_at_or_after_the_start_sequence() {
+    conformance::load_next_finds_the_first_match_at_or_after_the_start_sequence(&make);
 }
 
 #[test]
-fn previous_message_by_filter() {
-    conformance::previous_message_by_filter(&make);
+fn load_previous_finds_the_last_match_at_or_before_the_start_sequence() {
+    conformance::load_previous_finds_the_last_match_at_or_before_the_start_sequence(&make);
 }
 
 #[test]
@@ -174,8 +174,8 @@ fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal() {
 }
 
 #[test]
-fn last_sequences_of_filters() {
-    conformance::last_sequences_of_filters(&make);
+fn multi_last_sequences_returns_the_last_sequence_of_each_matching_subject() {
+    conformance::multi_last_sequences_returns_the_last_sequence_of_each_matching_subject(&make);
 }
 
 #[test]
@@ -184,13 +184,13 @@ fn last_sequences_above_the_allowed_number_are_refused() {
 }
 
 #[test]
-fn last_message_follows_removals() {
-    conformance::last_message_follows_removals(&make);
+fn last_message_of_a_subject_is_updated_by_removals() {
+    conformance::last_message_of_a_subject_is_updated_by_removals(&make);
 }
 
 #[test]
-fn pending_agrees_with_a_scan() {
-    conformance::pending_agrees_with_a_scan(&make);
+fn num_pending_matches_a_full_scan() {
+    conformance::num_pending_matches_a_full_scan(&make);
 }
 
 #[test]
@@ -204,13 +204,13 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
-fn a_sealed_store_expires_ttls_only_when_its_log_says_so() {
-    conformance::a_sealed_store_expires_ttls_only_when_its_log_says_so(&make);
+fn sealed_store_expires_ttl_messages_only_on_a_committed_expiry() {
+    conformance::sealed_store_expires_ttl_messages_only_on_a_committed_expiry(&make);
 }
 
 #[test]
-fn message_ttl_removes_only_while_allowed() {
-    conformance::message_ttl_removes_only_while_allowed(&make);
+fn message_ttl_applies_only_while_allow_msg_ttl_is_set() {
+    conformance::message_ttl_applies_only_while_allow_msg_ttl_is_set(&make);
 }
 
 #[test]
@@ -224,8 +224,8 @@ fn last_expired_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
-fn a_new_leader_proposes_a_marker_again() {
-    conformance::a_new_leader_proposes_a_marker_again(&make);
+fn delete_marker_is_proposed_again_after_a_leader_change() {
+    conformance::delete_marker_is_proposed_again_after_a_leader_change(&make);
 }
 
 #[test]
@@ -249,6 +249,6 @@ fn closed_store_refuses_calls() {
 }
 
 #[test]
-fn read_that_gives_up_changes_no_later_answer() {
-    conformance::read_that_gives_up_changes_no_later_answer(&make);
+fn read_aborted_at_its_work_limit_does_not_affect_later_reads() {
+    conformance::read_aborted_at_its_work_limit_does_not_affect_later_reads(&make);
 }

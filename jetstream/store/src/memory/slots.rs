@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_of_any_length_costs_nothing() {
+    fn huge_sequence_gap_uses_no_extra_memory() {
         let mut slots = Slots::default();
         slots.push(1, slot(1));
         slots.push(u64::MAX, slot(u64::MAX));
@@ -317,7 +317,7 @@ mod tests {
     proptest! {
         #[test]
         #[ignore = "long"]
-        fn behaves_like_an_ordered_map(
+        fn slots_match_an_ordered_map_model(
             ops in prop::collection::vec(
                 prop_oneof![
                     6 => prop_oneof![9 => 1_u64..4, 1 => 60_u64..400].prop_map(Op::Push),

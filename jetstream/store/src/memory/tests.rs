@@ -19,7 +19,7 @@ fn bench(config: StreamConfig) -> Bench {
 }
 
 #[test]
-fn other_storage_is_refused() {
+fn memory_store_refuses_a_file_storage_configuration() {
     let config = StreamConfig { storage: StorageType::File, ..StreamConfig::default() };
     let refused = MemoryStore::new(config.clone()).map(|_| ());
     assert_eq!(refused, Err(StoreError::MemoryStorageRequired));
@@ -35,7 +35,7 @@ fn accounted_size_of_a_message_is_its_parts_plus_sixteen_bytes() {
 }
 
 #[test]
-fn messages_that_never_expire_are_visited_by_one_pass_only() {
+fn messages_with_ttl_never_are_visited_by_only_one_expiry_pass() {
     let config =
         StreamConfig { max_age: 1_000_000_000, allow_msg_ttl: true, ..conformance::config() };
     let mut bench = bench(config);
@@ -110,7 +110,7 @@ fn subject_totals_are_counted_and_an_empty_filter_matches_nothing() {
 }
 
 #[test]
-fn purge_into_the_middle_is_unsupported() {
+fn purge_to_a_sequence_inside_the_stream_is_unsupported() {
     let mut store = MemoryStore::new(memory(conformance::config())).expect("memory storage");
     for _ in 0..3 {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
@@ -145,7 +145,7 @@ fn subject_that_cannot_be_indexed_is_stored_but_not_found_by_subject() {
 }
 
 #[test]
-fn gaps_of_any_length_cost_nothing_and_are_reported_as_ranges() {
+fn huge_sequence_gap_is_encoded_as_one_delete_range() {
     let mut bench = bench(conformance::config());
     bench.put("foo");
     let count = 1 << 50;
@@ -165,7 +165,7 @@ fn gaps_of_any_length_cost_nothing_and_are_reported_as_ranges() {
 }
 
 #[test]
-fn first_replicated_message_that_is_old_expires_soon() {
+fn replicated_message_already_past_max_age_expires_promptly() {
     let max_age = 3_600_000_000_000;
     let mut bench = bench(StreamConfig { max_age, ..conformance::config() });
     bench.now = START.saturating_add(Duration::from_secs(7200));
@@ -309,7 +309,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
     #[ignore = "long"]
-    fn behaves_like_a_map_of_subjects(
+    fn memory_store_matches_a_model_under_random_operations(
         limit in 0_i64..4,
         ops in prop::collection::vec(op(), 0..150),
     ) {
@@ -384,7 +384,7 @@ proptest! {
 }
 
 #[test]
-fn few_matches_among_many_messages_are_found_whatever_happens_between_searches() {
+fn sparse_matches_are_found_after_appends_removals_and_truncations() {
     let mut bench = bench(conformance::config());
     let filter = SubjectFilter::new("bar.*");
     let next = |bench: &mut Bench, start: u64| {

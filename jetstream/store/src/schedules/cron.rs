@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn next_times_in_utc() {
+    fn patterns_yield_the_expected_next_time_in_utc() {
         for (pattern, after, expected) in [
             ("* * * * * *", "2024-01-01T00:00:00Z", "2024-01-01T00:00:01Z"),
             ("0 * * * * *", "2024-01-01T00:00:00Z", "2024-01-01T00:01:00Z"),
@@ -277,7 +277,7 @@ mod tests {
     /// Regression test: one small message with such a pattern blocked JetStream for seconds,
     /// because five years were searched second by second.
     #[test]
-    fn no_pattern_makes_the_search_long() {
+    fn search_for_the_next_time_takes_bounded_work_for_extreme_patterns() {
         let zone = TimeZone::get("America/New_York").expect("bundled");
         for pattern in [
             ", * * * * *",

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn every_pattern_starts_from_the_rounded_time_and_skips_missed_times() {
+    fn interval_pattern_starts_from_the_rounded_time_and_skips_missed_firings() {
         let every = "Nats-Schedule: @every 10s";
         for (from, now, next) in [
             ("2024-01-01T00:00:00.4Z", "2024-01-01T00:00:00.4Z", "2024-01-01T00:00:10Z"),

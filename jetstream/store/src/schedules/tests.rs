@@ -53,7 +53,7 @@ fn header_of(message: &ScheduledMessage) -> &str {
 }
 
 #[test]
-fn one_shot_is_published_once_and_asks_for_its_purge() {
+fn one_shot_schedule_fires_once_with_a_purge_header() {
     let (mut schedules, mut messages) = Default::default();
     let fields = "A: b\r\nNats-Schedule: @at 1970-01-01T00:01:40Z\r\nNats-Schedule-Target: out\r\nNats-Msg-Id: x\r\nNats-Expected-Stream: S\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-TTL: 5\r\nNats-Rollup: sub\r\nNats-Schedule-TTL: 1m\r\nNats-Schedule-Rollup: all";
     store(&mut schedules, &mut messages, 10, (1, "in", fields));
@@ -120,7 +120,7 @@ fn newer_message_of_the_subject_replaces_or_removes_the_schedule() {
 }
 
 #[test]
-fn firing_copies_the_source_message_or_else_the_content_of_the_schedule() {
+fn firing_copies_the_source_message_or_falls_back_to_the_schedules_payload() {
     let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
     messages.put(1, "prices", "Unit: EUR\r\nNats-Msg-Id: y", "42");
     let fields = "Nats-Schedule: @at 1970-01-01T00:00:01Z\r\nNats-Schedule-Target: out\r\nNats-Schedule-Source: prices";
@@ -137,7 +137,7 @@ fn firing_copies_the_source_message_or_else_the_content_of_the_schedule() {
 }
 
 #[test]
-fn schedules_that_cannot_be_carried_out_are_dropped() {
+fn invalid_or_deleted_schedules_are_dropped_without_firing() {
     for fields in [
         "Nats-Schedule: @every 1s",
         "Nats-Schedule: @every 1s\r\nNats-Schedule-Target:",
@@ -268,7 +268,7 @@ fn schedule_whose_subject_is_not_utf8_is_rearmed() {
 }
 
 #[test]
-fn restored_messages_do_not_undo_later_ones() {
+fn restoring_an_older_message_does_not_override_a_newer_schedule_state() {
     let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
     let fired = |next| format!("Nats-Scheduler: in\r\nNats-Schedule-Next: {}", at(next));
     store(&mut schedules, &mut messages, 0, (3, "in", EVERY_TEN));

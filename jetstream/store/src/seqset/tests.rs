@@ -50,7 +50,7 @@ fn insert_and_remove_tell_whether_they_changed_the_set() {
 
 #[test]
 #[ignore = "long"]
-fn a_dense_run_is_one_node_per_2048_and_shrinks_to_nothing() {
+fn dense_range_uses_one_node_per_2048_sequences_and_frees_them_on_removal() {
     let mut set = SequenceSet::new();
     let count = 100 * 2048;
     for sequence in 0..count {
@@ -191,7 +191,7 @@ fn decoding_returns_the_consumed_length_and_allows_trailing_bytes() {
 }
 
 #[test]
-fn decoding_refuses_what_is_not_a_set() {
+fn decoding_refuses_malformed_input() {
     let bad = Err(SequenceSetError::BadEncoding);
     let bytes = encoded(&(0..5000).step_by(7).collect());
     assert_eq!(SequenceSet::decode(&[]), bad);
@@ -243,7 +243,7 @@ fn version_1_is_read_and_its_count_checked() {
 }
 
 #[test]
-fn removing_what_is_absent_changes_nothing() {
+fn removing_an_absent_sequence_leaves_the_set_unchanged() {
     let members = [22, 222, 2222, 222_222];
     let mut set: SequenceSet = members.into_iter().collect();
     for absent in [0, 23, 2223, 5000, 100_000, 999_999] {
@@ -330,7 +330,7 @@ fn op() -> impl Strategy<Value = Op> {
 proptest! {
     #[test]
     #[ignore = "long"]
-    fn behaves_like_an_ordered_set(ops in prop::collection::vec(op(), 0..80)) {
+    fn sequence_set_matches_an_ordered_set_model(ops in prop::collection::vec(op(), 0..80)) {
         let mut set = SequenceSet::new();
         let mut model = BTreeSet::new();
         for op in ops {
@@ -370,7 +370,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_any_bytes_holds_the_invariants(mut bytes in prop::collection::vec(any::<u8>(), 0..900)) {
+    fn set_decoded_from_arbitrary_bytes_satisfies_its_invariants(mut bytes in prop::collection::vec(any::<u8>(), 0..900)) {
         if let [magic, version, nodes, rest @ ..] = bytes.as_mut_slice() {
             *magic = 22;
             *version = 1 + *version % 2;

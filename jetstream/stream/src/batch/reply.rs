@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn every_token_is_read_from_the_end() {
+    fn batch_reply_tokens_are_parsed_from_the_end_of_the_subject() {
         for (text, expected) in [
             ("_INBOX.a.b.id.5.ok.1.0.$FI", reply(5, true, 1, Operation::Append)),
             ("p.id.0.fail.2.1.$FI", reply(10, false, 2, Operation::Append)),

@@ -86,7 +86,7 @@ fn batch_is_stored_as_a_whole_when_it_is_committed() {
 }
 
 #[test]
-fn batch_can_end_without_a_message_of_its_own() {
+fn eob_commits_a_batch_without_storing_the_final_message() {
     let mut bench = Bench::new(atomic());
     add(&mut bench, "b", 1, &[]);
     add(&mut bench, "b", 2, &[]);
@@ -100,7 +100,7 @@ fn batch_can_end_without_a_message_of_its_own() {
 }
 
 #[test]
-fn messages_that_do_not_fit_their_batch_are_refused() {
+fn messages_with_invalid_batch_headers_are_refused() {
     let mut bench = Bench::new(config(&["foo.*"]));
     is_error(&add(&mut bench, "b", 1, &[]), ErrorKind::AtomicPublishDisabled);
     let mut bench = Bench::new(atomic());
@@ -122,7 +122,7 @@ fn messages_that_do_not_fit_their_batch_are_refused() {
 }
 
 #[test]
-fn gap_or_unknown_end_drops_the_batch() {
+fn sequence_gap_or_invalid_commit_header_drops_the_batch() {
     let mut bench = Bench::new(atomic());
     add(&mut bench, "b", 1, &[]);
     is_error(&add(&mut bench, "b", 3, &[]), ErrorKind::AtomicPublishIncompleteBatch);
@@ -185,7 +185,7 @@ fn silent_batch_times_out() {
 }
 
 #[test]
-fn batch_may_not_grow_past_its_bound() {
+fn batch_above_the_message_limit_is_refused() {
     let batches = BatchLimits { max_messages: 2, ..BatchLimits::default() };
     let mut bench = Bench::with(atomic(), StreamContext { batches, ..StreamContext::default() });
     add(&mut bench, "b", 1, &[]);
@@ -240,7 +240,7 @@ fn commit(bench: &mut Bench, messages: &[(&str, &[(&str, &str)])]) -> String {
 }
 
 #[test]
-fn any_broken_rule_drops_the_whole_batch() {
+fn any_invalid_message_drops_the_whole_batch() {
     let last = "Nats-Expected-Last-Sequence";
     let last_of = "Nats-Expected-Last-Subject-Sequence";
     let subject = "Nats-Expected-Last-Subject-Sequence-Subject";
@@ -289,7 +289,7 @@ fn any_broken_rule_drops_the_whole_batch() {
 }
 
 #[test]
-fn expectations_that_hold_let_the_batch_through() {
+fn batch_with_satisfied_expectations_is_stored() {
     let last = "Nats-Expected-Last-Sequence";
     let last_of = "Nats-Expected-Last-Subject-Sequence";
     let subject = "Nats-Expected-Last-Subject-Sequence-Subject";
@@ -377,7 +377,7 @@ fn one_per_subject() -> StreamConfig {
 }
 
 #[test]
-fn empty_rollup_makes_no_room_in_a_full_subject() {
+fn empty_rollup_header_does_not_free_room_on_a_full_subject() {
     let empty: &[(&str, &str)] = &[("Nats-Rollup", "")];
     let mut bench = Bench::new(one_per_subject());
     bench.put("foo.a");
@@ -466,7 +466,7 @@ fn recovery_strips_request_info() {
 }
 
 #[test]
-fn counters_in_a_batch_build_on_each_other() {
+fn counter_increments_accumulate_within_a_batch() {
     let mut bench = Bench::new(StreamConfig { allow_msg_counter: true, ..atomic() });
     bench.put_with("foo.a", &[("Nats-Incr", "10")], "");
     commit(
@@ -487,7 +487,7 @@ fn counters_in_a_batch_build_on_each_other() {
 }
 
 #[test]
-fn schedule_in_a_batch_is_known_to_the_messages_after_it() {
+fn later_message_of_a_batch_can_cancel_a_schedule_from_the_same_batch() {
     let mut bench = Bench::new(StreamConfig { allow_msg_schedules: true, ..atomic() });
     let schedule: &[(&str, &str)] =
         &[("Nats-Schedule", "@every 1h"), ("Nats-Schedule-Target", "foo.t")];
@@ -516,7 +516,7 @@ impl Resources for Room {
 }
 
 #[test]
-fn account_without_room_for_the_whole_batch_gets_none_of_it() {
+fn batch_that_exceeds_the_account_limit_stores_no_message() {
     let context = StreamContext { resources: Arc::new(Room(200)), ..StreamContext::default() };
     let mut bench = Bench::with(atomic(), context);
     let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[]), ("foo.c", &[])]);
@@ -525,7 +525,7 @@ fn account_without_room_for_the_whole_batch_gets_none_of_it() {
 }
 
 #[test]
-fn batches_do_not_see_each_other() {
+fn interleaved_batches_are_committed_independently() {
     let mut bench = Bench::new(atomic());
     add(&mut bench, "a", 1, &[]);
     add(&mut bench, "b", 1, &[]);
@@ -581,7 +581,7 @@ fn fast_batch_can_end_without_a_message() {
 }
 
 #[test]
-fn fast_batch_beside_another_grows_its_ack_interval_gradually() {
+fn ack_interval_grows_gradually_while_another_fast_batch_is_open() {
     let mut bench = Bench::new(fast());
     send(&mut bench, "other.9.ok.1.0", &[]);
     assert_eq!(send(&mut bench, "b.5.ok.1.0", &[]), [ack(0, 1), ack(1, 2)]);
@@ -590,7 +590,7 @@ fn fast_batch_beside_another_grows_its_ack_interval_gradually() {
 }
 
 #[test]
-fn gap_is_reported_and_ends_batches_that_allow_none() {
+fn sequence_gap_is_reported_and_ends_a_fast_batch_in_fail_mode() {
     let gap =
         |expected, received| format!(r#"{{"type":"gap","last_seq":{expected},"seq":{received}}}"#);
     let mut bench = Bench::new(fast());
@@ -628,7 +628,7 @@ fn ping_reports_the_progress_of_the_batch() {
 }
 
 #[test]
-fn refused_message_is_reported_and_ends_batches_that_allow_no_gap() {
+fn refused_message_is_reported_and_ends_a_fast_batch_in_fail_mode() {
     let wrong = &[("Nats-Expected-Stream", "T")][..];
     let told = |number| {
         format!(
@@ -724,7 +724,7 @@ fn fast_batches_are_bounded_over_all_streams() {
 }
 
 #[test]
-fn repeated_ids_count_as_stored() {
+fn duplicate_messages_count_towards_a_fast_batch() {
     let id = |id: &'static str| [("Nats-Msg-Id", id)];
     let mut bench = Bench::new(fast());
     bench.put_with("foo.z", &id("x"), "");
@@ -899,7 +899,7 @@ fn each_wildcard_expectation_applies_to_its_own_subjects() {
 }
 
 #[test]
-fn schedules_in_a_batch_are_checked_like_others() {
+fn invalid_schedule_headers_in_a_batch_refuse_the_whole_batch() {
     let at = ("Nats-Schedule", "@at 1970-01-01T00:00:00Z");
     let cron = ("Nats-Schedule", "0 30 6 * * *");
     let target = "Nats-Schedule-Target";
@@ -932,7 +932,7 @@ fn schedules_in_a_batch_are_checked_like_others() {
 }
 
 #[test]
-fn first_ack_interval_of_a_fast_batch_is_the_requested_one_unless_others_are_open() {
+fn first_ack_interval_starts_at_one_only_if_another_fast_batch_is_open() {
     let mut bench = Bench::new(fast());
     assert_eq!(send(&mut bench, "a.1000.ok.1.0", &[]), [ack(0, 500)]);
     assert_eq!(send(&mut bench, "b.1000.ok.1.0", &[])[0], ack(0, 1));

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gap_between_deliveries_counts_once_and_only_where_the_origin_is_gapless() {
+    fn delivery_gap_is_counted_once_and_only_in_the_origins_gapless_range() {
         let mut gaps = Gaps { settled: Some(0), gapless_after: Some(5) };
         assert_eq!([1, 4, 6, 10, 7, 10, 11].map(|at| gaps.delivered(at)), [0, 0, 0, 3, 0, 0, 0]);
         let mut normal = Gaps::default();

@@ -160,7 +160,7 @@ fn mirror_asks_its_origin_for_a_consumer() {
 }
 
 #[test]
-fn domain_is_part_of_the_request() {
+fn domain_is_part_of_the_consumer_name_and_metadata() {
     let context = StreamContext { domain: Some("hub".to_owned()), ..StreamContext::default() };
     let mut bench = Bench::with(mirror(origin("O")), context);
     let config = request(&mut bench).config();
@@ -169,7 +169,7 @@ fn domain_is_part_of_the_request() {
 }
 
 #[test]
-fn a_reply_subject_of_version_2_names_the_origin_and_the_consumer() {
+fn v2_reply_subject_names_the_origin_and_the_consumer() {
     let external = ExternalStream { api_prefix: "$JS.E.API".to_owned(), ..Default::default() };
     for (external, domain) in [(None, "_"), (Some(external), "E")] {
         let context = StreamContext {
@@ -187,7 +187,7 @@ fn a_reply_subject_of_version_2_names_the_origin_and_the_consumer() {
 }
 
 #[test]
-fn filter_is_part_of_the_request_and_its_subject() {
+fn consumer_create_subject_includes_the_filter_only_for_a_single_filter() {
     let name = format!("JS_MIRROR_{}", short_hash("S $G"));
     for source in [filtered("O", "a.*"), transformed("O", "a.*", "b.$1")] {
         let mut bench = Bench::new(mirror(source));
@@ -251,7 +251,7 @@ fn mirrored_message_keeps_sequence_and_time() {
 }
 
 #[test]
-fn info_of_a_mirror_that_never_heard_of_its_origin() {
+fn mirror_info_reports_active_minus_one_before_contact_with_the_origin() {
     let bench = Bench::new(mirror(filtered("O", "a")));
     let info = bench.stream.mirror_info(START).expect("a mirror");
     assert_eq!(
@@ -262,7 +262,7 @@ fn info_of_a_mirror_that_never_heard_of_its_origin() {
 }
 
 #[test]
-fn sequences_the_origin_no_longer_has_are_skipped() {
+fn mirror_skips_sequences_removed_from_its_origin() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -273,7 +273,7 @@ fn sequences_the_origin_no_longer_has_are_skipped() {
 }
 
 #[test]
-fn empty_mirror_starts_where_its_origin_does() {
+fn empty_mirror_starts_at_the_origins_first_sequence() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 99);
@@ -303,7 +303,7 @@ fn mirror_resumes_after_its_last_message() {
 }
 
 #[test]
-fn lost_repeated_and_foreign_deliveries_are_told_apart() {
+fn mirror_ignores_duplicate_and_foreign_deliveries_and_resubscribes_after_a_gap() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -327,7 +327,7 @@ fn lost_repeated_and_foreign_deliveries_are_told_apart() {
 }
 
 #[test]
-fn heartbeat_finds_lost_deliveries_and_keeps_the_link_alive() {
+fn heartbeat_keeps_the_consumer_alive_and_reveals_lost_deliveries() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -382,7 +382,7 @@ fn subscription_in(effects: &[StreamEffect]) -> Option<SubscriptionId> {
 }
 
 #[test]
-fn deliveries_of_a_consumer_that_was_not_reset_do_not_count_as_stored() {
+fn earlier_deliveries_of_an_existing_consumer_are_not_acknowledged_as_stored() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let mut bench = Bench::new(config);
         let requested = request(&mut bench);
@@ -407,7 +407,7 @@ fn mirror_neither_acknowledges_nor_skips_a_message_that_it_refused() {
 }
 
 #[test]
-fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
+fn late_create_reply_is_accepted_unless_a_retry_has_redirected_the_durable() {
     for durable in ["", "C"] {
         let mut bench = Bench::new(sourcing(vec![origin("O")]));
         let first = request(&mut bench);
@@ -429,7 +429,7 @@ fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
 /// Otherwise an origin in another account could make the stream take the deliveries of a private
 /// consumer.
 #[test]
-fn origin_chooses_only_among_the_deliver_subjects_that_were_requested() {
+fn deliver_subject_in_the_create_reply_is_used_only_if_it_was_requested() {
     for is_forged in [true, false] {
         let mut bench = Bench::new(sourcing(vec![origin("O")]));
         let first = request(&mut bench);
@@ -463,7 +463,7 @@ fn unavailable_origin_is_asked_again_without_backoff() {
 }
 
 #[test]
-fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
+fn flow_control_reply_names_the_last_stored_message_and_waits_for_its_commit() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 4);
@@ -500,7 +500,7 @@ fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
 }
 
 #[test]
-fn error_of_the_origin_is_shown_until_it_is_asked_again() {
+fn error_from_the_origin_is_shown_in_mirror_info_until_the_next_attempt() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let body = r#"{"error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
@@ -535,7 +535,7 @@ fn missing_reply_times_out_after_thirty_seconds() {
 }
 
 #[test]
-fn older_origin_is_asked_for_a_plain_consumer() {
+fn consumer_request_falls_back_to_a_plain_consumer_for_an_old_origin_server() {
     for code in ["10185", "10025"] {
         let mut bench = Bench::new(sourcing(vec![origin("O")]));
         let first = request(&mut bench);
@@ -642,7 +642,7 @@ fn mirror_reports_once_that_it_has_caught_up() {
 /// A mirror with its origin's name, such as a bucket's copy in another domain, kept serving its old
 /// values under that name. This origin has no epochs, like that of a Go server.
 #[test]
-fn stopped_mirror_answers_under_its_own_name_only_if_that_is_not_its_origins_name() {
+fn stopped_mirror_serves_gets_for_its_own_name_unless_named_like_its_origin() {
     for (name, starts_over) in [("O", false), ("M", false), ("M", true)] {
         let external = ExternalStream { api_prefix: "$JS.hub.API".into(), ..Default::default() };
         let source = StreamSource { external: Some(external), ..origin("O") };
@@ -754,7 +754,7 @@ fn source_starts_at_its_configured_start_or_at_the_last_local_time() {
 }
 
 #[test]
-fn full_stream_makes_its_source_wait() {
+fn source_pauses_while_its_stream_is_full_and_resumes_when_there_is_room() {
     let mut bench = Bench::new(StreamConfig {
         max_msgs: 1,
         discard: DiscardPolicy::New,
@@ -883,7 +883,7 @@ fn deletions(effects: &[StreamEffect]) -> Vec<Request> {
 }
 
 #[test]
-fn a_renamed_durable_is_deleted_after_its_successors_exist_and_until_that_is_confirmed() {
+fn old_durable_is_deleted_once_its_replacements_exist_and_deletion_is_retried() {
     for restarts in [false, true] {
         let mut bench = Bench::new(sourcing(vec![filtered("O", "a")]));
         let former = request(&mut bench).config()["name"].as_str().expect("text").to_owned();
@@ -919,7 +919,7 @@ fn a_renamed_durable_is_deleted_after_its_successors_exist_and_until_that_is_con
 }
 
 #[test]
-fn a_source_that_returns_ends_the_deletion_of_its_consumer() {
+fn adding_a_source_again_cancels_the_deletion_of_its_consumer() {
     let mut bench = Bench::new(sourcing(vec![origin("A"), origin("B")]));
     bench.update(sourcing(vec![origin("B")])).expect("allowed");
     assert_eq!(deletions(&bench.effects()).len(), 1);
@@ -929,7 +929,7 @@ fn a_source_that_returns_ends_the_deletion_of_its_consumer() {
 }
 
 #[test]
-fn promoted_mirror_takes_messages_of_its_own() {
+fn promoted_mirror_stops_copying_and_accepts_publishes() {
     let mut bench = Bench::new(mirror(origin("O")));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -950,7 +950,7 @@ fn promoted_mirror_takes_messages_of_its_own() {
 }
 
 #[test]
-fn deleted_stream_has_its_consumers_deleted_but_not_provided_ones() {
+fn deleting_a_stream_deletes_its_source_consumers_except_user_provided_consumers() {
     let consumer =
         StreamConsumerSource { name: "DUR".to_owned(), deliver_subject: "here".to_owned() };
     let durable = StreamSource { consumer: Some(consumer), ..origin("B") };
@@ -979,7 +979,7 @@ fn mirror_retries_when_a_delivery_does_not_follow_its_last_message() {
 /// Regression test: messages that each took longer than three heartbeats were dropped, and crossed
 /// the link again.
 #[test]
-fn slow_deliveries_keep_their_consumer() {
+fn slow_deliveries_cancel_the_request_for_a_new_consumer() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let mut bench = Bench::new(config);
         let requested = request(&mut bench);
@@ -999,7 +999,7 @@ fn slow_deliveries_keep_their_consumer() {
 }
 
 #[test]
-fn each_stall_at_the_same_message_gives_it_more_time() {
+fn stall_timeout_grows_with_each_stall_at_the_same_message() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let mut requested = request(&mut bench);
     for silence in [3, 10, 20, 40, 80, 120, 120] {
@@ -1049,7 +1049,7 @@ fn offer_durable(
 }
 
 #[test]
-fn a_full_copy_waits_for_flow_control_until_its_next_request() {
+fn full_stream_ignores_deliveries_and_requests_the_refused_message_again() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for end in ["flow control", "restart", "time"] {
             let discard = DiscardPolicy::New;
@@ -1090,7 +1090,7 @@ fn asking_again(config: StreamConfig) -> (Bench, Request) {
 
 /// Regression test: an error of a megabyte for each source made the stream's info take gigabytes.
 #[test]
-fn a_link_keeps_no_long_text_of_its_origin() {
+fn oversized_texts_from_the_origin_are_not_kept_in_memory() {
     type Attack = fn(&mut Bench, &Request, &str);
     let attacks: [Attack; 6] = [
         |bench, asked, long| {
@@ -1195,7 +1195,7 @@ fn the_epochs_of_removed_sources_are_bounded_in_bytes() {
 }
 
 #[test]
-fn copy_is_rewound_only_if_its_origin_has_reused_its_sequences() {
+fn mirror_or_source_rewinds_only_if_the_origin_has_reused_sequences() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (told, asks_for) in [
             // A restart, a replica that lags, and an origin that has forgotten the epoch.
@@ -1223,7 +1223,7 @@ fn copy_is_rewound_only_if_its_origin_has_reused_its_sequences() {
 }
 
 #[test]
-fn a_mirror_stops_until_its_origin_begins_after_its_last_sequence() {
+fn mirror_of_a_recreated_origin_stops_until_their_sequences_no_longer_overlap() {
     let (mut bench, mut asked) = asking_again_in_epoch(mirror(origin("O")));
     for (first, wait, asks_for) in [(1, 3, 1), (3, 13, 1), (4, 3, 4)] {
         let told = history("c:1", (first, 5), true);
@@ -1240,7 +1240,7 @@ fn a_mirror_stops_until_its_origin_begins_after_its_last_sequence() {
 }
 
 #[test]
-fn a_copy_neither_stores_nor_acknowledges_after_the_mark_of_a_new_epoch() {
+fn new_epoch_marker_makes_a_mirror_or_source_unsubscribe_without_storing_or_acking() {
     let flow_control = b"NATS/1.0 100 FlowControl Request\r\nNats-New-Epoch: true\r\n\r\n";
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (reply, header) in
@@ -1257,7 +1257,7 @@ fn a_copy_neither_stores_nor_acknowledges_after_the_mark_of_a_new_epoch() {
 
 /// A Go server does not report that it has lost its messages.
 #[test]
-fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
+fn newer_message_with_a_copied_sequence_is_stored_by_a_source_but_stops_a_mirror() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let is_mirror = config.mirror.is_some();
         let (mut bench, asked) = asking_again(config);
@@ -1273,7 +1273,7 @@ fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
 }
 
 #[test]
-fn a_header_without_room_for_its_source_is_stored_as_it_is() {
+fn header_too_large_for_the_source_field_is_stored_unchanged() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let asked = request(&mut bench);
     let on = connect(&mut bench, &asked, 0);
@@ -1285,7 +1285,7 @@ fn a_header_without_room_for_its_source_is_stored_as_it_is() {
 }
 
 #[test]
-fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
+fn refused_message_shows_as_an_error_in_the_info_until_a_later_message_is_stored() {
     let shown = |bench: &Bench| {
         let stream = &bench.stream;
         let info = stream.mirror_info(bench.now).or_else(|| stream.sources_info(bench.now).pop());

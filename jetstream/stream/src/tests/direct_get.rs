@@ -58,7 +58,7 @@ fn payloads(response: &[(String, String)]) -> Vec<&str> {
 }
 
 #[test]
-fn single_message_has_headers_with_its_origin() {
+fn direct_get_reply_has_stream_subject_sequence_and_time_headers() {
     let mut bench = bench();
     assert_eq!(
         get(&mut bench, r#"{"seq":1}"#),
@@ -163,7 +163,7 @@ fn subject_form_returns_the_last_message_and_refuses_most_options() {
 }
 
 #[test]
-fn batch_steps_over_deletes_and_counts_down() {
+fn batch_get_skips_deleted_messages_and_counts_down_num_pending() {
     let mut bench = bench();
     let response = get(&mut bench, r#"{"seq":3,"batch":2}"#);
     assert_eq!(payloads(&response), ["3", "5", ""]);
@@ -185,7 +185,7 @@ fn batch_steps_over_deletes_and_counts_down() {
 }
 
 #[test]
-fn batch_ends_when_its_bytes_are_used_up() {
+fn batch_get_ends_at_max_bytes() {
     let mut bench = bench();
     // Each message is six bytes of subject and payload.
     assert_eq!(payloads(&get(&mut bench, r#"{"seq":1,"batch":9,"max_bytes":1}"#)), ["1", ""]);

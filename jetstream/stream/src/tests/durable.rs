@@ -198,7 +198,7 @@ fn atomic_batch_is_whole_or_absent_after_power_loss_at_any_call() {
 }
 
 #[test]
-fn counters_of_a_completed_batch_are_counted() {
+fn recovery_applies_the_remaining_counter_increments_of_a_partly_stored_batch() {
     // The server stops when the first two of three messages are stored.
     let disk = SimDisk::new(1);
     let config = StreamConfig { allow_msg_counter: true, ..in_files() };
@@ -264,7 +264,7 @@ fn batches_with_one_id_are_each_whole_or_absent_after_power_loss_at_any_call() {
 
 /// Regression test: a Go server that took over a killed replica served the purged messages.
 #[test]
-fn a_purge_that_keeps_messages_reaches_the_files_at_once() {
+fn purge_with_keep_is_written_to_the_files_without_a_sync() {
     let disk = SimDisk::new(1);
     let mut stream = open(&disk, in_files()).expect("a new stream");
     for payload in ["1", "2", "3"] {

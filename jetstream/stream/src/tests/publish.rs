@@ -66,7 +66,7 @@ fn replies_wait_until_their_messages_are_durable() {
 }
 
 #[test]
-fn nothing_is_answered_without_reply_or_by_streams_without_acks() {
+fn no_reply_is_sent_without_a_reply_subject_or_with_no_ack() {
     let mut bench = Bench::new(config(&["foo"]));
     assert_eq!(bench.publish_all("foo", &[], "", "").1, []);
     assert_eq!(bench.publish_all("foo", &[(LAST, "9")], "", "").1, []);
@@ -117,7 +117,7 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
 /// Regression test: an account with 20 MB of storage got error 10002 after 164,000 ids.
 #[test]
 #[ignore = "long"]
-fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
+fn memory_for_message_ids_may_exceed_a_small_storage_limit_but_is_bounded() {
     let context = StreamContext::default();
     let memory = context.memory.clone();
     memory.set_limit(Some(20 << 20), &(DEFAULT_MIN_BYTES..=u64::MAX));
@@ -143,7 +143,7 @@ fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
 }
 
 #[test]
-fn ids_are_known_again_after_a_restart() {
+fn message_ids_within_the_duplicate_window_are_recovered_after_a_restart() {
     let mut bench =
         Bench::new(StreamConfig { duplicate_window: 5_000_000_000, ..config(&["foo"]) });
     bench.put_with("foo", &[(ID, "old")], "");
@@ -161,7 +161,7 @@ fn ids_are_known_again_after_a_restart() {
 }
 
 #[test]
-fn ids_that_contain_other_ids_are_distinguished() {
+fn message_ids_that_are_substrings_of_each_other_are_not_duplicates() {
     let mut bench = Bench::new(config(&["foo"]));
     for (number, id) in (1..).zip(["1", "11", "111", "1 1", "Nats-Msg-Id"]) {
         assert_eq!(bench.put_with("foo", &[("X-Nats-Msg-Id", "1"), (ID, id)], ""), number);
@@ -169,7 +169,7 @@ fn ids_that_contain_other_ids_are_distinguished() {
 }
 
 #[test]
-fn expectations_are_compared_with_what_is_stored() {
+fn expected_headers_are_checked_against_the_stream_state() {
     let mut bench = Bench::new(config(&["foo.*"]));
     bench.put_with("foo.a", &[(LAST, "0"), (LAST_OF_SUBJECT, "0")], "");
     bench.put_with("foo.b", &[(LAST, "1"), (LAST_OF_SUBJECT, "0")], "");
@@ -198,7 +198,7 @@ fn expectations_are_compared_with_what_is_stored() {
 }
 
 #[test]
-fn expecting_no_message_works_again_after_a_delete() {
+fn expected_subject_sequence_zero_succeeds_after_the_message_is_deleted() {
     let mut bench = Bench::new(config(&["foo"]));
     bench.put("foo");
     assert_eq!(bench.code("foo", &[(LAST_OF_SUBJECT, "0")]), 10071);
@@ -226,7 +226,7 @@ fn expected_last_message_id_refers_to_the_previous_message() {
 }
 
 #[test]
-fn first_broken_rule_determines_the_error() {
+fn first_failed_check_determines_the_error() {
     let plain = config(&["foo"]);
     let mut bench = Bench::new(StreamConfig { max_msg_size: 300, ..plain });
     // Each message breaks its rule and all those after it.
@@ -251,7 +251,7 @@ fn first_broken_rule_determines_the_error() {
 }
 
 #[test]
-fn sealed_stream_takes_nothing() {
+fn sealed_stream_refuses_publishes_and_deletes() {
     let mut bench = Bench::new(config(&["foo"]));
     bench.put("foo");
     let sealed = StreamConfig { sealed: true, ..bench.stream.config().clone() };
@@ -279,7 +279,7 @@ fn size_of_header_and_payload_is_bounded() {
 }
 
 #[test]
-fn record_that_no_file_can_hold_is_refused() {
+fn message_above_the_file_stores_record_limit_is_refused() {
     let config = StreamConfig {
         storage: StorageType::File,
         max_msg_size: -1,
@@ -302,7 +302,7 @@ fn record_that_no_file_can_hold_is_refused() {
 }
 
 #[test]
-fn full_stream_refuses_new_messages_in_the_go_servers_order() {
+fn full_discard_new_stream_returns_the_same_errors_as_the_go_server() {
     let new = jetstream_api::config::DiscardPolicy::New;
     let full = |config: StreamConfig| {
         let mut bench = Bench::new(StreamConfig { discard: new, ..config });
@@ -334,7 +334,7 @@ fn full_stream_refuses_new_messages_in_the_go_servers_order() {
 }
 
 #[test]
-fn publish_gets_the_write_error_if_the_message_that_fills_its_subject_is_lost() {
+fn publish_blocked_by_an_unsynced_message_gets_that_messages_write_error() {
     let mut bench = Bench::new(StreamConfig {
         discard: jetstream_api::config::DiscardPolicy::New,
         discard_new_per_subject: true,
@@ -382,7 +382,7 @@ impl Resources for Limited {
 }
 
 #[test]
-fn limits_of_server_and_account_are_checked_after_the_rules() {
+fn server_and_account_limits_are_checked_after_publish_expectations() {
     let limited =
         Arc::new(Limited { exhausted: AtomicBool::new(true), largest: AtomicU64::new(18) });
     let context = StreamContext { resources: limited.clone(), ..StreamContext::default() };
@@ -524,7 +524,7 @@ fn message_dropped_for_overload_is_answered_even_without_acks() {
 }
 
 #[test]
-fn counter_adds_up_and_answers_with_its_value() {
+fn counter_publish_is_acknowledged_with_the_new_total() {
     let mut bench = Bench::new(StreamConfig { allow_msg_counter: true, ..config(&["c.*"]) });
     let incr = "Nats-Incr";
     assert_eq!(bench.ack("c.a", &[(incr, "1")], ""), r#"{"stream":"S","seq":1,"val":"1"}"#);
@@ -548,7 +548,7 @@ fn counter_adds_up_and_answers_with_its_value() {
 }
 
 #[test]
-fn counter_whose_value_cannot_be_read_is_broken() {
+fn increment_of_an_unparsable_counter_is_refused() {
     let mut bench = Bench::new(StreamConfig { allow_msg_counter: true, ..config(&["c"]) });
     let broken = Proposal {
         subject: Bytes::from_static(b"c"),
@@ -570,7 +570,7 @@ fn counter_larger_than_a_payload_is_refused() {
 }
 
 #[test]
-fn publishers_are_told_why_a_store_fails() {
+fn publishers_get_the_error_of_a_failed_store() {
     let mut bench = Bench::new(config(&["foo"]));
     bench.put("foo");
     bench.stream.store_failed(StoreError::Io("disk on fire".to_owned()));

@@ -21,7 +21,7 @@ fn bench() -> Bench {
 }
 
 #[test]
-fn an_import_rolls_up_only_what_it_covers() {
+fn rollup_through_an_import_is_limited_to_the_imported_subjects() {
     let mut bench = bench();
     for info in [OWN.1, r#"{"imports":[]}"#, r#"{"imports":["s.*","t"]}"#] {
         assert_eq!(bench.code("s.own.a", &[ALL, (INFO, info)]), 10111, "{info}");
@@ -45,7 +45,7 @@ fn an_import_rolls_up_only_what_it_covers() {
 }
 
 #[test]
-fn an_import_schedules_only_on_what_it_covers() {
+fn schedule_through_an_import_is_limited_to_the_imported_subjects() {
     let schedule = |target: &'static str, source: &'static str| {
         [
             ("Nats-Schedule", "@every 1h"),
@@ -67,7 +67,7 @@ fn an_import_schedules_only_on_what_it_covers() {
 }
 
 #[test]
-fn only_the_relevant_imports_are_listed() {
+fn only_imports_relevant_to_the_message_headers_are_selected() {
     let imports: Vec<String> = (0..1_000).map(|n| format!("s.{n}.*")).collect();
     let listed = |field: (&str, &str)| {
         let block = header(&[field]);

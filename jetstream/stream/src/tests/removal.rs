@@ -44,7 +44,7 @@ fn purge_past_the_end_advances_the_sequence() {
 }
 
 #[test]
-fn purge_is_refused_when_it_contradicts_itself_or_is_denied() {
+fn purge_is_refused_with_both_seq_and_keep_or_with_deny_purge_or_when_sealed() {
     let mut bench = bench();
     let refused =
         |bench: &mut Bench, request| bench.stream.purge(request, START).expect_err("refused");
@@ -112,7 +112,7 @@ fn deleted_stream_announces_its_deletion_and_accepts_no_more_messages() {
 }
 
 #[test]
-fn first_sequence_of_a_new_stream_is_configured() {
+fn new_stream_starts_at_the_configured_first_seq() {
     let mut bench = Bench::new(StreamConfig { first_seq: 100, ..config(&["foo"]) });
     assert_eq!(bench.stream.last_sequence(), sequence(99));
     assert_eq!(bench.put("foo"), 100);

@@ -43,7 +43,7 @@ fn interest_stream_assigns_sequences_to_messages_without_interest() {
 }
 
 #[test]
-fn consumer_without_filter_takes_everything() {
+fn unfiltered_consumer_has_interest_in_every_subject() {
     let mut bench = interest();
     bench.interested_in(&[""]);
     bench.put("foo.a");
@@ -72,7 +72,7 @@ fn message_is_removed_when_the_last_consumer_that_needs_it_acknowledges() {
 }
 
 #[test]
-fn limits_stream_keeps_what_is_acknowledged() {
+fn limits_stream_keeps_acknowledged_messages() {
     let mut bench = Bench::new(config(&["foo"]));
     bench.put("foo");
     assert_eq!(bench.stream.acknowledged_by_all(sequence(1), START), Ok(false));
@@ -80,7 +80,7 @@ fn limits_stream_keeps_what_is_acknowledged() {
 }
 
 #[test]
-fn work_queue_removes_what_is_acknowledged() {
+fn work_queue_removes_acknowledged_messages() {
     let work_queue = RetentionPolicy::WorkQueue;
     let mut bench = Bench::new(StreamConfig { retention: work_queue, ..config(&["foo"]) });
     bench.put("foo");

@@ -12,14 +12,14 @@ fn bench() -> Bench {
 }
 
 #[test]
-fn rollup_of_a_subject_keeps_the_others() {
+fn subject_rollup_keeps_the_messages_of_other_subjects() {
     let mut bench = bench();
     bench.put_with("foo.a", &[(ROLLUP, "SUB")], "");
     assert_eq!(bench.held(), [2, 4]);
 }
 
 #[test]
-fn rollup_of_all_keeps_only_the_message() {
+fn rollup_all_keeps_only_the_rollup_message() {
     let mut bench = bench();
     bench.put_with("foo.a", &[(ROLLUP, "all")], "");
     assert_eq!(bench.held(), [4]);
@@ -52,7 +52,7 @@ fn consumers_are_told_where_to_continue_after_a_rollup() {
 }
 
 #[test]
-fn rollup_needs_permission_and_a_known_kind() {
+fn rollup_needs_allow_rollup_hdrs_and_a_valid_header_value() {
     let mut bench = bench();
     let error = bench.error("foo.a", &[(ROLLUP, "Some\"")], "");
     assert_eq!(error.description, r#"rollup value invalid: "some\"""#);
@@ -65,7 +65,7 @@ fn rollup_needs_permission_and_a_known_kind() {
 }
 
 #[test]
-fn sourced_rollup_passes_but_has_effect_only_where_allowed() {
+fn sourced_rollup_is_stored_but_applied_only_if_rollups_are_allowed() {
     let sourced = || InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         header: header(&[(ROLLUP, "sub")]),

@@ -73,7 +73,7 @@ fn an_interest_stream_refuses_a_schedule_that_it_would_not_keep() {
 }
 
 #[test]
-fn schedule_replaces_the_one_before_it_on_its_subject() {
+fn new_schedule_replaces_the_previous_schedule_on_its_subject() {
     let mut bench = Bench::new(scheduled());
     bench.put_with("s.a", &[(SCHEDULE, "@every 1h"), (TARGET, "t.a")], "one");
     bench.put_with("s.a", &[(SCHEDULE, "@every 1h"), (TARGET, "t.a")], "two");
@@ -86,7 +86,7 @@ fn schedule_replaces_the_one_before_it_on_its_subject() {
 }
 
 #[test]
-fn single_schedule_fires_once_and_is_gone() {
+fn one_shot_schedule_fires_once_and_is_removed() {
     let mut bench = Bench::new(scheduled());
     let at = START.saturating_add(seconds(5)).to_string();
     bench.put_with("s.a", &[(SCHEDULE, &format!("@at {at}")), (TARGET, "t.a"), ("A", "b")], "x");
@@ -207,7 +207,7 @@ fn last_message_of_an_expired_subject_leaves_a_marker() {
 }
 
 #[test]
-fn time_to_live_is_no_shorter_than_that_of_markers() {
+fn message_ttl_is_raised_to_the_marker_ttl_unless_subjects_keep_one_message() {
     let marked = |max_msgs_per_subject| {
         Bench::new(StreamConfig {
             max_msgs_per_subject,

@@ -50,7 +50,7 @@ fn traced_message_is_stored_and_reported_under_its_transformed_subject() {
 }
 
 #[test]
-fn broken_rule_is_traced_and_answered_and_nothing_is_stored() {
+fn refused_publish_is_traced_with_its_error_and_not_stored() {
     let mut bench = Bench::new(transformed());
     bench.ack("foo", &[("Nats-Msg-Id", "one")], "x");
     let long = "x".repeat(200);

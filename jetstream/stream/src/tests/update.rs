@@ -93,7 +93,7 @@ fn enabling_ttls_applies_to_messages_that_are_already_stored() {
 }
 
 #[test]
-fn disallowed_batches_are_dropped() {
+fn disabling_batches_drops_the_open_batches() {
     let mut bench =
         Bench::new(StreamConfig { allow_atomic: true, allow_batched: true, ..config(&["foo"]) });
     bench.publish_all("foo", &[("Nats-Batch-Id", "a"), ("Nats-Batch-Sequence", "1")], "", "");

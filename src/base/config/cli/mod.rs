@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_file() {
+    fn flags_override_the_config_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = file(&directory, "a.conf", "port: 1\ndebug: true\nhost: h\ntrace: true\n");
         let options = options(&["-c", &path, "-p", "2", "-D=false"]);
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn store_directory_of_flag_and_file_conflict() {
+    fn setting_store_dir_by_both_flag_and_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = file(&directory, "a.conf", "store_dir: /a\n");
         assert_eq!(
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn console_flag_opens_a_local_port_unless_the_file_has_one() {
+    fn the_console_flag_opens_a_local_port_unless_a_websocket_port_is_configured() {
         assert!(!options(&[]).websocket.console);
         let local = options(&["--console"]).websocket;
         assert!(local.console && local.is_local);
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn checking_needs_a_file() {
+    fn the_config_check_flag_requires_an_existing_config_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = file(&directory, "a.conf", "port: 4222\n");
         let Action::Check(startup) = run(&["-t", "-c", &path]) else { panic!() };

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_with_credentials_lose_their_blanks() {
+    fn redacting_a_route_list_removes_credentials_and_surrounding_blanks() {
         let mut arguments = vec!["-routes".to_owned(), "nats://u@h:1, nats://u:p@h:2".to_owned()];
         redact_arguments(&mut arguments);
         assert_eq!(

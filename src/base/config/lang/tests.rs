@@ -130,7 +130,7 @@ fn a_missing_separator_is_reported_with_its_context() {
 }
 
 #[test]
-fn quotes_make_anything_a_string() {
+fn any_quoted_text_is_a_string() {
     for text in ["", "yes", "64", "$ZONE", " a, b; ] } # c", "two\nlines"] {
         means(&format!("'{text}'"), &format!("<{text}>"));
         means(&format!("\"{text}\""), &format!("<{text}>"));
@@ -256,7 +256,7 @@ fn arrays_and_maps_nest() {
 }
 
 #[test]
-fn groups_add_no_level() {
+fn unnamed_braces_add_no_nesting_level() {
     reads(r#"{"tags":["ssd",4],"ws":{"no_tls":true}}"#, "tags=[<ssd> 4] ws={no_tls=true}");
     reads("u 1\n{{v 2},{w 3}\n}{x 4}", "u=1 v=2 w=3 x=4");
 }
@@ -312,7 +312,7 @@ fn the_first_error_in_the_text_is_reported() {
 }
 
 #[test]
-fn entries_have_the_position_of_their_key_and_elements_their_own() {
+fn map_entries_have_the_position_of_their_key_and_array_elements_of_their_value() {
     let at = |value: &Value| value.position.as_ref().unwrap().to_string();
     let keys: Vec<_> =
         table("é 1, v 2\nw\n3\n  'x' 4").iter().map(|(_, value)| at(value)).collect();

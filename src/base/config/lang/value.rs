@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_real_times_are_datetimes() {
+    fn invalid_dates_and_times_are_not_parsed_as_datetimes() {
         let time = Datetime::parse("2024-02-29T23:59:58Z").unwrap();
         assert_eq!(time.to_string(), "2024-02-29T23:59:58Z");
         for text in [

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_and_negative_numbers_have_their_meanings() {
+    fn each_limit_type_interprets_zero_and_negative_numbers() {
         let numbers = [-2_i64, -1, 0, 7];
         assert_eq!(numbers.map(|n| Limit::new(n).number()), numbers);
         assert_eq!(numbers.map(|n| StorageLimit::new(n).bytes()), [None, None, Some(0), Some(7)]);

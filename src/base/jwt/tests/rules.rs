@@ -33,7 +33,7 @@ fn fill(
 }
 
 #[test]
-fn every_list_of_a_template_is_filled() {
+fn placeholders_are_expanded_in_every_permission_list_of_a_template() {
     let publish =
         lists(&["{{tag(site)}}.floor.{{tag(floor)}}"], &["{{tag(site)}}.{{account-tag(plan)}}"]);
     let who = "{{account-subject()}}.{{account-name()}}.user.{{subject()}}.{{name()}}";
@@ -108,7 +108,7 @@ fn a_wildcard_in_a_user_name_grants_no_access() {
 }
 
 #[test]
-fn tags_that_multiply_beyond_a_bound_are_refused() {
+fn a_template_whose_tags_expand_to_too_many_subjects_is_refused() {
     let mut user = UserClaims::new("UKEY");
     for n in 0..128 {
         user.tags.extend([format!("a:v{n}"), format!("b:v{n}")]);
@@ -150,7 +150,7 @@ fn a_template_is_filled_in_one_pass() {
 }
 
 #[test]
-fn a_filled_template_is_bounded_by_its_bytes() {
+fn a_template_that_expands_to_too_many_bytes_is_refused() {
     let long = "x".repeat(4_000);
     let doublings: String =
         (0..12).map(|blanks| ["{{tag(t)", " ".repeat(blanks).as_str(), "}}"].concat()).collect();
@@ -168,7 +168,7 @@ fn time_range((start, end): &(&str, &str)) -> TimeRange {
 }
 
 #[test]
-fn the_remaining_time_ends_with_the_last_currently_active_range() {
+fn a_user_may_stay_connected_until_the_last_active_time_range_ends() {
     let at = |hour: i8, minute: i8| -> Timestamp {
         let day: Date = "2026-03-04".parse().unwrap();
         day.at(hour, minute, 0, 0).in_tz("UTC").unwrap().timestamp()

@@ -471,7 +471,7 @@ mod tests {
     use nats_base::logging::Logger;
 
     #[test]
-    fn a_reload_that_disables_migration_wins_over_a_concurrent_dial() {
+    fn a_reload_that_disables_cluster_migration_is_not_undone_by_a_concurrent_dial() {
         let with_remote = |jetstream_cluster_migrate| {
             let mut options = Options::default();
             let remote =
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dial_timeout_of_a_remote_overrides_that_of_the_block() {
+    fn the_dial_timeout_of_a_remote_overrides_the_leafnode_default() {
         for (block, own, seconds) in [(0, 0, 1), (3, 0, 3), (0, 4, 4), (3, 4, 4)] {
             let (mut options, mut remote) = (Options::default(), RemoteLeafOptions::default());
             options.leafnode.dial_timeout = Duration::from_secs(block);

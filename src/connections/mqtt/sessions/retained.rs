@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_filters_are_listed_at_a_time() {
+    fn concurrent_list_requests_for_retained_messages_are_limited() {
         let mut messages = RetainedMessages::default();
         messages.begin((0..MAX_OPEN).map(|at| (at, "*")));
         let open = (0..MAX_OPEN).take_while(|open| messages.next_request(*open).is_some()).count();

@@ -435,7 +435,7 @@ fn lost_consumers_are_created_again() {
 }
 
 #[test]
-fn an_outage_during_a_subscribe_ends_the_connection() {
+fn a_jetstream_outage_during_a_subscribe_closes_the_connection() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.told();
@@ -481,7 +481,7 @@ fn a_refused_request_leaves_no_consumer_without_a_session() {
 }
 
 #[test]
-fn the_newer_connection_wins_once_the_older_one_has_left() {
+fn a_takeover_completes_when_the_old_connection_closes_or_times_out() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.present();
@@ -551,7 +551,7 @@ fn two_ids_with_one_hash_do_not_share_a_session() {
 }
 
 #[test]
-fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
+fn unacknowledged_retained_messages_survive_a_disconnect_takeover_or_kill() {
     for end in ["leave", "takeover", "remote takeover", "kill"] {
         let mut world = World::new();
         world.connect(1, "sub", false);
@@ -629,7 +629,7 @@ fn retained_messages_are_sent_in_batches_and_the_last_batch_is_marked() {
 /// Regression test: a marker was deleted as soon as it was stored or read, sometimes before a
 /// sourcing stream had copied it.
 #[test]
-fn removal_markers_stay_long_enough_to_be_copied() {
+fn deletion_markers_of_retained_messages_are_kept_long_enough_to_be_sourced() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.sessions.marker_stored(br#"{"seq":77}"#, world.now);
@@ -934,7 +934,7 @@ fn a_failed_migration_keeps_retained_messages_for_the_next_attempt() {
 
 #[test]
 #[ignore = "long"]
-fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
+fn a_client_that_does_not_read_retained_messages_does_not_block_the_next_connect() {
     for leaves in [true, false] {
         let mut world = World::new();
         // Only the client `sub` takes retained messages.
@@ -986,7 +986,7 @@ fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
 }
 
 #[test]
-fn a_connected_client_is_answered_when_the_streams_cannot_be_looked_up() {
+fn a_subscribe_gets_a_failure_if_the_stream_lookup_fails() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.streams.messages.clear();
@@ -1155,7 +1155,7 @@ fn a_closing_connection_does_not_modify_the_record_of_its_successor_on_another_s
 }
 
 #[test]
-fn a_connect_waits_for_the_server_with_the_will_and_survives_its_last_write() {
+fn a_connect_waits_for_the_server_with_the_will_and_tolerates_its_record_update() {
     let mut world = World::new();
     world.connect(1, "other", true);
     world.told();
@@ -1198,7 +1198,7 @@ fn a_kill_at_any_request_leaves_no_consumer_without_a_session() {
 }
 
 #[test]
-fn a_consumer_stays_if_there_is_any_doubt_about_its_session() {
+fn the_sweep_deletes_a_consumer_only_if_its_session_is_certainly_gone() {
     for doubt in ["none", "listener", "domain", "failure", "damage"] {
         let mut world = World::new();
         world.connect(1, "sub", false);
@@ -1254,7 +1254,7 @@ fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
 }
 
 #[test]
-fn a_disconnect_that_removes_the_expiry_is_not_mistaken_for_a_lost_connection() {
+fn a_session_without_expiry_after_its_disconnect_survives_a_restart() {
     let mut world = World::new();
     world.command(1, "v5", connect_for(10));
     world.leave(1, "v5", Leave::default());
@@ -1319,7 +1319,7 @@ fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
 /// Regression test: every job that loads a record passed the record's consumers and client id on to
 /// JetStream unchecked.
 #[test]
-fn no_job_acts_on_forged_fields_of_a_record() {
+fn forged_fields_of_a_session_record_never_reach_jetstream() {
     let hash = IdHash::of("sub");
     let name = format!("{hash}_D");
     let consumer = |name: &str| {
@@ -1359,7 +1359,7 @@ fn no_job_acts_on_forged_fields_of_a_record() {
 }
 
 #[test]
-fn a_repeated_filter_takes_one_request_and_shares_its_result() {
+fn a_filter_repeated_in_one_subscribe_is_processed_once() {
     for group in [None, Some("group".to_owned())] {
         let mut world = World::new();
         world.connect(1, "sub", false);
@@ -1392,7 +1392,7 @@ fn with_held_id() -> (World, StoredIds) {
 }
 
 #[test]
-fn held_ids_last_as_long_as_their_session() {
+fn stored_packet_ids_are_deleted_with_their_session() {
     for end in ["clean start", "disconnect", "on a Go server"] {
         let (mut world, stored) = with_held_id();
         world.replace_server(settings());

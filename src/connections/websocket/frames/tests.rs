@@ -152,7 +152,7 @@ fn protocol_errors_are_reported_after_the_preceding_bytes() {
 }
 
 #[test]
-fn a_compressed_message_in_many_frames_has_a_limit_too() {
+fn the_size_limit_applies_to_a_fragmented_compressed_message() {
     let mut frames = frames(Framing { deflate: true, max_message_bytes: 1000, ..framing() });
     let mut stream = from_client(COMPRESSED | BINARY, &[0; 600]);
     stream.extend(from_client(CONTINUATION, &[0; 600]));
@@ -174,7 +174,7 @@ fn a_close_frame_is_answered_once_and_nothing_is_sent_after_it() {
 }
 
 #[test]
-fn a_flood_of_pings_does_not_pile_up() {
+fn pending_pongs_are_bounded_during_a_ping_flood() {
     let mut frames = frames(framing());
     let stream = from_client(FINAL | parser::websocket::PING, &[b'p'; 125]).repeat(10_000);
     assert_eq!(received(&mut frames, &stream, 60_000, 60_000).1, Ok(false));

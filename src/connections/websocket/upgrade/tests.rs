@@ -88,7 +88,7 @@ fn invalid_requests_are_refused_with_the_reason() {
 }
 
 #[test]
-fn compression_needs_both_sides() {
+fn compression_is_used_only_if_client_and_server_enable_it() {
     let offer = [("Sec-WebSocket-Extensions", "x, permessage-deflate; client_max_window_bits")];
     let on = rules(|o| o.websocket.compression = true);
     let header = "\r\nSec-WebSocket-Extensions: permessage-deflate; server_no_context_takeover; \
@@ -132,7 +132,7 @@ fn an_offer_of_compression_is_accepted_only_if_its_window_is_honoured() {
 }
 
 #[test]
-fn masking_may_be_left_out_by_agreement() {
+fn the_no_masking_header_disables_frame_masking() {
     let upgrade = accepted(&rules(|_| {}), &[("Nats-No-Masking", "true")]);
     assert!(!upgrade.framing.masked);
     assert!(String::from_utf8_lossy(&upgrade.response).contains("\r\nNats-No-Masking: true\r\n"));
@@ -186,7 +186,7 @@ fn x_forwarded_for_yields_a_single_valid_address_or_none() {
 }
 
 #[test]
-fn cookies_fill_in_what_connect_leaves_out() {
+fn cookies_supply_credentials_that_connect_omits() {
     let rules = rules(|o| {
         o.websocket.jwt_cookie = "jwt".to_owned();
         o.websocket.user_cookie = "user".to_owned();

@@ -35,7 +35,7 @@ fn text(bytes: Vec<u8>) -> String {
 }
 
 #[test]
-fn messages_of_a_stream_have_the_subject_of_the_import() {
+fn a_stream_import_rewrites_subjects_by_its_prefix_or_to() {
     // Columns: subject, prefix, to, subject published by the exporter, subject delivered to the
     // importer.
     for (subject, prefix, to, published, delivered) in [
@@ -103,7 +103,7 @@ fn service_target(subject: &str, to: &str, published: &str) -> (String, String) 
 }
 
 #[test]
-fn requests_have_the_subject_of_the_service() {
+fn a_service_import_maps_the_local_subject_to_the_exported_subject() {
     // Columns: the exporter's subject, the local subject, the subscribed subject, the published
     // subject, and the expected target.
     for (subject, to, here, published, target) in [

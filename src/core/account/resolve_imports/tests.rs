@@ -192,7 +192,7 @@ fn export_terms_determine_which_accounts_may_import() {
 /// those comparisons.
 #[test]
 #[ignore = "long"]
-fn imports_are_linked_without_comparing_pairs() {
+fn resolving_imports_does_not_compare_every_import_with_every_export() {
     const COUNT: usize = 2_000;
     let names = ["A", "B"];
     let accounts = names.map(|name| {

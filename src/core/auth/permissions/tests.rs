@@ -28,7 +28,7 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 }
 
 #[test]
-fn publishing_follows_allow_then_deny() {
+fn publishing_requires_an_allow_match_and_no_deny_match() {
     // Columns: allow list, deny list, subject, and whether the subject is allowed.
     type Row = (Option<&'static [&'static str]>, &'static [&'static str], &'static str, bool);
     let table: &[Row] = &[
@@ -67,7 +67,7 @@ fn an_added_denial_acts_like_a_configured_denial_and_affects_only_that_copy() {
 }
 
 #[test]
-fn subscribing_follows_allow_then_deny_with_queue_groups() {
+fn subscribing_requires_an_allow_match_and_no_deny_match_for_subject_and_queue() {
     // Columns: allow list, deny list, subject, queue group, and whether the subscription is
     // allowed.
     type Row = (&'static [&'static str], &'static [&'static str], &'static str, &'static str, bool);
@@ -172,7 +172,7 @@ fn wildcard_subscriptions_that_overlap_denied_subjects_are_detected() {
 }
 
 #[test]
-fn comparing_a_filter_with_the_entries_that_match_it_counts_its_steps() {
+fn checking_a_long_wildcard_filter_counts_its_comparison_steps() {
     let long = "x".repeat(8_000);
     let p = subscribing(&[format!("{long}.*").as_str()], &[]);
     let check = |last: &str| steps::of(|| p.may_read(format!("{long}.{last}").as_bytes()));
@@ -249,7 +249,7 @@ fn an_entry_splits_into_a_subject_and_an_optional_queue_group() {
 }
 
 #[test]
-fn an_empty_list_of_subscriptions_allows_everything() {
+fn an_empty_subscribe_allow_list_allows_every_subject() {
     let configured = Configured { subscribe: Some(rule(Some(&[]), &[])), ..Configured::default() };
     assert!(Permissions::compile(&configured).0.may_subscribe(b"foo.>", b"q"));
 }
@@ -286,7 +286,7 @@ fn a_leafnode_has_the_same_subscribe_and_delivery_permissions_as_a_client() {
 }
 
 #[test]
-fn claims_with_a_list_beyond_the_limits_allow_nothing() {
+fn claims_with_an_overly_complex_permission_list_deny_everything() {
     let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
     let costly: Vec<String> = (0..1_024).map(mixed).collect();
     let long: Vec<String> = (0..2_000).map(|n| format!("site.{n}.*.>")).collect();

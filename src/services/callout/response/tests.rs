@@ -81,7 +81,7 @@ impl Case {
 }
 
 #[test]
-fn a_good_answer_names_the_account() {
+fn a_valid_response_yields_the_account_of_the_user() {
     let case = Case::new();
     assert_eq!(case.validate(&case.response(&case.user())), Ok("APP".to_owned()));
 }
@@ -249,7 +249,7 @@ fn in_operator_mode_the_user_must_be_signed_by_a_key_of_the_account() {
 /// Regression test: the restrictions of a scope, and revocations of all users, were not applied to
 /// users admitted by a callout service.
 #[test]
-fn a_scope_and_revocations_restrict_the_services_users() {
+fn signing_key_scopes_and_revocations_apply_to_callout_users() {
     let case = Case::new();
     let signer = case.service.public_key();
     let now = Timestamp::from_second(NOW).unwrap();

@@ -159,7 +159,7 @@ fn requests_wait_once_the_lookup_budget_is_spent() {
 }
 
 #[test]
-fn deferred_deliveries_hold_consumers_back_and_not_publishers() {
+fn deferred_deliveries_apply_backpressure_to_consumers_but_not_to_publishers() {
     let mut rig = Rig::new();
     rig.spend_budget("a");
     let (account, payload) = (rig.account("a"), vec![0; MAX_DELIVERY_BYTES]);

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_texts_are_sorted_sentences_that_need_no_escapes() {
+    fn help_texts_are_sorted_end_with_a_period_and_need_no_escaping() {
         let lines: Vec<(&str, &str)> =
             TEXTS.lines().map(|line| line.split_once(' ').expect(line)).collect();
         for pair in lines.windows(2) {

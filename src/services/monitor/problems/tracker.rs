@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn one_account_floods_neither_the_log_nor_the_head_of_the_list() {
+    fn many_problems_of_one_account_neither_flood_the_log_nor_hide_other_accounts() {
         let full = |n: u32| Finding::new(Kind::StreamLimit, "").of(["A", &n.to_string(), ""]);
         let mut findings: Vec<Finding> = (0..500).map(full).collect();
         findings.push(Finding::new(Kind::DeadLettersStuck, "").of(["B", "S", "C"]));

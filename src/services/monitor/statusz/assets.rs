@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offline_peer_counts_against_the_quorum_only_as_a_member() {
+    fn an_offline_peer_affects_the_quorum_only_if_it_is_not_pending() {
         for (pending, expected) in [(true, Condition::Degraded), (false, Condition::Unavailable)] {
             let group = Group {
                 raft_group: "G".to_owned(),
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_come_from_the_leader_or_are_unknown() {
+    fn the_condition_of_an_asset_depends_on_its_leader_and_its_offline_peers() {
         type NamedLeaders<'a> = &'a [(&'a str, &'a str)];
         let table: [(&str, NamedLeaders<'_>, &str, Condition, Option<&str>); 9] = [
             ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", Condition::Ok, Some("b")),
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_asset_has_time_to_elect_a_leader_unless_its_server_is_offline() {
+    fn a_new_asset_without_a_leader_is_starting_unless_its_server_is_offline() {
         let assigned = Some((vec!["a".to_owned()], 1));
         let new = Evidence::<()> { assigned, is_new: true, ..Evidence::default() };
         assert_eq!(new.verdict(&|_| false).state, Condition::Starting);

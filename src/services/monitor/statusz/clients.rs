@@ -107,7 +107,7 @@ mod tests {
     /// Regression test: each connection got the larger of its two shares, so the shares added up to
     /// more than 1.
     #[test]
-    fn shares_add_up_to_the_whole() {
+    fn the_traffic_shares_of_all_connections_add_up_to_one() {
         let (many_small, few_large) = ([75.0, 0.0, 0.0, 100.0], [0.0, 700.0, 25.0, 0.0]);
         let total = [75.0, 700.0, 25.0, 100.0];
         assert_eq!([share(&many_small, &total), share(&few_large, &total)], [0.4375, 0.5625]);

@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_asked_only_for_what_fits() {
+    fn only_details_that_fit_the_item_budget_are_requested_from_a_server() {
         // Inputs: the numbers of streams, consumers and leafnodes, and the budget. Expected: the
         // requested details, their item count, and whether they are truncated.
         for (counts, budget, expected) in [

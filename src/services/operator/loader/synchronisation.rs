@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_early_rounds_follow_a_new_link() {
+    fn a_new_link_triggers_a_few_early_sync_rounds() {
         let start = Instant::now();
         for interval in [Some(Duration::from_secs(60)), None] {
             let mut schedule = Schedule::default();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_waits_for_the_replies_to_the_last_but_not_for_further_links() {
+    fn a_sync_round_is_postponed_by_replies_but_not_by_further_new_links() {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         schedule.hurry(start);
         schedule.hurry(start + Duration::from_millis(50));

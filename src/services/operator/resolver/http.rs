@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_verified_unless_that_is_switched_off() {
+    fn the_resolver_certificate_is_verified_unless_insecure_is_set() {
         let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let ca = Some(own.cert.pem().into_bytes());
         let verifying = TlsOptions { ca, ..TlsOptions::default() };

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_may_still_catch_up_and_ends_the_program_if_it_does_not() {
+    fn a_state_difference_is_provisional_and_marks_the_servers_as_diverged() {
         let state = |pending| json!({"state": {"A.C": {"num_pending": pending}}});
         assert!(verdict(state(1), state(1)).difference.is_none());
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_reply_is_awaited_but_a_wrong_one_is_not() {
+    fn a_missing_reply_is_provisional_but_a_wrong_reply_is_final() {
         let reply = |body| json!({"reply": [{"body": body}]});
         assert!(!verdict(reply(json!({})), json!({})).is_final);
 

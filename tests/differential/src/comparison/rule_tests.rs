@@ -91,7 +91,7 @@ fn configure(history: History, action: &str) -> History {
 }
 
 #[test]
-fn a_consumer_is_recreated_only_if_it_alone_has_diverged_deliberately() {
+fn a_consumer_is_recreated_only_if_it_is_the_sole_and_known_divergence() {
     let created = configure(History::new(json!({}), json!({})), "create");
     let creation = created.steps.last().expect("a step").clone();
     let delivered = "state/A.C/delivered/consumer_seq";
@@ -106,7 +106,7 @@ fn a_consumer_is_recreated_only_if_it_alone_has_diverged_deliberately() {
 }
 
 #[test]
-fn an_outdated_reply_explains_neither_a_state_nor_the_second_update() {
+fn an_outdated_reply_is_tolerated_only_for_the_first_update_and_not_in_the_state() {
     let reply = json!([{"body": {"config": {"name": "C", "max_deliver": 2}}}]);
     let outdated = |ours: &History| ours.clone().with("reply", reply.clone());
     let first = configure(History::new(json!({}), json!({})).then(restart()), "update");
@@ -121,7 +121,7 @@ fn an_outdated_reply_explains_neither_a_state_nor_the_second_update() {
 }
 
 #[test]
-fn the_neighbours_stream_is_not_taken_for_the_owners() {
+fn a_stream_of_another_account_is_not_mistaken_for_one_of_the_same_name() {
     let state = json!({"state": {"consumer_count": 0}, "sources": {"0": {"seq": 9}}});
     for (by, is_allowed) in [("Neighbour", true), ("Owner", false)] {
         let history = History::default()
@@ -133,7 +133,7 @@ fn the_neighbours_stream_is_not_taken_for_the_owners() {
 }
 
 #[test]
-fn a_change_of_retention_explains_only_the_new_consumer_of_an_earlier_copy() {
+fn a_retention_change_excuses_a_difference_only_for_a_stream_that_is_already_copied() {
     let state = json!({"state": {"consumer_count": 2, "messages": 4, "last_seq": 4}});
     let copy = |history: History| history.create("M", json!({}), state.clone());
     let change = |history: History| history.create("A", interest(), state.clone());
@@ -150,7 +150,7 @@ fn a_change_of_retention_explains_only_the_new_consumer_of_an_earlier_copy() {
 }
 
 #[test]
-fn a_purge_explains_a_redelivery_only_if_that_was_due() {
+fn a_purge_excuses_a_difference_only_if_a_redelivery_was_due() {
     let delivery = json!([{"reply_to": {"stream": "A", "consumer": "C", "stream_seq": "1"}}]);
     let pull = |it: History| it.then(api("CONSUMER.MSG.NEXT")).with("reply", delivery.clone());
     let purge = |it: History| it.then(api("STREAM.PURGE"));
@@ -169,7 +169,7 @@ fn a_purge_explains_a_redelivery_only_if_that_was_due() {
 }
 
 #[test]
-fn a_single_go_server_removes_skipped_jobs_only_at_a_restore() {
+fn a_single_go_server_may_drop_skipped_work_queue_messages_only_on_restore() {
     let queue = History::new(json!({"retention": "workqueue"}), json!({}));
     let reset = || queue.clone().then(api("CONSUMER.RESET"));
     assert!(reset().then(backup()).allows(Mode::Go, MESSAGES, 2));
@@ -180,7 +180,7 @@ fn a_single_go_server_removes_skipped_jobs_only_at_a_restore() {
 }
 
 #[test]
-fn exhausted_messages_go_only_after_an_acknowledgement() {
+fn messages_at_max_deliver_may_differ_only_after_an_ack() {
     let fresh = History::new(interest(), json!({"ack_policy": "all", "max_deliver": 1}));
     let exhausted = fresh.clone().with("events/ADVISORY.CONSUMER.MAX_DELIVERIES.A.C", json!([{}]));
     assert!(exhausted.clone().then(ack()).allows(Mode::Go, MESSAGES, 5));
@@ -189,7 +189,7 @@ fn exhausted_messages_go_only_after_an_acknowledgement() {
 }
 
 #[test]
-fn last_per_subject_differs_only_amid_its_initial_messages() {
+fn last_per_subject_may_differ_only_while_its_initial_messages_are_delivered() {
     let fresh = History::new(interest(), json!({"deliver_policy": "last_per_subject"}));
     let pull =
         |last| fresh.clone().then(api("CONSUMER.MSG.NEXT")).with("state/A.C", position(last));
@@ -202,7 +202,7 @@ fn last_per_subject_differs_only_amid_its_initial_messages() {
 }
 
 #[test]
-fn a_backlog_stays_only_for_a_consumer_that_was_lost() {
+fn remaining_interest_messages_may_differ_only_after_a_consumer_was_lost() {
     let body = json!({"mem_storage": true});
     let in_memory = json!({"api": {"call": "CREATE", "on": "A.C", "body": body}});
     for step in [restart(), backup()] {
@@ -216,7 +216,7 @@ fn a_backlog_stays_only_for_a_consumer_that_was_lost() {
 }
 
 #[test]
-fn a_message_expires_without_its_marker_only_at_a_limit() {
+fn a_missing_delete_marker_is_tolerated_only_with_a_size_limit() {
     for (size, is_allowed) in [(40, true), (-1, false)] {
         let config = json!({"subject_delete_marker_ttl": 1, "max_msg_size": size});
         let publish = json!({"subject": "a.x", "payload": "", "headers": {"Nats-TTL": "1s"}});
@@ -226,7 +226,7 @@ fn a_message_expires_without_its_marker_only_at_a_limit() {
 }
 
 #[test]
-fn skipped_messages_wait_for_the_ack_floor_only_with_policy_all() {
+fn skipped_messages_may_differ_only_with_ack_policy_all_and_pending_acks() {
     for (policy, pending, is_allowed) in
         [("all", 2, true), ("all", 0, false), ("explicit", 2, false)]
     {
@@ -239,7 +239,7 @@ fn skipped_messages_wait_for_the_ack_floor_only_with_policy_all() {
 }
 
 #[test]
-fn only_a_consumer_in_memory_skips_its_backlog_in_a_go_cluster() {
+fn only_a_memory_consumer_may_skip_its_backlog_after_a_go_cluster_restart() {
     for in_memory in [true, false] {
         let config = json!({"deliver_policy": "new", "mem_storage": in_memory});
         let history = History::new(interest(), config).then(restart());
@@ -248,7 +248,7 @@ fn only_a_consumer_in_memory_skips_its_backlog_in_a_go_cluster() {
 }
 
 #[test]
-fn only_a_source_that_has_copied_nothing_follows_a_new_start() {
+fn a_new_source_start_excuses_a_difference_only_if_nothing_was_copied_yet() {
     let config = |start: u64| json!({"sources": [{"name": "A", "opt_start_seq": start}]});
     for (copied, start, is_allowed) in [(None, 2, true), (None, 4, false), (Some(4), 2, false)] {
         let history = History::default()
@@ -259,7 +259,7 @@ fn only_a_source_that_has_copied_nothing_follows_a_new_start() {
 }
 
 #[test]
-fn a_repeated_audit_does_not_hide_a_wrong_one_of_the_step_down() {
+fn an_extra_audit_advisory_does_not_excuse_a_wrong_step_down_advisory() {
     let step: Step = serde_json::from_value(api("STREAM.LEADER.STEPDOWN")).expect("a step");
     let [update, own, other] = ["UPDATE", "LEADER.STEPDOWN", "PURGE"]
         .map(|call| json!({"subject": format!("$JS.API.STREAM.{call}.A")}));

@@ -149,13 +149,13 @@ fn run(
 
 #[test]
 #[ignore = "long"]
-fn no_subject_or_header_acts_beyond_the_rights_of_its_sender() {
+fn subjects_and_headers_cannot_act_beyond_the_permissions_of_the_sender() {
     on_every_path(accounts, run);
 }
 
 /// The importer chooses the deliver subject of its watcher, in the exporter's account.
 #[test]
-fn an_importer_that_writes_and_watches_one_bucket_changes_no_key_of_another_bucket() {
+fn an_importer_of_one_bucket_cannot_change_keys_of_another_bucket() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }]
@@ -187,7 +187,7 @@ fn an_importer_that_writes_and_watches_one_bucket_changes_no_key_of_another_buck
 }
 
 #[test]
-fn a_delivery_into_another_account_still_rolls_up_its_own_subject() {
+fn a_rollup_header_delivered_into_another_account_still_rolls_up_its_own_subject() {
     let server = single_leaf("S", Some(""), &accounts(true), String::new());
     let (mut receiver, mut sender) = (server.client_as(0, "v"), server.client_as(0, "a"));
     receiver.create_stream(bucket("COPY", "kv.cfg.a", &[]));
@@ -205,7 +205,7 @@ fn a_delivery_into_another_account_still_rolls_up_its_own_subject() {
 /// Permission checks treat wildcards as ordinary tokens, so the deny rule does not match the
 /// subject that the delivery shows.
 #[test]
-fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard_or_the_subject_of_another_stream() {
+fn a_restricted_leafnode_cannot_store_a_delivery_under_a_wildcard_or_foreign_subject() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }

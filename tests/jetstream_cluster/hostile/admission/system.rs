@@ -19,7 +19,7 @@ const REPLIES: [(&str, u64); 9] = [
 ];
 
 #[test]
-fn a_cluster_does_not_mistake_a_response_for_a_members_message() {
+fn a_system_response_is_not_mistaken_for_an_internal_cluster_message() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }
             { user: ping, password: p, permissions: { publish: "$SYS.REQ.SERVER.PING.*" } }] }

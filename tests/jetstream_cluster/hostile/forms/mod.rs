@@ -25,7 +25,7 @@ fn ways() -> impl Iterator<Item = (Way, usize)> {
 
 #[test]
 #[ignore = "long"]
-fn another_account_gets_messages_only_on_the_subjects_that_it_shares() {
+fn a_tenant_can_reach_another_account_only_on_shared_subjects() {
     let mut servers = Servers::start();
     let mut victim = servers.cluster.client_as(0, "v");
     let subjects = ["in.*", "shared.A", "shared.B"];
@@ -119,7 +119,7 @@ fn deliver_to_those_who_ask(servers: &Servers) {
 }
 
 #[test]
-fn headers_act_only_on_the_subjects_that_an_account_shares() {
+fn headers_from_another_account_affect_only_shared_subjects() {
     let mut servers = Servers::start();
     let mut victim = servers.cluster.client_as(0, "v");
     let mut config = json!({ "name": "IN", "subjects": ["in.*", "shared.A", "pushed.c"] });
@@ -169,7 +169,7 @@ fn deletion(sequence: usize, reply: &str) -> String {
 
 #[test]
 #[ignore = "long"]
-fn only_servers_reach_the_raft_groups_that_an_account_carries() {
+fn only_servers_can_send_to_raft_groups_whose_traffic_runs_in_a_tenant_account() {
     const MESSAGES: usize = 100;
     let mut servers = Servers::start();
     let mut tenant = servers.cluster.client(0);
@@ -239,7 +239,7 @@ fn only_servers_reach_the_raft_groups_that_an_account_carries() {
 
 #[test]
 #[ignore = "long"]
-fn a_restricted_user_gets_no_secret_and_closes_no_route() {
+fn a_restricted_user_can_neither_read_denied_messages_nor_break_a_route() {
     let mut servers = Servers::start();
     let mut owner = servers.cluster.client(0);
     let subjects = ["d.ok.>", "d.secret.>"];

@@ -29,7 +29,7 @@ fn as_release(reply: &str) -> String {
 
 #[test]
 #[ignore = "long"]
-fn a_reply_to_a_device_counts_only_in_its_account_and_for_its_request() {
+fn a_forged_reply_to_an_internal_mqtt_request_is_ignored() {
     let mut servers = Servers::start();
     let _opened = ["a", "v"].map(|user| servers.device(0, &Hello::clean("").user(user, "p")));
     let mut private = servers.watch("V", &["private.>"]);
@@ -108,7 +108,7 @@ fn forged_session_state_does_not_grant_another_users_permissions() {
 }
 
 #[test]
-fn a_staged_message_needs_the_permissions_of_its_author_and_its_releaser() {
+fn a_qos_2_message_needs_permission_from_both_the_publish_and_the_pubrel_user() {
     let mut servers = Servers::start();
     let mut subscriber = servers.watch("A", &["private.>", "ok.>"]);
     for (author, successor) in [("edge", "a"), ("a", "edge")] {

@@ -36,7 +36,7 @@ fn a_chain_of_pending_responses_overflows_no_stack() {
 }
 
 #[test]
-fn a_subject_that_a_tenant_names_as_its_reply_keeps_its_receivers() {
+fn naming_a_subject_as_a_reply_does_not_divert_messages_from_its_subscribers() {
     let mut servers = Servers::start();
     let mut responder = servers.watch("A", &["ok.x"]);
     let mut bystander = servers.cluster.client(0);

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_programs_are_their_text_and_use_every_way_in() {
+    fn generated_programs_round_trip_as_text_and_cover_all_connection_and_fault_kinds() {
         for program in (0..10).map(generate_for_processes) {
             assert_eq!(program.to_string().parse(), Ok(program));
         }

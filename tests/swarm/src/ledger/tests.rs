@@ -81,7 +81,7 @@ impl History {
 }
 
 #[test]
-fn limits_decide_exactly_which_messages_stay() {
+fn the_ledger_expects_exactly_the_messages_that_stream_limits_retain() {
     for (config, ids, expected) in [
         (json!({}), &[0, 1, 2][..], None),
         (json!({}), &[0, 2], Some(Kind::Lost)),
@@ -119,7 +119,7 @@ fn an_unanswered_purge_may_or_may_not_have_happened() {
 }
 
 #[test]
-fn only_the_loss_of_a_majority_excuses_messages_and_never_later_ones() {
+fn message_loss_is_allowed_only_for_messages_published_before_a_majority_was_lost() {
     let mut history = History::new(json!({ "num_replicas": 3, "storage": "memory" }), None);
     history.ledger.lose(0, Loss::Memory, "restart", second(3));
     assert_eq!(history.verify(&[], false), Some(Kind::Lost));
@@ -145,7 +145,7 @@ fn an_interest_stream_keeps_a_message_until_its_consumer_has_finished() {
 }
 
 #[test]
-fn a_purge_that_has_spared_a_message_has_spared_the_later_ones() {
+fn a_purge_that_kept_a_message_must_also_keep_all_later_messages() {
     let mut history = History::new(json!({}), None);
     history.ledger.request_removal("A", true, &json!({ "keep": 2 }), second(3));
     history.ledger.answer_removal("A", Outcome::Confirmed, second(4));
@@ -180,7 +180,7 @@ fn a_read_may_miss_only_recent_messages() {
 }
 
 #[test]
-fn a_problem_needs_its_cause() {
+fn a_reported_problem_without_a_matching_cause_is_a_violation() {
     let consumer = json!({ "durable_name": "c", "ack_policy": "explicit" });
     let is_false = |history: &mut History, kind| {
         let (stream, consumer) = ("A".to_owned(), "c".to_owned());

@@ -58,7 +58,7 @@ pub(crate) fn excerpt(reply: &Value, pattern: &Value) -> Value {
 }
 
 #[test]
-fn a_reply_fits_only_with_every_field_of_the_pattern() {
+fn a_reply_matches_only_if_every_field_of_the_pattern_matches() {
     let pattern = success(json!({ "seq": between(2, 3), "count": 0, "duplicate": false }));
     for (reply, expected) in [
         (json!({ "seq": 2, "stream": "A" }), true),

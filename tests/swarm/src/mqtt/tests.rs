@@ -31,7 +31,7 @@ fn kind(outcome: Checked) -> Option<Kind> {
 }
 
 #[test]
-fn a_session_and_its_messages_outlast_every_fault() {
+fn losing_a_session_or_its_messages_is_a_violation_even_after_an_outage() {
     let mut ledger = subscribed();
     let message = publish(&mut ledger, "t/a", 1, false);
     ledger.expose(Exposure::Outage);
@@ -42,7 +42,7 @@ fn a_session_and_its_messages_outlast_every_fault() {
 }
 
 #[test]
-fn qos_2_is_repeated_only_where_the_manual_allows_that() {
+fn a_qos_2_duplicate_is_allowed_only_after_the_documented_faults() {
     for (exposure, was_repeated, expected) in [
         (Exposure::Nothing, true, Some(Kind::Duplicated)),
         (Exposure::Restart, false, Some(Kind::Duplicated)),
@@ -61,7 +61,7 @@ fn qos_2_is_repeated_only_where_the_manual_allows_that() {
 }
 
 #[test]
-fn only_a_message_from_before_the_unsuback_may_arrive() {
+fn only_messages_published_before_the_unsuback_may_still_arrive() {
     let mut ledger = subscribed();
     ledger.request_unsubscription("d", "t/+");
     let before = publish(&mut ledger, "t/a", 1, false);
@@ -81,7 +81,7 @@ fn the_messages_of_a_publisher_keep_their_order() {
 }
 
 #[test]
-fn any_member_may_get_the_message_of_a_group() {
+fn any_member_of_a_shared_subscription_may_get_a_message() {
     let mut ledger = subscribed();
     ["d", "e"].iter().for_each(|device| subscribe(&mut ledger, device, "$share/g/jobs/#", 1));
     let message = publish(&mut ledger, "jobs/a", 1, false);
@@ -91,7 +91,7 @@ fn any_member_may_get_the_message_of_a_group() {
 }
 
 #[test]
-fn the_latest_retained_message_stays_and_is_owed_to_a_new_subscription() {
+fn the_latest_retained_message_must_be_kept_and_sent_to_a_new_subscription() {
     let mut ledger = subscribed();
     let [old, new] = [(); 2].map(|()| [publish(&mut ledger, "r/a", 1, true)]);
     assert_eq!(kind(ledger.verify_retained(0, &[])), Some(Kind::Lost));

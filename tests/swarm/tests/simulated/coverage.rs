@@ -85,7 +85,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
 }
 
 #[test]
-fn everything_that_a_client_can_send_is_drawn_or_listed_with_a_reason() {
+fn every_api_feature_is_generated_or_listed_as_excluded() {
     // Only racing programs have every feature, and all programs for processes race.
     let racing = (0..400).map(swarm::generate_for_processes);
     // The rare cancellation of an administrator's move is in none of those programs.

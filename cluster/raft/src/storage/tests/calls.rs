@@ -51,7 +51,7 @@ fn startup_only_reads_an_idle_log_and_closes_it_without_a_disk_call() {
 }
 
 #[test]
-fn a_closed_log_resumes_with_few_disk_calls_to_write_its_entry_and_its_mark() {
+fn append_to_a_closed_idle_log_takes_at_most_five_disk_calls() {
     let disk = SimDisk::new(1);
     let mut log = idle_log(&disk);
     let (all, changes) = count(&disk, || {
@@ -62,7 +62,7 @@ fn a_closed_log_resumes_with_few_disk_calls_to_write_its_entry_and_its_mark() {
 }
 
 #[test]
-fn a_start_syncs_a_log_that_has_changed_since_its_mark() {
+fn startup_syncs_a_log_that_changed_after_its_mark_file_was_written() {
     let later_term = LogWrite::HardState(HardState { term: Term(2), vote: None });
     let rewritten = vec![later_term, LogWrite::Truncate(Index(2)), append_after(2, "data")];
     for writes in [vec![append_after(3, "next")], rewritten] {
@@ -100,7 +100,7 @@ fn a_log_has_an_index_file_only_while_it_has_several_blocks() {
 }
 
 #[test]
-fn a_first_snapshot_is_durable_although_reopening_after_a_failed_attempt_syncs_nothing() {
+fn first_snapshot_survives_a_power_loss_when_written_after_a_failed_attempt() {
     for seed in 0..16 {
         let disk = SimDisk::new(seed);
         let last = Position::new(1, 2);
@@ -119,7 +119,7 @@ fn a_first_snapshot_is_durable_although_reopening_after_a_failed_attempt_syncs_n
 }
 
 #[test]
-fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_disk_call() {
+fn unused_log_with_a_foreign_index_file_closes_without_a_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
     let created = at(0).to_date_time();
@@ -142,7 +142,7 @@ fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_disk_cal
 }
 
 #[test]
-fn a_small_append_shares_its_sync_and_a_snapshot_does_not() {
+fn small_append_uses_the_shared_sync_but_a_snapshot_does_not() {
     let mut log = open(&SimDisk::new(1), GROUP);
     assert!(write(&mut log, &entries(3), at(0)));
     let compact = LogWrite::Compact(snapshot(Position::new(1, 2)));

@@ -98,7 +98,7 @@ fn a_missing_file_is_repaired_or_reported_as_damage() {
 }
 
 #[test]
-fn a_member_that_lost_its_term_and_vote_reports_how_far_its_log_had_reached() {
+fn damage_report_has_the_last_log_position_when_term_and_vote_are_lost() {
     let disk = SimDisk::new(1);
     grown(&disk);
     for name in ["tav.idx", "checked.idx", "msgs/1.blk"] {
@@ -111,7 +111,7 @@ fn a_member_that_lost_its_term_and_vote_reports_how_far_its_log_had_reached() {
 
 /// Old Go servers wrote such snapshots.
 #[test]
-fn an_empty_snapshot_is_removed_and_does_no_harm() {
+fn snapshot_at_index_zero_is_removed_at_open_and_the_log_stays_intact() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(3), at(0)));
@@ -151,7 +151,7 @@ fn entries_after_a_gap_that_follows_the_snapshot_are_removed_and_reported_as_dam
 /// A compacted log cannot be used without its snapshot. The loss is detected even without a mark,
 /// as in a Go server's directory, and is recorded before the entries are removed.
 #[test]
-fn a_lost_snapshot_is_reported_as_damage_even_after_a_crash_while_the_log_is_opened() {
+fn lost_snapshot_is_reported_as_damage_even_after_a_crash_during_recovery() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     let leaders = snapshot(Position::new(1, 6));
@@ -188,7 +188,7 @@ fn an_empty_directory_of_a_known_member_is_reported_as_damage() {
 }
 
 #[test]
-fn a_later_term_written_by_a_go_server_invalidates_the_old_mark() {
+fn stale_mark_file_is_ignored_after_a_go_server_wrote_a_later_term() {
     let disk = SimDisk::new(1);
     grown(&disk);
     // The Go server truncated the log and continued in term 3. Our own files stay as they were.
@@ -220,7 +220,7 @@ fn a_sound_log_does_not_warn_of_lost_entries() {
 }
 
 #[test]
-fn the_mark_of_another_group_is_ignored() {
+fn mark_file_of_another_group_is_ignored() {
     let (disk, shorter) = (SimDisk::new(1), "S-R3F-bbbbbbbb");
     grown(&disk);
     let (mut log, _) = GroupLog::open(options(&disk, shorter), at(0)).expect("opened");

@@ -84,7 +84,7 @@ fn many_groups_share_one_sync() {
 }
 
 #[test]
-fn new_logs_need_no_sync_and_all_their_votes_and_first_entries_share_two_syncs() {
+fn creating_logs_needs_no_sync_and_their_first_writes_share_two_syncs() {
     let disk = SimDisk::new(1);
     let (server, _) = with_logs(&disk, &None, [GROUP]);
     let before = syncs(&disk);
@@ -95,7 +95,7 @@ fn new_logs_need_no_sync_and_all_their_votes_and_first_entries_share_two_syncs()
 }
 
 #[test]
-fn a_catch_up_in_small_parts_leaves_little_to_the_checkpoint() {
+fn catch_up_in_small_writes_leaves_at_most_2_mib_unsynced() {
     let disk = SimDisk::new(1);
     let (_, [mut log]) = with_logs(&disk, &None, [GROUP]);
     let data: &'static str = "x".repeat(10_000).leak();
@@ -122,7 +122,7 @@ fn run_maintenance(log: &mut GroupLog) {
 /// Regression test: every log synced its own files each second, which cut the throughput of 1,000
 /// groups to a fifth.
 #[test]
-fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
+fn mark_file_is_written_without_a_sync_and_reveals_a_lost_journal() {
     for is_journal_lost in [false, true] {
         let disk = SimDisk::new(1);
         let (_, mut logs) = with_logs(&disk, &None, [GROUP]);
@@ -149,7 +149,7 @@ fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
 }
 
 #[test]
-fn the_journal_restores_the_entries_of_a_group_that_cannot_be_opened() {
+fn journal_replay_also_restores_entries_of_a_log_that_fails_to_open() {
     let disk = SimDisk::new(1);
     write_together(&mut with_logs(&disk, &None, NAMES).1, second_entry);
     disk.power_loss();
@@ -348,7 +348,7 @@ fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf, u64) {
 
 /// Regression test: a Go server reads no journal, and missed acknowledged messages after a kill.
 #[test]
-fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
+fn entries_and_vote_survive_a_kill_without_journal_replay() {
     for keys in with_and_without_keys() {
         let disk = recent_entries(&keys, true);
         let (_, found) =
@@ -391,7 +391,7 @@ fn a_flipped_bit_in_the_journal_is_detected_even_without_a_mark() {
 
 #[test]
 #[ignore = "long"]
-fn a_last_write_that_ends_early_or_in_zeros_is_not_reported_as_damage() {
+fn truncated_or_zero_filled_last_write_is_not_reported_as_damage() {
     for keys in with_and_without_keys() {
         for (in_journal, has_zeros) in [(false, false), (false, true), (true, false), (true, true)]
         {
@@ -412,7 +412,7 @@ fn a_last_write_that_ends_early_or_in_zeros_is_not_reported_as_damage() {
 
 #[test]
 #[ignore = "long"]
-fn the_journal_repairs_a_flipped_bit_in_the_entries_that_it_has() {
+fn journal_replay_repairs_a_flipped_bit_in_recent_log_entries() {
     let disk = recent_entries(&None, true);
     let block = dir(GROUP).join("msgs/1.blk");
     let len = disk.read(&block).expect("there").len();
@@ -427,7 +427,7 @@ fn the_journal_repairs_a_flipped_bit_in_the_entries_that_it_has() {
 
 /// Regression test: a stream kept its older epochs, and its source then copied messages again.
 #[test]
-fn streams_forget_their_epochs_only_after_a_corrupt_journal() {
+fn stream_epochs_are_reset_at_startup_only_if_the_journal_is_corrupt() {
     for is_corrupt in [false, true] {
         let (disk, segment, len) = only_copy(&None, true);
         let stream = Path::new("/js/A/streams/S");
@@ -461,7 +461,7 @@ fn offline_recovery_moves_the_journal_into_the_logs() {
 
 /// Regression test: the logs behind the link were skipped, and the damaged journal was discarded.
 #[test]
-fn logs_behind_a_broken_symbolic_link_do_not_count_as_marked_damaged() {
+fn marking_logs_as_damaged_fails_while_a_linked_account_is_inaccessible() {
     let disk = SimDisk::new(1);
     let server = start(&disk, &None).expect("a start");
     let account = server.store_dir.join("linked");

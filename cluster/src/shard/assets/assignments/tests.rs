@@ -47,7 +47,7 @@ fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool)
 /// log for an orphan, and deleted the log during replay. `SCALING_STRIDE=1` tests every step.
 #[test]
 #[ignore = "long"]
-fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
+fn power_loss_at_any_step_of_scaling_loses_no_acknowledged_data() {
     let stride =
         std::env::var("SCALING_STRIDE").map_or(5, |steps| steps.parse().expect("a number"));
     for change in [(3, 1), (1, 3)] {
@@ -78,7 +78,7 @@ fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
 /// did so before the other consumer was open.
 #[test]
 #[ignore = "long"]
-fn no_consumer_releases_messages_before_the_others_are_open() {
+fn interest_stream_keeps_messages_at_startup_until_all_consumers_are_open() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "retention": "interest" }));
     cluster.add_consumer(json!({ "name": "z", "durable_name": "z" }));
@@ -140,7 +140,7 @@ fn a_restarted_server_applies_the_creations_updates_and_deletions_that_it_missed
 
 #[test]
 #[ignore = "long"]
-fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
+fn meta_log_replay_opens_only_the_latest_version_of_a_recreated_stream() {
     let mut cluster = TestCluster::with_stream(json!({}));
     ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
     // The snapshot has the first stream; all later changes are only in the log.
@@ -213,7 +213,7 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
 }
 
 #[test]
-fn a_retired_log_is_remembered_only_as_long_as_its_consumer() {
+fn record_of_a_retired_log_is_dropped_when_its_consumer_is_deleted() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.seconds(1);

@@ -652,7 +652,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_never_replicates_the_loss_of_a_vanished_block() {
+    fn missing_block_on_one_replica_is_not_propagated_to_the_other_replicas() {
         for damaged in 0..2 {
             let mut cluster = filled(bucket());
             (0..3).for_each(|server| kill(&mut cluster, server));
@@ -686,7 +686,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_serves_no_request_until_it_knows_which_messages_it_lacks() {
+    fn leader_answers_no_request_before_determining_which_messages_are_missing() {
         let mut cluster = filled(json!({}));
         for server in 0..3 {
             kill(&mut cluster, server);

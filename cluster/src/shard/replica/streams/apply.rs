@@ -695,7 +695,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn replicas_store_only_whole_batches_however_entries_divide_them() {
+    fn replicas_store_only_complete_batches_however_they_are_split_across_entries() {
         for (n, (entries, expected)) in [
             (&["a1 a2!"][..], "a1 a2!"),
             (&["m a1 a2! m"], "m a1 a2! m"),
@@ -730,7 +730,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replica_that_stops_within_a_batch_stores_all_of_it() {
+    fn replica_restarted_in_the_middle_of_a_batch_stores_the_whole_batch() {
         for is_half_stored in [false, true] {
             let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
             cluster.fill(0..1);
@@ -771,7 +771,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_gap_applies_only_after_the_last_sequence() {
+    fn gap_entry_skips_only_sequences_above_the_last_sequence() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..1);
         for (first, count, last) in

@@ -758,7 +758,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replica_catches_up_whose_next_messages_have_expired() {
+    fn replica_catches_up_although_the_missed_messages_have_expired() {
         let mut cluster = TestCluster::with_stream(json!({ "max_age": 100 * SECOND }));
         cluster.fill(0..5);
         let away = cluster.followers("S")[0];
@@ -773,7 +773,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replica_that_stops_in_a_catch_up_keeps_the_leaders_snapshot() {
+    fn replica_restarted_during_a_catch_up_stays_unhealthy_until_caught_up() {
         let (mut cluster, away) = catching_up();
         cluster.fill(10..12);
         for _ in 0..2 {
@@ -807,7 +807,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replica_keeps_a_leader_whose_heartbeats_wait_behind_the_catch_up() {
+    fn catch_up_messages_keep_a_follower_from_dropping_a_leader_without_heartbeats() {
         let (mut cluster, away) = catching_up();
         let has_leader = |cluster: &TestCluster| {
             let shard = cluster.cluster_of(away);
@@ -872,7 +872,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
+    fn stream_deleted_during_a_catch_up_stays_deleted() {
         let (mut cluster, away) = catching_up();
         cluster.api(0, "STREAM.DELETE.S", "");
         cluster.mute(&[]);
@@ -888,7 +888,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_without_room_for_its_catch_up_is_not_current_until_it_has_room() {
+    fn replica_with_a_full_disk_completes_its_catch_up_once_space_is_freed() {
         let (mut cluster, away) = catching_up();
         cluster.synced_disk(away).fill_up();
         // Publish more than fits into the last block of the replica's files.

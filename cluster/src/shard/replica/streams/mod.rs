@@ -750,7 +750,7 @@ mod tests {
     /// Regression test: consumers are checked between the retry and its failure, so their leaders
     /// stayed on the server for 10 s.
     #[test]
-    fn a_replica_has_not_recovered_before_its_retry_has_succeeded() {
+    fn replica_is_logged_as_recovered_only_after_a_retry_succeeds() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.follower("S");
@@ -775,7 +775,7 @@ mod tests {
     /// Regression test: the leader accepted publishes without skipping sequences first, and its
     /// consumers missed those messages.
     #[test]
-    fn a_leader_that_must_skip_sequences_waits_for_its_busy_store() {
+    fn leader_that_must_skip_sequences_serves_only_after_its_store_job_ends() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.elected("S").expect("a leader");

@@ -278,7 +278,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_next_leader_writes_the_gap_if_the_first_leader_fails() {
+    fn sequences_are_skipped_after_a_power_loss_even_if_the_first_new_leader_fails() {
         let mut cluster =
             TestCluster::with_stream(json!({ "metadata": { "sync_interval": "2m" } }));
         cluster.fill(0..1);

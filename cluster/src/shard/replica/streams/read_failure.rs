@@ -165,7 +165,7 @@ mod tests {
     /// stalled although two intact replicas existed.
     #[test]
     #[ignore = "long"]
-    fn other_replicas_take_over_whichever_reader_finds_an_unreadable_block() {
+    fn leadership_moves_when_any_kind_of_reader_hits_an_unreadable_block() {
         for reader in ["consumer", "get", "backup", "catch-up", "scrub"] {
             let mut cluster = with_unreadable_leader();
             match reader {

@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn replicas_repair_each_other_and_give_up_only_messages_that_all_have_lost() {
+    fn replicas_repair_each_other_and_lose_only_messages_corrupt_on_all_replicas() {
         let mut cluster = at_rest(json!({}));
         for server in 0..3 {
             cluster.stop(server);
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_change_of_peers_that_finds_damage_can_be_reverted_or_interrupted() {
+    fn move_or_scale_up_of_a_damaged_replica_survives_cancellation_and_crashes() {
         for (moves, then) in [(true, "cancel"), (false, "update"), (true, "kill"), (false, "kill")]
         {
             let mut cluster = at_rest(json!({ "num_replicas": 1 }));
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_unfetched_range_counts_only_until_the_peer_is_asked_again() {
+    fn asking_a_peer_again_forgets_the_range_that_the_peer_had_not_fetched() {
         let [fetching, other] = ["a", "b"].map(peer_id);
         let mut repair = Repair::default();
         repair.unfetched.insert(
@@ -646,7 +646,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_message_in_the_log_of_a_peer_that_catches_up_is_not_given_up() {
+    fn damaged_message_is_repaired_from_the_log_of_a_peer_that_is_catching_up() {
         let mut cluster = at_rest(json!({ "num_replicas": 1 }));
         let host = cluster.peers("S")[0];
         cluster.mute(&["$JSC.SYNC."]);
@@ -665,7 +665,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_reply_of_a_peer_in_catch_up_gives_up_no_message_while_another_peer_is_down() {
+    fn damaged_message_is_not_declared_lost_while_one_peer_catches_up_and_one_is_down() {
         let mut cluster = at_rest(json!({}));
         cluster.hand_over("S", 0);
         cluster.discard_log(Some("S"));
@@ -686,7 +686,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn damage_is_remembered_while_no_peer_can_help() {
+    fn damage_found_during_a_partition_is_repaired_after_a_restart() {
         let mut cluster = at_rest(json!({}));
         damage(&cluster, 2, 4);
         cluster.cut_off(2, true);

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_behave_like_sets() {
+    fn sequence_runs_match_a_set_model() {
         for one in (0..256).step_by(2) {
             let runs = runs_of(one);
             let all: Vec<u64> = (1..8).filter(|it| one >> it & 1 == 1).collect();

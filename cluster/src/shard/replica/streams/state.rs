@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "from installing to fetching")]
-    fn a_fetch_cannot_replace_the_installation_of_a_snapshot() {
+    fn entering_the_fetch_phase_during_a_snapshot_installation_panics() {
         let mut phase = Phase::Opening;
         for next in [Phase::Applying, installing(), installing(), Phase::Fetching(Box::default())] {
             phase.enter(next);

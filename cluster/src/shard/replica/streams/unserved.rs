@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn new_peers_continue_with_the_longest_copy_and_wait_while_its_server_is_down() {
+    fn new_peers_wait_for_the_most_complete_copy_after_losing_the_original_replica() {
         let mut cluster = slow(5, 1);
         let source = cluster.leading("S");
         cluster.begin_edit(json!({ "num_replicas": 3 }));
@@ -288,7 +288,7 @@ mod tests {
     /// Regression test: all three replicas were "catching up" permanently, and nothing reported the
     /// reason.
     #[test]
-    fn a_stream_whose_files_are_gone_everywhere_waits_until_the_loss_is_accepted() {
+    fn stream_without_files_on_any_replica_is_unavailable_until_loss_accepted_is_set() {
         for dir in ["/js/A/streams/S", "/js/A/streams/S/msgs"] {
             let mut cluster =
                 TestCluster::with_stream(json!({ "metadata": { "loss_accepted": "old" } }));
@@ -317,7 +317,7 @@ mod tests {
     /// everywhere.
     #[test]
     #[ignore = "long"]
-    fn files_that_are_missing_on_one_server_are_awaited_across_restarts() {
+    fn lost_messages_stay_reported_across_restarts_while_one_replica_has_no_files() {
         let mut cluster = with_torn_ends(1);
         remove(&cluster, 0, "/js/A/streams/S");
         (0..3).for_each(|server| cluster.start(server));

@@ -198,7 +198,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
+fn expiry_never_removes_a_newer_write_and_expired_values_never_return() {
     // In the last two seeds, two leaders acknowledge the same schedule.
     let usual = (0..4).chain([5_200_123, 5_200_155]);
     let (count, coverage) = super::run_seeds(usual, run);

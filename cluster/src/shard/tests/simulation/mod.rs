@@ -119,7 +119,7 @@ fn describe(cluster: &TestCluster) -> String {
 /// those entries.
 #[test]
 #[ignore = "long"]
-fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
+fn regression_seeds_with_a_full_and_a_wiped_disk_lose_no_data() {
     for seed in [1222, 1487] {
         run(seed, &mut Coverage::default());
     }
@@ -128,7 +128,7 @@ fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
 /// Regression test: a store's totals kept counting the blocks that a failed truncation had removed.
 #[test]
 #[ignore = "long"]
-fn a_seed_whose_disk_fails_in_a_truncation_loses_nothing() {
+fn regression_seed_with_a_disk_failure_during_truncation_loses_no_data() {
     run(1138, &mut Coverage::default());
 }
 
@@ -231,7 +231,7 @@ fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
 
 #[test]
 #[ignore = "long"]
-fn a_seed_runs_the_same_way_twice() {
+fn simulation_is_deterministic_for_a_seed() {
     for seed in [1, 2] {
         assert_eq!(run(seed, &mut Coverage::new()), run(seed, &mut Coverage::new()), "seed {seed}");
     }

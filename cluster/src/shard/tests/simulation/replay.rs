@@ -306,7 +306,7 @@ fn a_key_list_after_a_catch_up_has_every_key() {
 /// that an update had removed.
 #[test]
 #[ignore = "long"]
-fn replicas_converge_in_the_seeds_with_a_failed_reset_and_with_two_lowered_limits() {
+fn regression_seeds_with_a_failed_reset_and_two_lowered_limits_converge() {
     assert!(run(2106, &mut Coverage::new()) && run(2361, &mut Coverage::new()));
 }
 

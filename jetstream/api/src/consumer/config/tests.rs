@@ -54,7 +54,7 @@ fn code(config: ConsumerConfig) -> Option<u16> {
 }
 
 #[test]
-fn defaults_fill_in_what_was_left_out() {
+fn omitted_fields_get_their_defaults() {
     let config = applied(ConsumerConfig { ack_policy: AckPolicy::Explicit, ..pull() });
     assert_eq!(config.max_deliver, -1);
     assert_eq!(config.max_waiting, 512);
@@ -92,7 +92,7 @@ fn defaults_correct_out_of_range_values() {
 }
 
 #[test]
-fn first_backoff_is_the_ack_wait() {
+fn first_backoff_value_overrides_ack_wait() {
     let config = applied(ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
         ack_wait: 5,
@@ -103,7 +103,7 @@ fn first_backoff_is_the_ack_wait() {
 }
 
 #[test]
-fn limits_of_server_account_and_stream_are_defaults_too() {
+fn server_account_and_stream_limits_serve_as_defaults() {
     let explicit = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..pull() };
     for (server, account, expected) in
         [(0, 0, 1_000), (500, 0, 500), (500, 20, 20), (5_000, 0, 1_000)]
@@ -207,7 +207,7 @@ fn names_and_replicas_are_checked_first() {
 }
 
 #[test]
-fn waits_and_deliveries_are_checked() {
+fn backoff_ack_wait_max_deliver_and_description_are_validated() {
     assert_eq!(code(ConsumerConfig { backoff: vec![1, -1].into(), ..pull() }), Some(10184));
     assert_eq!(code(ConsumerConfig { ack_wait: -1, ..pull() }), Some(10183));
     let explicit = ConsumerConfig { ack_policy: AckPolicy::Explicit, ..pull() };
@@ -315,7 +315,7 @@ fn errors_state_the_exceeded_server_account_or_stream_limit() {
 }
 
 #[test]
-fn filters_must_be_subjects_that_do_not_cover_each_other() {
+fn filters_must_be_valid_subjects_and_not_subsets_of_each_other() {
     let filters = |filters: &[&str]| ConsumerConfig {
         filter_subjects: filters.iter().map(|filter| (*filter).to_owned()).collect(),
         ..pull()
@@ -421,7 +421,7 @@ fn sampling_is_a_number_with_or_without_percent_sign() {
 }
 
 #[test]
-fn names_metadata_and_groups_are_checked_last() {
+fn name_metadata_and_priority_groups_are_validated() {
     let config = ConsumerConfig { name: "other".to_owned(), ..pull() };
     assert_eq!(code(config), Some(10132));
     let mut metadata = Metadata::default();
@@ -541,7 +541,7 @@ fn consumers_of_a_stream_are_limited() {
 }
 
 #[test]
-fn work_queue_gives_each_message_to_one_consumer() {
+fn work_queue_consumers_need_explicit_acks_deliver_all_and_disjoint_filters() {
     let queue = StreamConfig { retention: RetentionPolicy::WorkQueue, ..stream() };
     let named = |name: &str, filter: &str| ConsumerConfig {
         name: name.to_owned(),
@@ -599,7 +599,7 @@ fn generated_names_are_valid_and_distinct() {
 }
 
 #[test]
-fn request_must_agree_with_its_subject() {
+fn create_request_body_must_match_the_names_and_filter_in_its_subject() {
     let named = |name: &str| ConsumerConfig { name: name.to_owned(), ..ConsumerConfig::default() };
     let durable =
         |name: &str| ConsumerConfig { durable_name: name.to_owned(), ..ConsumerConfig::default() };
@@ -646,7 +646,7 @@ fn request_must_agree_with_its_subject() {
 }
 
 #[test]
-fn consumers_of_sources_follow_the_retention_of_their_origin() {
+fn sourcing_consumer_is_ephemeral_on_a_limits_stream_and_durable_on_a_work_queue() {
     let requested = ConsumerConfig {
         name: "N".to_owned(),
         direct: true,
@@ -673,7 +673,7 @@ fn consumers_of_sources_follow_the_retention_of_their_origin() {
 }
 
 #[test]
-fn request_cannot_change_a_pause_or_where_a_source_started() {
+fn update_preserves_pause_until_and_the_start_of_a_sourcing_consumer() {
     let until = DateTime::parse("2030-01-01T00:00:00Z").ok();
     let current = ConsumerConfig {
         pause_until: until,
@@ -693,7 +693,7 @@ fn request_cannot_change_a_pause_or_where_a_source_started() {
 }
 
 #[test]
-fn an_earlier_start_rewinds_the_durable_of_a_source_unless_its_filters_change() {
+fn earlier_start_rewinds_a_sourcing_consumer_unless_its_filters_change() {
     let asked = |filter: &str, opt_start_seq: u64| ConsumerConfig {
         sourcing: true,
         filter_subject: filter.to_owned(),
@@ -711,7 +711,7 @@ fn an_earlier_start_rewinds_the_durable_of_a_source_unless_its_filters_change() 
 }
 
 #[test]
-fn features_need_an_api_level() {
+fn required_api_level_depends_on_the_features_in_use() {
     let until = DateTime::parse("2030-01-01T00:00:00Z").ok();
     assert_eq!(pull().required_api_level(), 0);
     assert_eq!(ConsumerConfig { pause_until: until, ..pull() }.required_api_level(), 1);
@@ -723,7 +723,7 @@ fn features_need_an_api_level() {
 }
 
 #[test]
-fn replicas_follow_the_stream_except_for_plain_ephemerals() {
+fn consumer_inherits_stream_replicas_unless_ephemeral_on_a_limits_stream() {
     let of = |replicas, retention| StreamConfig { num_replicas: replicas, retention, ..stream() };
     let ephemeral = ConsumerConfig { name: "E".to_owned(), ..ConsumerConfig::default() };
     let durable = |num_replicas| ConsumerConfig { num_replicas, ..pull() };

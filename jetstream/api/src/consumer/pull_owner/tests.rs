@@ -89,7 +89,7 @@ impl Bench {
 }
 
 #[test]
-fn the_rest_of_an_interrupted_request_replaces_the_request() {
+fn interrupted_request_is_resent_with_its_remaining_batch_bytes_and_expiry() {
     let mut bench = Bench::new();
     let first = bench.pull(&json!({ "batch": 5, "max_bytes": 100, "expires": 30 * SECOND }));
     bench.deliver(2, 10);
@@ -113,7 +113,7 @@ fn the_rest_of_an_interrupted_request_replaces_the_request() {
 
 /// A client gives a consumer up permanently when its request is refused as malformed.
 #[test]
-fn a_resent_request_stays_valid_however_little_time_it_has_left() {
+fn resent_request_shortens_its_heartbeat_to_fit_the_remaining_expiry() {
     for (waited, heartbeat) in [(90, 400), (590, 200), (980, 10)] {
         let mut bench = Bench::new();
         let first = bench.pull(&json!({ "expires": SECOND, "idle_heartbeat": 400_000_000 }));
@@ -125,7 +125,7 @@ fn a_resent_request_stays_valid_however_little_time_it_has_left() {
 
 /// Regression test: a request whose deliveries were waiting for their commit was served twice.
 #[test]
-fn the_rest_of_a_request_is_counted_after_the_consumer_has_withdrawn_the_request() {
+fn remaining_batch_is_computed_only_after_the_request_withdrawn_status() {
     for pulls_meanwhile in [false, true] {
         let mut bench = Bench::new();
         bench.pull(&continuous(40));
@@ -145,7 +145,7 @@ fn the_rest_of_a_request_is_counted_after_the_consumer_has_withdrawn_the_request
 }
 
 #[test]
-fn resent_requests_ask_for_what_the_client_expects_within_their_own_limits() {
+fn resent_requests_ask_for_the_outstanding_messages_up_to_their_original_batch() {
     for (delivered, expected) in [(0, vec![8, 4]), (3, vec![5, 4]), (9, vec![3]), (11, vec![1])] {
         let mut bench = Bench::new();
         bench.pull(&continuous(8));
@@ -172,13 +172,13 @@ fn a_busy_client_whose_requests_overlap_has_few_open_requests() {
 }
 
 #[test]
-fn only_a_first_request_with_heartbeats_replaces_that_of_a_former_connection() {
+fn first_request_has_the_replaces_flag_only_if_it_asks_for_heartbeats() {
     assert!(has_flag(&Bench::new().pull(&continuous(1)), REPLACES));
     assert!(!has_flag(&Bench::new().pull(&json!({ "batch": 1 })), REPLACES));
 }
 
 #[test]
-fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
+fn two_connections_share_an_inbox_tag_only_for_a_unique_random_inbox() {
     for (subscription, is_shared) in [
         ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE", true),
         ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE.*", true),
@@ -194,7 +194,7 @@ fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
 /// Regression test: the heartbeat interval of an ended request made the owner forget the other
 /// request.
 #[test]
-fn a_request_without_heartbeats_stays_open_beside_requests_with_heartbeats() {
+fn request_without_heartbeats_is_not_replaced_by_requests_with_heartbeats() {
     let mut bench = Bench::new();
     bench.pull(&json!({ "batch": 1, "expires": 60 * SECOND }));
     let short = json!({ "batch": 1, "expires": SECOND, "idle_heartbeat": SECOND / 2 });
@@ -244,7 +244,7 @@ fn a_client_has_one_open_request_throughout_a_long_outage() {
 }
 
 #[test]
-fn a_request_finds_no_responder_unless_its_consumer_is_expected_to_return() {
+fn request_gets_no_responders_unless_its_consumer_is_expected_to_return() {
     let fetch = json!({ "batch": 1, "expires": SECOND });
     for (was_served, body, outcome, waits) in [
         (true, continuous(1), PullOutcome::Unreachable, true),
@@ -265,7 +265,7 @@ fn a_request_finds_no_responder_unless_its_consumer_is_expected_to_return() {
 
 /// A Go leader does not drop replaced requests.
 #[test]
-fn a_request_waits_for_a_pending_resend_so_that_it_is_sent_once() {
+fn new_request_is_deferred_until_a_pending_resend_is_sent() {
     let mut bench = Bench::new();
     bench.pull(&continuous(2));
     assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Withhold);
@@ -296,7 +296,7 @@ fn the_client_gets_one_timeout_although_an_old_go_server_holds_copies_of_its_req
 }
 
 #[test]
-fn the_statuses_of_a_go_server_end_requests() {
+fn final_statuses_from_a_go_server_end_the_tracked_request() {
     let statuses = [
         status_with_counts("408 Request Timeout", 2, 0),
         status_with_counts("409 Message Size Exceeds MaxBytes", 2, 0),
@@ -313,7 +313,7 @@ fn the_statuses_of_a_go_server_end_requests() {
 }
 
 #[test]
-fn requests_that_cannot_be_tracked_leave_all_statuses_to_the_client() {
+fn untrackable_request_stops_the_withholding_of_statuses() {
     let long = json!({ "batch": 1, "group": "g".repeat(MAX_REQUEST_BYTES) });
     for (subject, body, times) in [
         ("other", continuous(1), 1),
@@ -332,7 +332,7 @@ fn requests_that_cannot_be_tracked_leave_all_statuses_to_the_client() {
 }
 
 #[test]
-fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
+fn shutdown_sends_a_status_only_for_interrupted_requests() {
     for is_interrupted in [false, true] {
         let mut bench = Bench::new();
         let request = bench.pull(&continuous(4));
@@ -350,7 +350,7 @@ fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
 /// Regression test: a Go hub served the probe as a second request, whose messages then waited for
 /// `ack_wait`.
 #[test]
-fn a_consumer_that_refuses_probes_gets_only_the_requests_that_are_known_to_be_lost() {
+fn only_requests_known_to_be_lost_are_resent_if_the_consumer_refuses_probes() {
     type Event = fn(&mut Bench, &[u8]);
     let events: [(&str, Event, &[i64]); 7] = [
         ("reconnect", |_, _| {}, &[]),
@@ -467,7 +467,7 @@ fn the_status_of_an_untracked_request_reaches_the_client() {
 }
 
 #[test]
-fn a_request_that_the_owner_has_ended_gets_no_second_status() {
+fn request_ended_by_the_pull_owner_gets_no_second_status() {
     let mut bench = Bench::new();
     bench.pull(&json!({ "batch": 1, "expires": SECOND }));
     assert_eq!(bench.run().1.len(), 1);

@@ -116,7 +116,7 @@ fn names_are_checked_before_anything_else() {
 }
 
 #[test]
-fn each_broken_rule_has_its_error() {
+fn each_invalid_setting_returns_its_error_code_and_text() {
     let second = 1_000_000_000;
     let plain = named("S");
     for (config, err_code, text) in [
@@ -265,7 +265,7 @@ fn negative_limits_are_normalized_unless_pedantic() {
 }
 
 #[test]
-fn duplicate_window_follows_age_and_server_limit() {
+fn duplicate_window_is_limited_by_max_age_and_the_server_limit() {
     let minute = 60_000_000_000;
     let aged = StreamConfig { max_age: minute, ..named("S") };
     assert_eq!(valid(&aged).duplicate_window, minute);
@@ -376,7 +376,7 @@ fn invalid_stream_transform_gives_a_specific_error() {
 }
 
 #[test]
-fn republish_fills_in_its_source_and_forms_no_cycle() {
+fn republish_source_is_defaulted_and_cycles_are_refused() {
     let with = |from: &str, to: &str| StreamConfig {
         republish: Some(RePublish {
             source: from.to_owned(),
@@ -588,7 +588,7 @@ impl Renamed for StreamConfig {
 }
 
 #[test]
-fn updates_that_cannot_be_undone_are_refused() {
+fn updates_of_immutable_or_irreversible_settings_are_refused() {
     let old = valid(&StreamConfig {
         deny_delete: true,
         deny_purge: true,

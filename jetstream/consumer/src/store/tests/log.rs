@@ -84,7 +84,7 @@ fn change(store: &mut ConsumerStore, random: &mut Random, now: Timestamp) {
 /// loss, except that a `sync_interval` also allows any earlier state, but no mixture of states.
 #[test]
 #[ignore = "long"]
-fn a_restart_finds_a_state_that_the_consumer_had_and_that_has_all_confirmed_changes() {
+fn restart_recovers_a_past_state_that_includes_all_confirmed_changes() {
     for seed in 0..30 {
         let mut random = Random::new(seed);
         let mut files =
@@ -146,7 +146,7 @@ fn a_restart_finds_a_state_that_the_consumer_had_and_that_has_all_confirmed_chan
 /// Each record is long, so that both files are used and removed.
 #[test]
 #[ignore = "long"]
-fn a_crash_at_any_call_while_the_log_changes_its_file_loses_no_confirmed_change() {
+fn crash_at_any_disk_call_during_log_rotation_loses_no_confirmed_change() {
     const BATCH: u64 = 5_000;
     for commit in [Commit::Durable, LAZY] {
         for call in 0.. {
@@ -190,7 +190,7 @@ fn a_crash_at_any_call_while_the_log_changes_its_file_loses_no_confirmed_change(
 }
 
 #[test]
-fn the_state_file_follows_the_log_and_a_stop_leaves_no_log() {
+fn state_file_is_updated_within_a_second_and_a_clean_stop_removes_the_log() {
     let (files, mut store) = with_three_records(None);
     assert!(store.is_written() && files.stored_pending() == 4);
     let due = store.next_deadline().expect("`o.dat` is behind");
@@ -211,7 +211,7 @@ fn the_state_file_follows_the_log_and_a_stop_leaves_no_log() {
 }
 
 #[test]
-fn a_bad_record_loses_only_the_changes_from_there_on_and_is_reported_unless_it_is_torn() {
+fn log_is_replayed_up_to_a_bad_record_and_only_corruption_is_reported() {
     let (files, _) = with_three_records(None);
     let log = files.read(FILES[0]);
     let record_len = log.len() / 3;
@@ -255,7 +255,7 @@ fn a_corrupt_record_whose_changes_are_in_the_state_file_loses_nothing() {
 }
 
 #[test]
-fn records_are_void_after_another_server_has_written_the_state() {
+fn log_is_ignored_after_another_server_has_rewritten_the_state_file() {
     let (files, _) = with_three_records(None);
     // That server has reset the consumer, and has reached the same state again.
     files.write("o.dat", &codec::encode(&codec::decode(&files.read("o.dat")).expect("sound"), NOW));
@@ -267,7 +267,7 @@ fn records_are_void_after_another_server_has_written_the_state() {
 }
 
 #[test]
-fn records_are_sealed_and_survive_a_change_of_keys() {
+fn log_records_are_encrypted_and_survive_a_change_of_cipher() {
     let [plain, sealed] = [None, key("secret", Cipher::ChaCha)].map(|encryption| {
         let (mut files, _) = with_three_records(encryption);
         let log = files.read(FILES[0]);
@@ -304,7 +304,7 @@ fn more_changes_than_fit_in_a_record_go_to_the_state_file() {
 /// Regression test: the logs of idle consumers used up the last blocks of a full disk, and no
 /// consumer could confirm an acknowledgement any more.
 #[test]
-fn a_nearly_full_disk_gets_no_log_and_still_confirms() {
+fn nearly_full_disk_confirms_changes_through_the_state_file_instead_of_the_log() {
     for commit in [Commit::Durable, LAZY] {
         let files = TestFiles { commit, ..TestFiles::new(None) };
         let mut store = files.open().expect("new");

@@ -241,7 +241,7 @@ fn failing_syncs(path: &Path, failing: u64) -> Plan {
 }
 
 #[test]
-fn one_failed_sync_in_a_checkpoint_is_repaired_unnoticed() {
+fn single_failed_sync_in_a_checkpoint_is_repaired_without_an_error() {
     let (disk, store, [block, _]) = with_two_blocks();
     disk.set(failing_syncs(&block, 1));
     store.journal().checkpoint().expect("repaired");
@@ -250,7 +250,7 @@ fn one_failed_sync_in_a_checkpoint_is_repaired_unnoticed() {
 }
 
 #[test]
-fn an_owner_is_notified_of_bytes_lost_by_a_failed_checkpoint_sync() {
+fn append_job_fails_if_a_failed_checkpoint_sync_may_have_lost_its_bytes() {
     let (disk, store, [block, _]) = with_two_blocks();
     let job = store.append(&block, b" lost").expect("written");
     disk.set(failing_syncs(&block, 1));
@@ -259,7 +259,7 @@ fn an_owner_is_notified_of_bytes_lost_by_a_failed_checkpoint_sync() {
 }
 
 #[test]
-fn only_the_records_of_a_failing_file_stay_and_it_can_be_deleted() {
+fn journal_keeps_only_the_records_of_a_failing_file_until_the_file_is_deleted() {
     let (disk, store, [block, _]) = with_two_blocks();
     disk.set(failing_syncs(&block, u64::MAX));
     store.journal().scrub().expect("others can erase");
@@ -319,7 +319,7 @@ fn a_lack_of_descriptors_fails_the_whole_replay_instead_of_one_path() {
 }
 
 #[test]
-fn a_new_file_does_not_inherit_the_loss_of_a_removed_one() {
+fn removing_a_file_clears_its_suspected_data_loss() {
     let (mut known, path) = (failures::Failures::default(), dir("A/msgs/1"));
     known.add_suspect(&path, 8);
     assert!(known.may_have_lost(&path));

@@ -3,7 +3,7 @@ use crate::shard::tests::*;
 use serde_json::json;
 
 #[test]
-fn work_queue_gives_each_subject_to_one_consumer() {
+fn work_queue_refuses_consumers_with_overlapping_filters() {
     both(|server, storage| {
         server.stream(json!({
             "name": "JOBS", "subjects": ["jobs.>"], "storage": storage,
@@ -85,7 +85,7 @@ fn message_is_removed_only_when_consumers_of_every_ack_policy_are_done_with_it()
 }
 
 #[test]
-fn filtered_consumers_need_only_what_they_match() {
+fn message_is_removed_once_the_consumers_with_matching_filters_have_acked() {
     both(|server, storage| {
         server.stream(json!({
             "name": "DC", "subjects": ["*"], "storage": storage, "retention": "interest"
@@ -141,7 +141,7 @@ fn message_that_matches_no_filter_gets_a_sequence_but_is_not_kept() {
 }
 
 #[test]
-fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
+fn durable_without_a_subscriber_retains_messages_until_the_durable_is_deleted() {
     both(|server, storage| {
         server.stream(json!({"name": "KEPT", "storage": storage, "retention": "interest"}));
         let durable = |name: &str, deliver: &str, ack: &str| {
@@ -254,7 +254,7 @@ fn interest_stream_keeps_working_at_its_limit() {
 }
 
 #[test]
-fn second_consumer_with_a_filter_changes_nothing_for_the_first() {
+fn adding_a_filtered_consumer_keeps_the_messages_of_an_existing_consumer() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo.>"], "storage": storage, "retention": "interest"
@@ -325,7 +325,7 @@ fn message_without_interest_is_still_deduplicated_by_its_id() {
 }
 
 #[test]
-fn given_up_message_stays_in_an_interest_stream() {
+fn exhausted_message_stays_in_an_interest_stream() {
     for nak in [false, true] {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
@@ -377,7 +377,7 @@ fn work_queue_keeps_jobs_without_a_consumer_across_a_restart() {
 }
 
 #[test]
-fn given_up_messages_stay_in_a_work_queue() {
+fn exhausted_messages_stay_in_a_work_queue() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"], "retention": "workqueue"}));
     server.publish_many("foo", 3);
@@ -471,7 +471,7 @@ fn messages_without_interest_still_update_the_streams_last_timestamp() {
 }
 
 #[test]
-fn messages_are_still_there_when_they_left_the_cache() {
+fn unacked_messages_are_readable_after_cache_eviction() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "MY_STREAM", "subjects": ["foo.>"], "retention": "interest"}));
     let inbox = server.subscribe("d");
@@ -501,7 +501,7 @@ fn messages_are_still_there_when_they_left_the_cache() {
 /// In the Go server, a stream that sourced one subject of a work queue also emptied the other
 /// subjects, because a source acknowledges everything up to a message.
 #[test]
-fn a_source_takes_only_its_subjects_off_a_work_queue() {
+fn filtered_source_removes_only_matching_messages_from_a_work_queue() {
     both(|server, storage| {
         let queue =
             json!({"name": "Q", "subjects": ["x.*"], "retention": "workqueue", "storage": storage});
@@ -520,7 +520,7 @@ fn a_source_takes_only_its_subjects_off_a_work_queue() {
 
 /// Messages that a consumer received before its filter was narrowed still belong to that consumer.
 #[test]
-fn messages_of_a_former_filter_can_be_acknowledged() {
+fn messages_delivered_before_a_filter_change_can_be_acknowledged() {
     for policy in ["explicit", "all"] {
         let mut server = TestServer::new();
         let retention = if policy == "all" { "interest" } else { "workqueue" };

@@ -229,7 +229,7 @@ fn store_with_only_skips_recovers_without_its_index() {
 }
 
 #[test]
-fn skipping_very_many_takes_one_record_and_little_memory() {
+fn skipping_a_huge_range_uses_at_most_three_blocks_and_survives_recovery() {
     let mut rig = Rig::new();
     let now = rig.time();
     rig.put("foo", "x");
@@ -405,7 +405,7 @@ fn discard_new_refuses_with_the_limit_that_is_reached() {
 }
 
 #[test]
-fn discard_new_replaces_within_a_subject() {
+fn discard_new_accepts_a_message_that_replaces_one_on_its_subject() {
     let mut rig = Rig::with(|config| {
         config.discard = DiscardPolicy::New;
         config.max_msgs = 2;
@@ -421,7 +421,7 @@ fn discard_new_replaces_within_a_subject() {
 }
 
 #[test]
-fn follower_accepts_what_its_leader_accepted() {
+fn replicated_message_bypasses_the_discard_new_check() {
     let mut rig = Rig::with(|config| {
         config.discard = DiscardPolicy::New;
         config.max_msgs = 1;
@@ -434,7 +434,7 @@ fn follower_accepts_what_its_leader_accepted() {
 }
 
 #[test]
-fn effects_account_for_every_change() {
+fn store_effects_add_up_to_the_change_in_messages_and_bytes() {
     let mut rig = Rig::with(|config| config.max_msgs = 3);
     rig.put_many("foo", 5);
     rig.remove(4);
@@ -483,7 +483,7 @@ fn appended_messages_are_unsynced_until_the_next_sync() {
 }
 
 #[test]
-fn a_sequence_that_is_reused_after_a_truncation_is_not_durable() {
+fn sequence_reused_after_a_truncation_is_not_durable_before_a_sync() {
     for kept in [0, 2] {
         let mut rig = Rig::new();
         rig.put_many("foo", 5);

@@ -90,7 +90,7 @@ fn first_message_of_a_late_subject_loads_one_block() {
 }
 
 #[test]
-fn search_from_the_end_does_not_go_back_to_blocks_before_it() {
+fn search_past_the_last_match_does_not_load_earlier_blocks() {
     let mut rig = Rig::small(128, |_| {});
     let names =
         ["BB", "AA", "BB", "BB", "BB", "BB", "BB", "BB", "AA", "AA", "BB", "BB", "BB", "BB"];
@@ -109,7 +109,7 @@ fn search_from_the_end_does_not_go_back_to_blocks_before_it() {
 }
 
 #[test]
-fn search_that_begins_in_a_removed_block_finds_what_follows() {
+fn search_starting_in_a_removed_block_finds_the_next_match() {
     let mut rig = Rig::small(128, |_| {});
     for name in ["BB", "BB", "AA", "BB", "BB", "BB", "BB", "BB", "AA", "AA"] {
         rig.put(&format!("foo.{name}.bar"), "hello");
@@ -153,7 +153,7 @@ fn purge_of_a_subject_loads_its_blocks_only() {
 }
 
 #[test]
-fn counting_subjects_from_the_start_loads_nothing() {
+fn last_per_subject_count_from_the_first_sequence_loads_no_block() {
     let mut rig = Rig::small(1024, |_| {});
     let mut random = TestRandom(5);
     let mut subjects = Vec::new();
@@ -177,7 +177,7 @@ fn counting_subjects_from_the_start_loads_nothing() {
 }
 
 #[test]
-fn reading_keeps_a_block_until_it_was_idle_for_long_enough() {
+fn block_stays_cached_while_read_and_is_evicted_when_idle() {
     Rig::each(
         0,
         |_| {},
@@ -201,7 +201,7 @@ fn reading_keeps_a_block_until_it_was_idle_for_long_enough() {
 }
 
 #[test]
-fn walk_over_all_blocks_leaves_no_more_than_the_cache_holds() {
+fn reading_all_blocks_keeps_memory_within_the_cache_size() {
     let mut rig = Rig::small(100, |_| {});
     rig.cache_bytes = 1;
     for _ in 0..10 {
@@ -251,7 +251,7 @@ fn last_values_are_found_after_blocks_left_memory() {
 
 #[test]
 #[ignore = "long"]
-fn single_records_are_read_without_their_blocks() {
+fn single_records_are_read_without_loading_their_blocks() {
     Rig::each(
         64 << 10,
         |_| {},
@@ -429,7 +429,7 @@ fn pending_count_over_many_blocks_is_exact_and_keeps_no_block_loaded_permanently
 }
 
 #[test]
-fn pending_of_a_filter_that_matches_everything_loads_nothing() {
+fn num_pending_loads_no_block_if_the_filter_matches_every_message() {
     let mut rig = Rig::small(128, |_| {});
     for _ in 0..300 {
         rig.put("zzz", &"X".repeat(90));
@@ -518,7 +518,7 @@ fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
 
 #[test]
 #[ignore = "long"]
-fn a_busy_stream_at_its_limit_stops_reading_its_blocks_back_if_it_fits_the_cache() {
+fn stream_at_max_bytes_does_not_reread_its_blocks_if_they_fit_the_cache() {
     let mut rig = Rig::small(256 << 10, |config| config.max_bytes = 1 << 20);
     rig.cache_bytes = 2 << 20;
     rig.reopen();
@@ -550,7 +550,7 @@ fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
 /// Client libraries give buckets the discard policy `new`.
 #[test]
 #[ignore = "long"]
-fn a_put_does_not_load_the_block_of_its_former_value() {
+fn put_does_not_load_the_block_of_the_replaced_value() {
     for discard in
         [jetstream_api::config::DiscardPolicy::Old, jetstream_api::config::DiscardPolicy::New]
     {

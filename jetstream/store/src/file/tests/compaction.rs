@@ -62,7 +62,7 @@ fn compact_does_not_count_messages_that_were_already_removed() {
 
 #[test]
 #[ignore = "long"]
-fn compact_of_the_head_of_a_large_compressed_block_keeps_the_tail() {
+fn compacting_most_of_a_large_compressed_block_keeps_its_remaining_messages() {
     Rig::each(
         8 << 20,
         |_| {},
@@ -222,7 +222,7 @@ fn removing_the_first_message_after_compaction_keeps_the_totals_correct() {
 
 #[test]
 #[ignore = "long"]
-fn compaction_changes_nothing_but_the_space_taken() {
+fn compaction_frees_space_without_changing_the_stream_state() {
     Rig::each(
         1 << 20,
         |_| {},
@@ -473,7 +473,7 @@ fn truncate_leaves_the_last_block_uncompressed_and_the_others_as_they_were() {
 }
 
 #[test]
-fn index_after_truncate_has_the_checksum_of_the_record_that_is_last() {
+fn index_has_the_checksum_of_the_new_last_record_after_a_truncation() {
     Rig::each(
         0,
         |_| {},
@@ -524,7 +524,7 @@ fn removing_a_block_removes_its_schedules() {
 }
 
 #[test]
-fn block_of_tombstones_that_are_needed_is_compacted_once() {
+fn block_of_still_needed_tombstones_is_not_compacted_repeatedly() {
     let mut rig = Rig::small(1000, |_| {});
     rig.put_many("foo", 60);
     let spans = rig.spans();

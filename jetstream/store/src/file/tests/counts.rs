@@ -34,7 +34,7 @@ fn filters() -> Vec<SubjectFilter> {
 }
 
 #[test]
-fn pending_and_filtered_state_agree_with_a_recount() {
+fn num_pending_and_filtered_state_match_a_full_scan() {
     for cache in [1, 1 << 20] {
         let (mut rig, all) = build(cache);
         for which in filters() {
@@ -144,7 +144,7 @@ fn pending_by_last_of_subject_agrees_with_a_recount() {
 }
 
 #[test]
-fn last_sequences_are_those_of_each_subject() {
+fn multi_last_sequences_returns_the_last_sequence_of_each_subject() {
     let (mut rig, all) = build(1 << 20);
     rig.reopen();
     for max in [0, 1, 60, 125, 249, 250, 251] {

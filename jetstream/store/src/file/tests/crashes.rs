@@ -38,7 +38,7 @@ pub(super) fn crash_everywhere(
 
 #[test]
 #[ignore = "long"]
-fn truncate_to_a_skipped_sequence_never_falls_below_it() {
+fn crash_during_a_truncation_to_a_skipped_sequence_keeps_that_sequence() {
     // The truncation point is a skipped sequence, so no message records it. The truncation removes
     // the skip record, so a tombstone for the sequence must be durable first.
     crash_everywhere(
@@ -105,7 +105,7 @@ fn truncate_keeps_removals_whose_tombstones_fill_many_blocks() {
 }
 
 #[test]
-fn last_sequence_recorded_only_in_a_dropped_block_is_recorded_again() {
+fn last_sequence_survives_when_the_only_block_recording_it_is_dropped() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 8);
     for number in 1..=8 {
@@ -132,7 +132,7 @@ fn last_sequence_recorded_only_in_a_dropped_block_is_recorded_again() {
 }
 
 #[test]
-fn displaced_message_of_a_dropped_block_stays_removed_when_its_replacement_is_removed() {
+fn replaced_value_does_not_reappear_after_a_power_loss_when_its_key_was_deleted() {
     // The block with the older values was dropped, but its file remains until the next sync. The
     // tombstone of the message that displaced those values must not reach the disk before the file
     // is gone.
@@ -185,7 +185,7 @@ fn lowering_two_limits_removes_the_same_messages_after_a_kill() {
 }
 
 #[test]
-fn a_smaller_value_brings_no_displaced_message_back_after_a_kill() {
+fn message_evicted_by_max_bytes_stays_removed_after_a_kill_despite_free_space() {
     for (block_size, is_replica) in [(0, true), (60, true), (0, false), (60, false)] {
         let mut rig = Rig::small(block_size, |config| {
             (config.max_bytes, config.max_msgs_per_subject) = (200, 1);
@@ -216,7 +216,7 @@ fn with_unsynced_displacement() -> (Rig, usize) {
 }
 
 #[test]
-fn a_displaced_message_stays_gone_after_a_scale_up_and_after_two_crashes() {
+fn evicted_message_stays_removed_after_a_scale_up_and_two_crashes() {
     for crashes in [false, true] {
         let (mut rig, synced) = with_unsynced_displacement();
         if crashes {
@@ -239,7 +239,7 @@ fn a_displaced_message_stays_gone_after_a_scale_up_and_after_two_crashes() {
 }
 
 #[test]
-fn a_power_loss_that_keeps_only_the_tombstone_of_a_displaced_message_keeps_the_message() {
+fn evicted_message_is_kept_if_a_power_loss_drops_the_message_that_evicted_it() {
     let (mut rig, synced) = with_unsynced_displacement();
     rig.close_roughly();
     let mut block = rig.read_file("1.blk");

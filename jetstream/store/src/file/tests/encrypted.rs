@@ -42,7 +42,7 @@ fn assert_nothing_readable(rig: &Rig) {
 }
 
 #[test]
-fn nothing_is_readable_without_the_key() {
+fn encrypted_store_has_no_plaintext_and_does_not_open_without_the_key() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
         for compression in [StoreCompression::None, StoreCompression::S2] {
             let mut rig = rig(cipher, |config| config.compression = compression);
@@ -179,7 +179,7 @@ fn block_whose_key_is_damaged_is_set_aside_and_reported() {
 }
 
 #[test]
-fn erase_of_an_encrypted_message_is_a_removal() {
+fn erase_in_an_encrypted_store_removes_the_message_permanently() {
     let mut rig = rig(Cipher::Aes, |_| {});
     fill(&mut rig);
     assert!(rig.store().erase(seq(3), &mut TestRandom(1)).unwrap());
@@ -233,7 +233,7 @@ fn maintenance_writes_the_key_of_the_next_block() {
 }
 
 #[test]
-fn an_audit_blames_a_damaged_key_file_and_not_its_block() {
+fn audit_reports_a_corrupt_key_file_instead_of_a_corrupt_block() {
     let mut rig = rig(Cipher::ChaCha, |_| {});
     rig.put("foo", "secret");
     rig.store().sync().unwrap();

@@ -55,8 +55,8 @@ fn raw_message_must_have_the_next_sequence() {
 }
 
 #[test]
-fn discard_new_refuses_but_followers_accept() {
-    on_every_form(conformance::discard_new_refuses_but_followers_accept);
+fn discard_new_refuses_publishes_but_accepts_replicated_messages() {
+    on_every_form(conformance::discard_new_refuses_publishes_but_accepts_replicated_messages);
 }
 
 #[test]
@@ -72,8 +72,8 @@ fn lowering_limits_removes_no_message_with_discard_new() {
 }
 
 #[test]
-fn discard_new_lets_rollups_through() {
-    on_every_form(conformance::discard_new_lets_rollups_through);
+fn discard_new_per_subject_accepts_a_rollup() {
+    on_every_form(conformance::discard_new_per_subject_accepts_a_rollup);
 }
 
 #[test]
@@ -98,8 +98,8 @@ fn deleted_sequences_are_those_between_first_and_last() {
 }
 
 #[test]
-fn removing_everything_leaves_first_one_past_last() {
-    on_every_form(conformance::removing_everything_leaves_first_one_past_last);
+fn removing_all_messages_sets_first_seq_to_last_seq_plus_one() {
+    on_every_form(conformance::removing_all_messages_sets_first_seq_to_last_seq_plus_one);
 }
 
 #[test]
@@ -113,13 +113,13 @@ fn purge_keeps_the_last_sequence() {
 }
 
 #[test]
-fn purge_of_an_unused_store_sets_first_to_one() {
-    on_every_form(conformance::purge_of_an_unused_store_sets_first_to_one);
+fn purge_of_an_unused_store_sets_first_seq_to_one() {
+    on_every_form(conformance::purge_of_an_unused_store_sets_first_seq_to_one);
 }
 
 #[test]
-fn purge_up_to_one_does_nothing() {
-    on_every_form(conformance::purge_up_to_one_does_nothing);
+fn purge_up_to_sequence_one_removes_no_message() {
+    on_every_form(conformance::purge_up_to_sequence_one_removes_no_message);
 }
 
 #[test]
@@ -138,8 +138,8 @@ fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages() {
 }
 
 #[test]
-fn compact_moves_first_past_deletes() {
-    on_every_form(conformance::compact_moves_first_past_deletes);
+fn compact_advances_first_seq_past_deleted_messages() {
+    on_every_form(conformance::compact_advances_first_seq_past_deleted_messages);
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn truncate_removes_everything_above() {
 
 #[test]
 #[ignore = "long"]
-fn truncate_to_zero_resets() {
-    on_every_form(conformance::truncate_to_zero_resets);
+fn truncate_to_zero_resets_the_store() {
+    on_every_form(conformance::truncate_to_zero_resets_the_store);
 }
 
 #[test]
@@ -180,8 +180,8 @@ fn skip_uses_up_sequences() {
 }
 
 #[test]
-fn skip_keeps_the_last_time_unless_there_is_none() {
-    on_every_form(conformance::skip_keeps_the_last_time_unless_there_is_none);
+fn skip_sets_the_last_timestamp_only_if_it_is_unset() {
+    on_every_form(conformance::skip_sets_the_last_timestamp_only_if_it_is_unset);
 }
 
 #[test]
@@ -191,8 +191,8 @@ fn skip_without_interest_sets_the_last_time() {
 
 #[test]
 #[ignore = "long"]
-fn next_message_of_a_union_of_filters() {
-    on_every_form(conformance::next_message_of_a_union_of_filters);
+fn load_next_finds_messages_that_match_any_of_several_filters() {
+    on_every_form(conformance::load_next_finds_messages_that_match_any_of_several_filters);
 }
 
 #[test]
@@ -201,13 +201,13 @@ fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
 }
 
 #[test]
-fn next_message_of_a_literal_and_its_bounds() {
-    on_every_form(conformance::next_message_of_a_literal_and_its_bounds);
+fn load_next_finds_the_first_match_at_or_after_the_start_sequence() {
+    on_every_form(conformance::load_next_finds_the_first_match_at_or_after_the_start_sequence);
 }
 
 #[test]
-fn previous_message_by_filter() {
-    on_every_form(conformance::previous_message_by_filter);
+fn load_previous_finds_the_last_match_at_or_before_the_start_sequence() {
+    on_every_form(conformance::load_previous_finds_the_last_match_at_or_before_the_start_sequence);
 }
 
 #[test]
@@ -216,8 +216,10 @@ fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal() {
 }
 
 #[test]
-fn last_sequences_of_filters() {
-    on_every_form(conformance::last_sequences_of_filters);
+fn multi_last_sequences_returns_the_last_sequence_of_each_matching_subject() {
+    on_every_form(
+        conformance::multi_last_sequences_returns_the_last_sequence_of_each_matching_subject,
+    );
 }
 
 #[test]
@@ -226,14 +228,14 @@ fn last_sequences_above_the_allowed_number_are_refused() {
 }
 
 #[test]
-fn last_message_follows_removals() {
-    on_every_form(conformance::last_message_follows_removals);
+fn last_message_of_a_subject_is_updated_by_removals() {
+    on_every_form(conformance::last_message_of_a_subject_is_updated_by_removals);
 }
 
 #[test]
 #[ignore = "long"]
-fn pending_agrees_with_a_scan() {
-    on_every_form(conformance::pending_agrees_with_a_scan);
+fn num_pending_matches_a_full_scan() {
+    on_every_form(conformance::num_pending_matches_a_full_scan);
 }
 
 #[test]
@@ -247,13 +249,13 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
-fn a_sealed_store_expires_ttls_only_when_its_log_says_so() {
-    on_every_form(conformance::a_sealed_store_expires_ttls_only_when_its_log_says_so);
+fn sealed_store_expires_ttl_messages_only_on_a_committed_expiry() {
+    on_every_form(conformance::sealed_store_expires_ttl_messages_only_on_a_committed_expiry);
 }
 
 #[test]
-fn message_ttl_removes_only_while_allowed() {
-    on_every_form(conformance::message_ttl_removes_only_while_allowed);
+fn message_ttl_applies_only_while_allow_msg_ttl_is_set() {
+    on_every_form(conformance::message_ttl_applies_only_while_allow_msg_ttl_is_set);
 }
 
 #[test]
@@ -267,8 +269,8 @@ fn last_expired_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
-fn a_new_leader_proposes_a_marker_again() {
-    on_every_form(conformance::a_new_leader_proposes_a_marker_again);
+fn delete_marker_is_proposed_again_after_a_leader_change() {
+    on_every_form(conformance::delete_marker_is_proposed_again_after_a_leader_change);
 }
 
 #[test]
@@ -294,6 +296,6 @@ fn closed_store_refuses_calls() {
 
 #[test]
 #[ignore = "long"]
-fn read_that_gives_up_changes_no_later_answer() {
-    on_every_form(conformance::read_that_gives_up_changes_no_later_answer);
+fn read_aborted_at_its_work_limit_does_not_affect_later_reads() {
+    on_every_form(conformance::read_aborted_at_its_work_limit_does_not_affect_later_reads);
 }

@@ -13,7 +13,7 @@ fn open_with(rig: &mut Rig, index: &IndexFile) {
 }
 
 #[test]
-fn indexed_bytes_that_a_block_cannot_hold_are_not_counted() {
+fn inflated_byte_counts_in_the_index_are_ignored() {
     for compression in [StoreCompression::None, StoreCompression::S2] {
         for (position, extra) in [(0, 1), (0, 1 << 20), (0, 1 << 50), (1, 1 << 20)] {
             let mut rig = Rig::with(|config| config.compression = compression);
@@ -31,7 +31,7 @@ fn indexed_bytes_that_a_block_cannot_hold_are_not_counted() {
 }
 
 #[test]
-fn millions_of_messages_in_empty_blocks_are_neither_counted_nor_lost() {
+fn index_claiming_millions_of_messages_in_empty_blocks_is_ignored() {
     const EACH: u64 = (1 << 24) - 1;
     for (bytes, last_block) in [(0, 20), (EACH * 30, 20), (0, 21)] {
         let mut rig = Rig::new();

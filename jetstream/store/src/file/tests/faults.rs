@@ -6,7 +6,7 @@ use crate::error::StoreError;
 use jetstream_disk::Fault;
 
 #[test]
-fn failed_write_is_remembered_and_reading_goes_on() {
+fn failed_write_blocks_all_later_writes_but_reads_still_work() {
     let mut rig = Rig::new();
     rig.put_many("foo", 5);
     rig.store().sync().unwrap();
@@ -31,7 +31,7 @@ fn failed_write_is_remembered_and_reading_goes_on() {
 }
 
 #[test]
-fn failed_sync_is_never_forgotten() {
+fn failed_sync_makes_later_syncs_fail() {
     // After a failed fsync, the system may drop the dirty pages and let the next fsync succeed.
     // Treating that success as durability would lose acknowledged data.
     let mut rig = Rig::new();
@@ -122,7 +122,7 @@ fn read_errors_are_passed_on_and_not_remembered() {
 
 #[test]
 #[ignore = "long"]
-fn every_single_failing_call_leaves_a_store_that_opens() {
+fn store_reopens_without_loss_after_a_failure_of_any_single_disk_call() {
     let mut call = 0;
     loop {
         let mut rig = Rig::small(300, |config| config.max_msgs = 12);
@@ -275,7 +275,7 @@ fn unwritable_index_is_reported_and_the_state_is_recovered_from_the_blocks() {
 /// Regression test: a rollup counted its corrupt predecessor, and removed itself instead of the
 /// predecessor.
 #[test]
-fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
+fn purge_with_keep_retains_the_same_range_when_a_record_is_corrupt() {
     for (subjects, keep) in [("foo", 1), ("foo", 2), ("*", 1), (">", 1), (">", 3)] {
         for damaged in 1..=6_u64 {
             let mut rig = Rig::new();
@@ -376,7 +376,7 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
 
 /// Regression test: the purge was confirmed, although a restart could bring its messages back.
 #[test]
-fn a_purge_whose_job_waits_for_a_retry_does_not_count_as_persisted() {
+fn purge_is_not_durable_until_its_failed_job_is_retried() {
     let mut rig = Rig::new();
     rig.put_many("foo", 3);
     rig.store().sync().unwrap();

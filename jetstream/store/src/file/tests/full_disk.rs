@@ -186,7 +186,7 @@ fn full_disk_can_be_truncated_to_a_message() {
 }
 
 #[test]
-fn message_that_finds_no_room_is_refused_and_smaller_ones_are_taken() {
+fn nearly_full_disk_refuses_a_large_message_but_accepts_a_smaller_one() {
     Rig::each(
         0,
         |_| {},

@@ -405,7 +405,7 @@ fn indexing_pauses_between_blocks_even_on_a_slow_disk() {
 
 #[test]
 #[ignore = "long"]
-fn an_index_does_not_hide_the_loss_of_a_shortened_block() {
+fn indexed_search_reports_the_loss_in_a_truncated_block() {
     let mut rig = spread();
     let block = rig.read_file("2.blk");
     rig.write_file("2.blk", &block[..block.len() / 3]);

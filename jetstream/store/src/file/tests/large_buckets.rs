@@ -45,7 +45,7 @@ fn put(rig: &mut Rig, key: &str) -> u64 {
 /// value.
 #[test]
 #[ignore = "long"]
-fn a_put_reads_only_around_the_value_that_it_displaces() {
+fn put_reads_only_a_small_range_around_the_replaced_value() {
     for (history, is_full, discard, restarts) in [
         (1_u64, true, DiscardPolicy::New, false),
         (1, true, DiscardPolicy::New, true),

@@ -64,7 +64,7 @@ fn finding_the_last_values_up_to_a_sequence_reads_each_block_at_most_once() {
 
 #[test]
 #[ignore = "long"]
-fn an_earlier_value_is_not_remembered_as_the_last() {
+fn search_up_to_a_sequence_does_not_corrupt_the_cached_last_values() {
     let mut rig = bucket();
     for max in [100, KEYS, KEYS + 10, KEYS + 200] {
         rig.reopen();
@@ -74,7 +74,7 @@ fn an_earlier_value_is_not_remembered_as_the_last() {
 }
 
 #[test]
-fn a_search_ends_with_its_last_subject_or_at_too_many_results() {
+fn multi_last_search_stops_once_all_subjects_or_too_many_are_found() {
     let mut rig = bucket();
     for (subjects, expected) in
         [("key.*", Err(StoreError::TooManyResults)), ("key.263", Ok(vec![seq(KEYS)]))]

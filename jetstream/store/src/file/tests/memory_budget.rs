@@ -22,7 +22,7 @@ fn assert_readable(rig: &mut Rig, number: u64) {
 }
 
 #[test]
-fn each_purpose_is_charged_until_the_stream_is_idle() {
+fn memory_is_charged_per_purpose_and_released_when_the_stream_is_idle() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     fill(&mut rig, 250);
     rig.store().sync().unwrap();
@@ -58,7 +58,7 @@ fn a_quiet_stream_has_a_small_buffer_and_a_flush_is_one_write() {
 }
 
 #[test]
-fn a_release_writes_buffered_records_and_keeps_the_newest() {
+fn releasing_memory_flushes_buffered_records_and_keeps_the_newest_cached() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     fill(&mut rig, 200);
     assert!(rig.store().blocks.back().unwrap().pending() > 0);
@@ -85,7 +85,7 @@ fn records_that_cannot_be_written_stay_in_memory() {
 }
 
 #[test]
-fn a_block_that_was_loaded_for_a_reader_survives_one_round() {
+fn block_loaded_for_a_reader_survives_one_eviction_round() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     rig.cache_bytes = 1 << 10;
     fill(&mut rig, 150);
@@ -102,7 +102,7 @@ fn a_block_that_was_loaded_for_a_reader_survives_one_round() {
 }
 
 #[test]
-fn a_store_that_is_opened_under_pressure_keeps_no_block() {
+fn store_opened_under_memory_pressure_caches_no_block() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     fill(&mut rig, 50);
     rig.cache_bytes = 1 << 10;
@@ -113,7 +113,7 @@ fn a_store_that_is_opened_under_pressure_keeps_no_block() {
 
 #[test]
 #[ignore = "long"]
-fn directories_are_freed_only_beyond_half_of_the_budget() {
+fn index_directories_are_evicted_only_above_half_of_the_budget() {
     let mut rig = Rig::small(64 << 10, |_| {});
     (rig.cache_bytes, rig.summaries_from) = (64 << 10, 0);
     rig.reopen();
@@ -197,7 +197,7 @@ fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
 /// Regression test: each message required decompressing a block, which the next round evicted
 /// again.
 #[test]
-fn under_pressure_the_reader_of_a_compressed_block_keeps_a_window() {
+fn reader_of_a_compressed_block_keeps_its_read_window_under_memory_pressure() {
     let s2 = jetstream_api::config::StoreCompression::S2;
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.compression = s2);
     fill(&mut rig, 250);

@@ -31,7 +31,7 @@ fn set(first: u64, last: u64, count: u64) -> DeleteSpan {
 }
 
 #[test]
-fn gaps_between_blocks_are_ranges_and_deletes_within_are_sets() {
+fn deletes_are_encoded_as_ranges_between_blocks_and_as_sets_within_blocks() {
     let mut rig = Rig::small(256, |_| {});
     for _ in 0..20 {
         rig.put("foo", &"x".repeat(20));
@@ -83,7 +83,7 @@ fn adjacent_removed_blocks_merge_into_one_range_and_others_stay_separate() {
 }
 
 #[test]
-fn blocks_of_tombstones_make_one_range() {
+fn blocks_with_only_tombstones_are_encoded_as_one_delete_range() {
     let mut rig = Rig::small(33 * 6, |_| {});
     for _ in 0..6 {
         rig.put("foo", "");
@@ -109,7 +109,7 @@ fn blocks_of_tombstones_make_one_range() {
 }
 
 #[test]
-fn ranges_of_a_replica_are_removed_at_the_start_the_end_and_over_whole_blocks() {
+fn sync_deleted_applies_ranges_at_the_start_at_the_end_and_across_whole_blocks() {
     for payload in [256, 20] {
         let mut rig = Rig::small(256, |_| {});
         let mut live: BTreeSet<u64> = BTreeSet::new();
@@ -183,7 +183,7 @@ fn truncate_to_a_sequence_whose_block_is_gone_keeps_it_as_the_last_sequence() {
 }
 
 #[test]
-fn messages_that_only_this_replica_has_removed_are_restored_permanently() {
+fn messages_missing_only_on_this_replica_are_restored_durably() {
     // The cases are a message of a block that stays, the messages of a block that is dropped, and
     // all messages.
     for removed in [&[1][..], &[4, 5, 6], &[1, 3, 4, 5, 6, 7, 8, 9]] {

@@ -44,7 +44,7 @@ fn index_file_is_written_at_stop_and_used() {
 
 #[test]
 #[ignore = "long"]
-fn any_damaged_byte_of_the_index_changes_nothing() {
+fn corrupt_or_truncated_index_loses_no_message() {
     let (rig, all) = sample(|_| {});
     let len = rig.read_file("index.db").len();
     for at in 0..len {
@@ -198,7 +198,7 @@ fn corrupt_message_found_at_runtime_is_reported_once_and_then_skipped() {
 }
 
 #[test]
-fn snapshot_check_counts_damage() {
+fn snapshot_with_check_messages_fails_with_the_number_of_bad_messages() {
     let (mut rig, _) = sample(|_| {});
     rig.disk.flip_bit(&rig.file("1.blk"), 130, 1);
     rig.open();
@@ -243,7 +243,7 @@ fn truncated_last_block_keeps_complete_records_and_the_last_sequence() {
 }
 
 #[test]
-fn replicated_stream_rolls_back_to_what_its_blocks_hold() {
+fn replicated_or_async_stream_lowers_its_last_sequence_when_its_last_block_is_empty() {
     for mode in [PersistMode::Default, PersistMode::Async] {
         let (mut rig, _) = sample(|config| {
             config.persist_mode = mode;
@@ -295,7 +295,7 @@ fn dropped_blocks_are_not_reported_as_lost() {
 
 /// A killed Go server leaves such an index.
 #[test]
-fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
+fn blocks_removed_by_a_limit_after_the_index_was_written_are_not_reported_as_lost() {
     for (replicas, max_msgs, max_bytes) in [(1, 5, -1), (3, 5, -1), (3, -1, 160)] {
         let mut rig = Rig::small(250, |config| {
             config.num_replicas = replicas;
@@ -316,7 +316,7 @@ fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
 }
 
 #[test]
-fn a_limit_that_is_not_reached_does_not_explain_a_missing_block() {
+fn missing_block_is_reported_as_lost_if_max_msgs_is_not_reached() {
     let mut rig = Rig::small(250, |config| config.max_msgs = 1000);
     rig.put_many("foo", 20);
     rig.reopen();
@@ -464,7 +464,7 @@ fn compressed_blocks_are_read_and_corruption_affects_no_other_block() {
 
 #[test]
 #[ignore = "long"]
-fn random_bytes_in_every_file_do_no_harm() {
+fn store_opens_and_serves_only_stored_messages_after_random_corruption() {
     for seed in 0..200 {
         let mut random = TestRandom(seed);
         let (mut rig, all) = sample(|_| {});
@@ -513,7 +513,7 @@ fn a_tombstone_that_precedes_its_message_removes_it_permanently() {
 
 /// The files have a skipped sequence that a later block reuses.
 #[test]
-fn a_message_of_a_skipped_sequence_does_not_come_back() {
+fn message_with_an_already_skipped_sequence_is_not_recovered() {
     a_message_behind_a_block_with(&NewRecord::skip(1, 7));
 }
 
@@ -541,7 +541,7 @@ fn a_message_behind_a_block_with(first: &NewRecord<'_>) {
 }
 
 #[test]
-fn a_sequence_that_two_blocks_hold_counts_once() {
+fn sequence_stored_in_two_blocks_is_counted_once() {
     let mut rig = Rig::new();
     let now = rig.time();
     rig.store().stop(now).unwrap();
@@ -572,7 +572,7 @@ fn a_sequence_that_two_blocks_hold_counts_once() {
 /// Found by the fuzz target `message_block`: a limit removed the earlier block without a tombstone,
 /// and the next start without an index then served the later block's message with that sequence.
 #[test]
-fn a_repeated_sequence_stays_absent_when_the_earlier_block_is_gone() {
+fn duplicate_sequence_stays_removed_after_the_earlier_block_is_dropped() {
     let mut rig = Rig::new();
     let now = rig.time();
     rig.store().stop(now).unwrap();
@@ -600,7 +600,7 @@ fn a_repeated_sequence_stays_absent_when_the_earlier_block_is_gone() {
 }
 
 #[test]
-fn blocks_read_by_several_threads_make_the_same_store() {
+fn parallel_recovery_gives_the_same_result_as_sequential_recovery() {
     let (rig, all) = sample(|_| {});
     let _ = rig.disk.remove_file(&rig.file("index.db"));
     // One block is damaged in its middle, and the last one is cut in half.
@@ -683,7 +683,7 @@ fn a_snapshot_resolves_the_last_block_of_each_subject() {
 }
 
 #[test]
-fn a_byte_limit_explains_a_missing_block_only_if_no_further_message_fits() {
+fn missing_block_is_reported_as_lost_unless_the_stream_is_at_max_bytes() {
     // Each message has 40 bytes.
     for (max_bytes, is_lost) in [(150, false), (159, false), (160, true)] {
         let mut rig = Rig::with(|config| config.max_bytes = max_bytes);
@@ -735,7 +735,7 @@ fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {
 }
 
 #[test]
-fn an_age_limit_does_not_explain_a_missing_block_of_young_messages() {
+fn missing_block_is_reported_as_lost_if_its_messages_are_within_max_age() {
     let mut rig = Rig::small(250, |config| config.max_age = 3_600_000_000_000);
     rig.put_many("foo", 20);
     rig.reopen();

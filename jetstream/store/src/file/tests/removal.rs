@@ -65,7 +65,7 @@ fn removing_everything_one_by_one_keeps_the_last_sequence() {
 }
 
 #[test]
-fn emptied_blocks_leave_the_disk_after_the_next_sync() {
+fn emptied_block_files_are_deleted_after_the_next_sync() {
     let mut rig = Rig::small(250, |config| config.max_msgs = 3);
     rig.put_many("foo", 40);
     rig.store().sync().unwrap();
@@ -76,7 +76,7 @@ fn emptied_blocks_leave_the_disk_after_the_next_sync() {
 }
 
 #[test]
-fn displaced_message_survives_when_the_displacing_one_does_not() {
+fn power_loss_keeps_either_the_old_or_the_new_value_of_a_key() {
     // In a key-value bucket, a crash must not lose both the only value of a key and the value that
     // replaced it.
     for seed in 0..64 {
@@ -146,7 +146,7 @@ fn purge_survives_reopening_with_and_without_the_index() {
 }
 
 #[test]
-fn purge_by_subject_sequence_and_keep() {
+fn purge_honours_its_subject_sequence_and_keep_options() {
     let build = || {
         let mut rig = Rig::small(300, |_| {});
         for n in 0..30 {
@@ -239,7 +239,7 @@ fn compact_to_a_deleted_tail_empties_the_stream() {
 
 #[test]
 #[ignore = "long"]
-fn compact_of_a_large_head_gives_the_space_back() {
+fn compacting_most_of_a_large_block_frees_its_disk_space() {
     let mut rig = Rig::small(8 << 20, |_| {});
     let payload = "x".repeat(1000);
     for _ in 0..4000 {
@@ -296,7 +296,7 @@ fn truncate_keeps_tombstones_written_after_the_truncation_point() {
 }
 
 #[test]
-fn truncate_to_zero_starts_over() {
+fn truncate_to_zero_restarts_the_store_at_sequence_one() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 20);
     rig.wait(3.0);
@@ -370,7 +370,7 @@ fn max_messages_per_subject_keeps_the_newest_of_each() {
 
 #[test]
 #[ignore = "long"]
-fn compaction_gives_space_back_and_changes_nothing() {
+fn compaction_frees_disk_space_and_keeps_all_messages() {
     let mut rig = Rig::small(4 << 20, |_| {});
     let payload = "x".repeat(2000);
     for n in 0..2500 {
@@ -396,7 +396,7 @@ fn compaction_gives_space_back_and_changes_nothing() {
 }
 
 #[test]
-fn deleted_sequences_of_a_leader_are_removed() {
+fn sync_deleted_removes_the_sequences_deleted_on_the_leader() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 40);
     let mut set = SequenceSet::new();
@@ -417,7 +417,7 @@ fn deleted_sequences_of_a_leader_are_removed() {
 }
 
 #[test]
-fn binary_state_lists_gaps_and_deletes() {
+fn encoded_state_lists_all_deleted_sequences() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 60);
     let mut random = TestRandom(8);
@@ -467,7 +467,7 @@ fn delete_also_removes_foreign_files_in_the_directory() {
 }
 
 #[test]
-fn recording_a_displacement_costs_the_same_with_many_blocks() {
+fn cost_of_replacing_a_value_does_not_grow_with_the_number_of_blocks() {
     let [few, many] = [2, 200].map(|blocks| {
         let mut rig = Rig::with(|config| {
             (config.max_bytes, config.max_msgs_per_subject) = (1 << 30, 1);

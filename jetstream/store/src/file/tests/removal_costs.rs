@@ -32,7 +32,7 @@ const LIMITS: [fn(&mut StreamConfig); 5] = [
 ];
 
 #[test]
-fn removing_a_few_messages_needs_only_a_write_to_survive_a_kill() {
+fn small_removal_survives_a_kill_without_a_sync() {
     let removals: [fn(&mut Rig); 5] = [
         |rig| assert!(rig.remove(29)),
         |rig| assert!(purge(rig, "s.0", 0, 1) > 0),
@@ -72,7 +72,7 @@ fn expired_messages_add_no_sync_to_a_removal() {
 }
 
 #[test]
-fn a_stream_without_removals_stops_writing_tombstones_until_the_next_removal() {
+fn tombstones_for_limit_evictions_are_written_only_while_explicit_removals_occur() {
     let mut rig = rig_with_spare(10, 0, |config| config.max_msgs = 5);
     let bytes_of = |rig: &mut Rig, count| {
         let before = rig.store().utilization().unwrap().0;
@@ -96,7 +96,7 @@ fn a_stream_without_removals_stops_writing_tombstones_until_the_next_removal() {
 
 /// Each record is a write of its own, so that a power loss may keep any of them.
 #[test]
-fn a_power_loss_neither_brings_back_a_displaced_value_nor_leaves_a_key_without_one() {
+fn power_loss_neither_restores_a_replaced_value_nor_leaves_its_key_empty() {
     for chance in 0..100 {
         let mut rig = Rig::with(|config| config.max_msgs_per_subject = 3);
         rig.close_roughly();
@@ -123,7 +123,7 @@ fn a_power_loss_neither_brings_back_a_displaced_value_nor_leaves_a_key_without_o
 }
 
 #[test]
-fn a_rollup_is_quick_if_it_removes_few_messages() {
+fn rollup_needs_no_prefetch_only_if_it_removes_few_cached_messages() {
     let mut rig = Rig::new();
     rig.put_many("many", 200);
     rig.put_many("few", 3);
@@ -216,7 +216,7 @@ fn a_compressed_block_is_not_read_again_for_each_removal() {
 }
 
 #[test]
-fn one_checkpoint_serves_the_erasures_of_all_earlier_messages() {
+fn erasing_several_journaled_messages_needs_only_one_checkpoint() {
     let mut rig = Rig::new();
     rig.has_journal = true;
     rig.reopen();

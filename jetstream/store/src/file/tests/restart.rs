@@ -67,7 +67,7 @@ fn stopping_waits_for_the_disk_only_in_its_job() {
 
 #[test]
 #[ignore = "long"]
-fn all_messages_expire_repeatedly_even_with_deletes_between_them() {
+fn max_age_empties_the_store_repeatedly_even_with_interior_deletes() {
     Rig::each(256, age(1), |rig| {
         for round in 0..2 {
             for _ in 0..500 {
@@ -87,7 +87,7 @@ fn all_messages_expire_repeatedly_even_with_deletes_between_them() {
 }
 
 #[test]
-fn first_message_after_an_expired_block_has_a_time_when_its_neighbour_was_removed() {
+fn first_timestamp_is_correct_when_an_expired_block_is_followed_by_a_delete() {
     Rig::each(256, age(1), |rig| {
         for _ in 0..7 {
             rig.put("foo", "ZZ");
@@ -184,7 +184,7 @@ fn time_of_the_last_message_survives_its_expiry() {
 }
 
 #[test]
-fn stream_of_skips_alone_keeps_its_last_sequence_over_restarts() {
+fn store_with_only_skipped_sequences_keeps_its_last_sequence_across_restarts() {
     for at_once in [false, true] {
         let mut rig = Rig::new();
         let now = rig.time();
@@ -201,7 +201,7 @@ fn stream_of_skips_alone_keeps_its_last_sequence_over_restarts() {
 }
 
 #[test]
-fn skipping_many_needs_the_next_sequence_and_is_counted() {
+fn skip_many_must_start_at_the_next_sequence_and_counts_as_deleted() {
     let mut rig = Rig::small(1024, |_| {});
     let now = rig.time();
     assert_eq!(rig.store().skip_many(seq(10), 100, now), Err(StoreError::SequenceMismatch));
@@ -302,7 +302,7 @@ fn sequences_survive_the_loss_of_the_only_block_if_the_index_remains() {
 }
 
 #[test]
-fn block_that_reappears_despite_its_tombstone_is_removed_again() {
+fn removed_block_that_reappears_after_a_crash_is_removed_again() {
     let mut rig = Rig::new();
     rig.put("test", "");
     rig.store().flush().unwrap();
@@ -450,7 +450,7 @@ fn out_of_order_and_duplicate_records_are_skipped() {
 }
 
 #[test]
-fn counts_of_timed_messages_are_recovered() {
+fn ttl_and_schedule_counts_of_a_block_are_recovered() {
     Rig::each(
         0,
         |config| (config.allow_msg_ttl, config.allow_msg_schedules) = (true, true),
@@ -609,7 +609,7 @@ fn index_of_very_many_subjects_is_read_back() {
 }
 
 #[test]
-fn both_limits_of_a_stream_that_discards_new_messages_hold() {
+fn discard_new_enforces_both_max_msgs_and_max_msgs_per_subject() {
     let edit = |config: &mut StreamConfig| {
         config.discard = jetstream_api::config::DiscardPolicy::New;
         config.discard_new_per_subject = true;
@@ -784,7 +784,7 @@ fn old_index_of_a_block_that_grew_is_replaced() {
 /// A compressed block begins with `cmp`, and so does the length of these records.
 #[test]
 #[ignore = "long"]
-fn a_first_record_whose_length_spells_cmp_is_not_decompressed() {
+fn block_whose_first_bytes_look_like_the_cmp_magic_is_not_decompressed() {
     for (len, header) in [(0x0070_6d63, ""), (0x0170_6d63, ""), (0x0070_6d63, "NATS/1.0\r\n\r\n")] {
         let mut rig = Rig::new();
         let overhead = crate::file::record::stored_len(1, header.len(), 0) as usize;

@@ -54,7 +54,7 @@ fn a_kill_neither_revives_nor_repeats_nor_skips_a_schedule() {
 }
 
 #[test]
-fn schedules_are_the_same_after_a_kill_whatever_was_removed() {
+fn schedules_survive_a_kill_after_random_removals() {
     for seed in jetstream_util::seeds::chosen(0..6_u64) {
         let mut random = TestRandom(seed);
         let mut rig = scheduling();
@@ -88,7 +88,7 @@ fn schedules_are_the_same_after_a_kill_whatever_was_removed() {
 }
 
 #[test]
-fn a_cancelled_schedule_that_the_file_lists_does_not_fire() {
+fn cancelled_schedule_in_a_stale_schedule_file_does_not_fire() {
     let mut rig = scheduling();
     rig.put_with("plan", HOURLY, "");
     let outdated = schedules(&mut rig).encode(3);
@@ -105,7 +105,7 @@ fn a_cancelled_schedule_that_the_file_lists_does_not_fire() {
 /// Regression test: the file was ignored but not removed, and the next recovery assumed that it
 /// covered the new messages.
 #[test]
-fn schedule_file_from_before_the_loss_of_the_tail_hides_no_later_schedule() {
+fn schedule_file_ahead_of_the_store_does_not_hide_new_schedules() {
     let mut rig = scheduling();
     rig.put("other", "stays");
     let ahead = schedules(&mut rig).encode(4);

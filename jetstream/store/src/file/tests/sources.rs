@@ -28,7 +28,7 @@ fn position(rig: &mut Rig, origin: &str) -> Option<u64> {
 /// Regression test: a power loss kept only the block that the skip had started, and the mirror
 /// resumed there.
 #[test]
-fn a_skip_that_starts_a_block_waits_for_a_sync() {
+fn skip_that_starts_a_new_block_syncs_the_store_first() {
     let mut rig = Rig::new();
     rig.put_many("a", 3);
     assert!(rig.store().is_cached(&Access::Skip(10)));
@@ -41,7 +41,7 @@ fn a_skip_that_starts_a_block_waits_for_a_sync() {
 
 #[test]
 #[ignore = "long"]
-fn an_added_source_has_its_position_before_the_configuration_names_it() {
+fn crash_while_adding_a_source_does_not_mark_its_position_as_lost() {
     for before in [&[][..], &["A"]] {
         crash_everywhere(
             |rig| {
@@ -55,7 +55,7 @@ fn an_added_source_has_its_position_before_the_configuration_names_it() {
 }
 
 #[test]
-fn freeing_the_last_block_on_a_full_disk_keeps_the_positions() {
+fn source_positions_survive_freeing_the_last_block_on_a_full_disk() {
     let mut rig = Rig::new();
     configure(&mut rig, &["A"]).unwrap();
     let header = "NATS/1.0\r\nNats-Stream-Source: A 7 > > a\r\n\r\n";
@@ -70,7 +70,7 @@ fn freeing_the_last_block_on_a_full_disk_keeps_the_positions() {
 
 #[test]
 #[ignore = "long"]
-fn a_purge_keeps_the_positions() {
+fn source_positions_survive_a_crash_during_a_purge() {
     crash_everywhere(
         |rig| {
             configure(rig, &["A"]).unwrap();
@@ -88,7 +88,7 @@ fn a_purge_keeps_the_positions() {
 /// startup forgot all positions.
 #[test]
 #[ignore = "long"]
-fn a_truncation_keeps_the_positions() {
+fn source_positions_survive_a_crash_during_a_truncation() {
     crash_everywhere(
         |rig| {
             configure(rig, &["A", "B"]).unwrap();
@@ -106,7 +106,7 @@ fn a_truncation_keeps_the_positions() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() {
+fn source_position_rewinds_to_an_unwritten_gap_but_not_to_a_corrupt_record() {
     for (filler, is_indexed, expected) in [(0, false, 1), (0, true, 3), (0xff, false, 3)] {
         for start in [0, 3, 40] {
             Rig::each(
@@ -141,7 +141,7 @@ fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() 
 
 /// A replica receives its lost tail again. An unreplicated stream must source those messages again.
 #[test]
-fn only_a_replica_keeps_its_positions_when_it_has_lost_its_tail() {
+fn source_positions_survive_a_lost_last_block_only_in_a_replicated_store() {
     for (replicas, expected) in [(3, Some(7)), (1, None)] {
         let mut rig = Rig::with(|config| config.num_replicas = replicas);
         configure(&mut rig, &["A"]).unwrap();

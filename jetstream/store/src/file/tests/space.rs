@@ -71,7 +71,7 @@ impl Rig {
 /// next block.
 #[test]
 #[ignore = "long"]
-fn finished_jobs_after_waiting_jobs_leave_no_disk_usage_behind() {
+fn disk_usage_stays_bounded_when_new_jobs_finish_while_old_jobs_wait() {
     Rig::each(
         2_000,
         |_| {},
@@ -110,7 +110,7 @@ fn space_of_removed_messages_is_reclaimed_after_a_restart() {
 /// kept.
 #[test]
 #[ignore = "long"]
-fn an_object_that_is_deleted_after_a_restart_frees_its_blocks() {
+fn purge_of_a_subject_after_a_restart_frees_its_blocks() {
     Rig::each(
         2_000,
         |_| {},
@@ -155,7 +155,7 @@ fn a_purge_frees_a_full_disk_without_a_sync_by_the_driver() {
 }
 
 #[test]
-fn a_compaction_that_finds_no_room_is_repeated() {
+fn compaction_that_fails_on_a_full_disk_is_retried() {
     for reports_room in [false, true] {
         let mut rig = Rig::small(2_000, |_| {});
         rig.put_many("stays", 35);
@@ -240,7 +240,7 @@ fn a_crash_in_a_compaction_brings_no_message_back() {
 
 /// A snapshot reads its blocks late, when compaction may have dropped the tombstones in them.
 #[test]
-fn a_snapshot_needs_no_tombstones_for_earlier_blocks() {
+fn snapshot_omits_removed_messages_whose_tombstones_are_in_later_blocks() {
     let mut rig = Rig::new();
     for payload in ["removed", "remains", "removed"] {
         rig.put("foo", payload);
@@ -260,7 +260,7 @@ fn a_snapshot_needs_no_tombstones_for_earlier_blocks() {
 
 /// Regression test: each tick spent its whole budget on the same unreadable blocks.
 #[test]
-fn blocks_that_cannot_be_rewritten_do_not_hold_up_later_ones() {
+fn unreadable_blocks_do_not_delay_the_compaction_of_later_blocks() {
     let mut rig = Rig::new();
     for _ in 0..40 {
         rig.put("stays", "1");

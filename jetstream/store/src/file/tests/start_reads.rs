@@ -327,7 +327,7 @@ fn step(rig: &mut Rig, random: &mut TestRandom) {
 }
 
 #[test]
-fn timers_limits_and_sources_are_the_same_without_summaries_after_any_crash() {
+fn recovery_after_any_crash_gives_the_same_state_with_and_without_summaries() {
     for seed in jetstream_util::seeds::chosen(0..6_u64) {
         let edit = |config: &mut StreamConfig| {
             add_sources(config);

@@ -161,7 +161,7 @@ fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
 }
 
 #[test]
-fn a_partial_purge_reads_no_block_that_it_removes_entirely() {
+fn partial_purge_does_not_read_the_blocks_that_it_removes_entirely() {
     let mut rig = Rig::small(10_000, |_| {});
     for number in 0..100 {
         rig.put(["odd", "even"][number % 2], &"x".repeat(2_400));
@@ -243,7 +243,7 @@ fn no_crash_in_a_change_of_blocks_leaves_a_false_summary() {
 }
 
 #[test]
-fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
+fn corrupt_or_mismatched_summary_is_ignored_and_removed() {
     let origin = filled();
     let (summary, block) = (origin.read_file("2.summary.fss"), origin.read_file("2.blk"));
     let mut other = Rig::small(250, |_| {});
@@ -287,7 +287,7 @@ fn no_forged_summary_breaks_the_invariants_of_a_store() {
 
 #[test]
 #[ignore = "long"]
-fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
+fn corrupt_or_forged_summary_table_does_not_change_the_effect_of_a_tombstone() {
     let mut origin = with_tombstone();
     let expected = (origin.state(), origin.all());
 
@@ -314,7 +314,7 @@ fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
 /// sets the number of mutations.
 #[test]
 #[ignore = "long"]
-fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
+fn store_with_a_mutated_summary_opens_and_serves_only_stored_messages() {
     let rounds = std::env::var("SUMMARY_MUTATIONS").map_or(2_000, |text| text.parse().unwrap());
     let stored = filled().all();
     let origin = with_tombstone();
@@ -399,7 +399,7 @@ fn corruption_in_a_summarised_block_is_found_by_a_read_and_remembered() {
 }
 
 #[test]
-fn a_summary_without_its_block_is_a_loss() {
+fn summary_without_its_block_is_reported_as_data_loss() {
     let check = |origin: &mut Rig| {
         fill(origin);
         origin.remove(7);
@@ -449,7 +449,7 @@ fn with_tombstone() -> Rig {
 
 #[test]
 #[ignore = "long"]
-fn replica_remembers_losses_of_a_truncated_or_missing_block_after_a_crash_in_recovery() {
+fn replica_still_reports_lost_messages_after_a_crash_during_recovery() {
     let mut origin = with_tombstone();
     origin.config.num_replicas = 3;
     for (kept, first_lost) in [(None, 46), (Some(0), 46), (Some(50), 47)] {
@@ -493,7 +493,7 @@ fn a_damaged_tombstone_is_written_again_from_the_summary() {
 /// Regression test: the limit mistook the current value for the oldest value, after its lookup had
 /// dropped the old value.
 #[test]
-fn damage_in_the_old_value_of_a_key_leaves_its_current_value() {
+fn corruption_of_a_replaced_value_does_not_affect_the_current_value() {
     let mut rig = Rig::small(250, |config| config.max_msgs_per_subject = 1);
     fill(&mut rig);
     rig.put("subject.07", "current");
@@ -503,7 +503,7 @@ fn damage_in_the_old_value_of_a_key_leaves_its_current_value() {
 }
 
 #[test]
-fn a_tombstone_outlasts_damage_that_also_hits_a_message_of_its_block() {
+fn tombstone_survives_corruption_of_its_record_and_of_a_message_in_its_block() {
     let mut rig = with_tombstone();
     for offset in [85, 165] {
         assert!(rig.disk.flip_bit(&rig.file("10.blk"), offset, 0));

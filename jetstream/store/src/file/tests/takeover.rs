@@ -42,7 +42,7 @@ fn a_key_that_is_removed_after_a_takeover_stays_removed_after_a_kill() {
 }
 
 #[test]
-fn a_takeover_happens_once_and_repeats_no_tombstone() {
+fn takeover_of_a_go_servers_store_writes_each_tombstone_only_once() {
     let mut rig = bucket_of_go(0);
     rig.open();
     rig.stop_like_go();
@@ -54,7 +54,7 @@ fn a_takeover_happens_once_and_repeats_no_tombstone() {
 }
 
 #[test]
-fn an_outdated_index_removes_messages_only_from_blocks_that_continue_it() {
+fn deletes_in_a_stale_index_apply_only_to_blocks_that_match_the_index() {
     let index = bucket_of_go(0).read_file("index.db");
     for (subject, expected) in [("key", vec![1, 3, 4]), ("new", vec![1, 2, 3, 4])] {
         // The limit has been lifted, so it does not explain the removal.
@@ -73,7 +73,7 @@ fn an_outdated_index_removes_messages_only_from_blocks_that_continue_it() {
 
 /// After a kill, a Go server enforces the stream's limits before the limit per subject.
 #[test]
-fn a_killed_store_has_the_same_messages_whichever_limit_is_enforced_first() {
+fn recovery_after_a_kill_does_not_evict_extra_messages_under_combined_limits() {
     for limits in [(10, -1), (-1, 400), (10, 400)] {
         for is_replica in [false, true] {
             let mut rig = Rig::with(|config| {

@@ -62,7 +62,7 @@ fn message_with_ttl_never_outlives_max_age_even_across_a_restart() {
 }
 
 #[test]
-fn time_to_live_removes_with_a_tombstone() {
+fn messages_expired_by_ttl_stay_removed_without_the_index() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
     for n in 1..=10 {
         rig.put_with("foo", &format!("NATS/1.0\r\nNats-TTL: {n}s\r\n\r\n"), "x");
@@ -169,7 +169,7 @@ fn last_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
-fn a_proposed_message_removed_with_its_block_causes_no_marker_over_a_newer_value() {
+fn expiry_proposal_for_a_compacted_message_causes_no_marker_over_a_newer_value() {
     let mut rig = Rig::with(|config| {
         config.max_age = 10 * SECOND;
         config.subject_delete_marker_ttl = 60 * SECOND;
@@ -187,7 +187,7 @@ fn a_proposed_message_removed_with_its_block_causes_no_marker_over_a_newer_value
 }
 
 #[test]
-fn a_store_that_proposes_expiry_removes_only_what_is_long_overdue() {
+fn store_that_proposes_expiry_removes_a_message_itself_only_when_long_overdue() {
     let mut rig = Rig::with(|config| config.max_age = SECOND);
     rig.store().set_proposes_expiry(true);
     rig.put("foo", "1");
@@ -290,7 +290,7 @@ fn dropping_a_block_removes_its_ttl_timers() {
 }
 
 #[test]
-fn messages_that_never_expire_are_read_by_one_pass_only() {
+fn messages_with_ttl_never_are_read_by_only_one_expiry_pass() {
     let mut rig = Rig::small(4_000, |config| {
         config.max_age = SECOND;
         config.allow_msg_ttl = true;
@@ -311,7 +311,7 @@ fn messages_that_never_expire_are_read_by_one_pass_only() {
 }
 
 #[test]
-fn a_message_inherits_no_time_to_live_from_a_truncated_one() {
+fn message_does_not_inherit_the_ttl_of_a_truncated_message_with_its_sequence() {
     let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
     rig.put("foo", "1");
     rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "2");
@@ -335,7 +335,7 @@ fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() 
 }
 
 #[test]
-fn an_expiry_from_the_log_leaves_later_messages_and_those_that_never_expire() {
+fn committed_expiry_keeps_later_messages_and_messages_with_ttl_never() {
     let mut rig = Rig::with(|config| {
         config.max_age = 60 * SECOND;
         config.allow_msg_ttl = true;
@@ -371,7 +371,7 @@ fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
 /// Regression test: recovery counted expired messages against the limits, and so removed an older
 /// message that never expires.
 #[test]
-fn a_crash_changes_nothing_when_limits_meet_messages_that_never_expire() {
+fn recovery_keeps_the_same_messages_with_limits_and_ttl_never_combined() {
     for seed in 0..60 {
         let mut random = TestRandom(seed);
         let mut rig = Rig::small([300, 4_000][random.below(2) as usize], |config| {

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minimum_versions_are_semantic_and_not_too_old() {
+    fn min_version_must_be_a_semantic_version_of_at_least_2_8_0() {
         for version in ["2.8.0", "2.10.3-beta.1", "3.0.0+build.01", "2.8.1-0a"] {
             assert_eq!(check_min_version(version), Ok(()), "{version}");
         }

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_found_by_type() {
+    fn pem_block_types_are_listed_and_malformed_blocks_are_skipped() {
         let both = format!("{}{}", pem("EC PARAMETERS"), pem("EC PRIVATE KEY"));
         assert_eq!(block_types(both.as_bytes()), ["EC PARAMETERS", "EC PRIVATE KEY"]);
         let broken = "-----BEGIN CERTIFICATE-----\n***\n-----END CERTIFICATE-----\n";

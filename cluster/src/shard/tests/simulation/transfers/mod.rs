@@ -91,6 +91,6 @@ fn mirrors_and_sources_store_every_message_once() {
 }
 
 #[test]
-fn a_backup_is_complete_or_fails() {
+fn backup_is_either_complete_or_fails_with_an_error() {
     run_seeds::<backups::Backups>(0..2);
 }
