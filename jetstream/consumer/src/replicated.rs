@@ -1,10 +1,10 @@
 //! A consumer with replicas on several servers.
 //!
-//! The leader delivers messages and proposes every change of state ([`ConsumerEffect::Propose`]).
-//! Its driver holds back the effects that follow a change until the RAFT group has committed the
-//! change. Every replica keeps the committed state ([`Consumer::apply_committed`]), and the next
-//! leader starts from that state. Followers are called *asleep*, because they only apply committed
-//! operations.
+//! The leader delivers messages and proposes every change of state
+//! ([`ConsumerEffect::Propose`](super::ConsumerEffect::Propose)). Its driver holds back the effects
+//! that follow a change until the RAFT group has committed the change. Every replica keeps the
+//! committed state ([`Consumer::apply_committed`]), and the next leader starts from that state.
+//! Followers are called *asleep*, because they only apply committed operations.
 
 use super::outbox::Role;
 use super::pull_state::PullState;
@@ -216,7 +216,8 @@ impl Consumer {
     }
 
     /// Applies a committed operation. For interest and work-queue streams, returns the messages
-    /// that the operation acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
+    /// that the operation acknowledges, or emits
+    /// [`ConsumerEffect::AckedMany`](super::ConsumerEffect::AckedMany) for them.
     pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
         let policy = self.config().ack_policy;
         self.replication.apply(op, self.retention, policy, now, &mut self.outbox)
