@@ -142,8 +142,8 @@ impl DiskThreads {
     }
 
     fn run(&self, address: Address, job: LogJob) -> Outcome<()> {
-        let shared =
-            self.together.get(address.1).filter(|_| self.share_syncs && job.shares_syncs());
+        let is_shared = self.share_syncs && job.shares_syncs();
+        let shared = if is_shared { self.together.get(address.1) } else { None };
         Ok(shared.unwrap_or(&self.alone).send((address, job))?)
     }
 }
@@ -154,7 +154,7 @@ impl Groups {
         let mut groups = Groups {
             members: Vec::with_capacity(count * MEMBERS),
             messages: VecDeque::new(),
-            disk: DiskThreads::start(dir.filter(|_| share_syncs))?,
+            disk: DiskThreads::start(if share_syncs { dir } else { None })?,
             began: Instant::now(),
             committed: Vec::new(),
         };

@@ -48,7 +48,9 @@ fn secrets() -> Secrets {
 /// The disk, with an open journal if logs share their syncs.
 fn disk(dir: &Path, syncs: Syncs) -> SharedDisk {
     let disk: SharedDisk = Arc::new(JournaledDisk::new(Arc::new(RealDisk), dir.into()));
-    disk.journal().filter(|_| syncs == Syncs::Shared).into_iter().for_each(Journal::open);
+    if syncs == Syncs::Shared {
+        disk.journal().into_iter().for_each(Journal::open);
+    }
     disk
 }
 

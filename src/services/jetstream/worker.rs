@@ -396,9 +396,10 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
             let settings = settings.clone();
             let shared = shared.clone();
             let seed = server.core().random_below(u64::MAX);
-            let joined = worker
-                .drive(|engine, time, out| engine.join_cluster(settings, shared, seed, time, out));
-            joined.map_err(|error| error.to_string())?;
+            worker.drive(|engine, time, out| {
+                let joined = engine.join_cluster(settings, shared, seed, time, out);
+                joined.map_err(|error| error.to_string())
+            })?;
         }
     }
 
