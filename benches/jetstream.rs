@@ -151,7 +151,7 @@ fn work_queue(clients: usize, messages: usize) -> Fallible<()> {
         let number = taken % clients;
         let message = workers[number].message()?;
         let ack = format!("PUB {} 4\r\n+ACK\r\n", message.reply);
-        // The last requests are not followed by another pull.
+        // After its last message, a worker sends only the acknowledgement and no new pull request.
         let more = if taken + clients < messages { next(number) } else { String::new() };
         workers[number].stream.write_all((ack + &more).as_bytes())?;
     }

@@ -211,8 +211,9 @@ fn interest(count: usize) -> Fallible<String> {
     let mut second = None;
     let arrival = || -> Fallible<()> {
         let second = second.insert(Server::without_jetstream(&config)?);
-        // Subscriptions arrive in no particular order, so the loop waits for a sample of 200. The
-        // last subscription of the sample arrives within the last percent of all subscriptions.
+        // Subscriptions arrive in no particular order, so the loop waits for a sample of 200 of
+        // them. When the whole sample has arrived, about 99% or more of all subscriptions have
+        // arrived.
         for n in (0..count).step_by(count / 200) {
             reach(second, &format!("interest.{n}"))?;
         }
@@ -237,7 +238,7 @@ fn interest(count: usize) -> Fallible<String> {
 fn leafnodes(count: usize) -> Fallible<String> {
     let at = reserved_address();
     let mut hub = Server::without_jetstream(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
-    // The port for clients is opened first.
+    // The server opens its client port first, so the leafnode port may not be open yet.
     hub.wait_for_listener(at)?;
     let connect = |n: usize| -> Fallible<TcpStream> {
         let mut socket = TcpStream::connect(at)?;

@@ -169,8 +169,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
         thread::sleep(time);
         (cluster.cpu() - cpu) / time.as_secs_f64() * 100.0
     };
-    // Within three minutes, every new log syncs its own files, takes its first snapshot and closes
-    // the files.
+    // Measure the CPU load in two periods. In the first (three minutes), every new log syncs its
+    // own files, takes its first snapshot and closes the files. In the second, the logs are idle.
     let (settling, percent) = (load(18 * idle), load(2 * idle));
     let beside = lone_publish(&cluster, publishes)?;
     let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
@@ -198,7 +198,8 @@ fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
         let mut acknowledged = began;
         cluster.servers[leader].signal(signal)?;
-        // The old leader may still acknowledge some publishes, so continue for a while after each
+        // The old leader may still acknowledge some publishes after the signal, so the first
+        // acknowledgement does not end the round. Keep publishing for 500 ms beyond the longest
         // wait.
         while acknowledged < began + longest + Duration::from_millis(500) {
             if client.requests(1, [message("S")].into_iter()).is_ok() {

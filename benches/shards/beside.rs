@@ -390,8 +390,8 @@ fn in_memory(
 ) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
-    // One purge lasts about 140 probes. With only five purges, two stalls of the machine determined
-    // the 99th percentile.
+    // Purge twenty times to collect enough latencies. One purge yields only about 140, so with five
+    // purges, two stalls of the machine were enough to determine the 99th percentile.
     let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
     for _ in 0..20 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;

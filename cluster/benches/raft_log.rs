@@ -260,7 +260,8 @@ fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
     };
     let mut groups = Vec::with_capacity(count);
     let mut before = 0;
-    // The memory that the first logs allocate is reused by all later logs.
+    // Leave the first tenth of the logs out of the measurement, because they allocate memory that
+    // all later logs reuse.
     let first = count / 10;
     for group in 0..count {
         if group == first {

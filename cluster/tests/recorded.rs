@@ -229,7 +229,8 @@ fn recorded_messages_round_trip() {
                 ("AE" | "CR", _) => {
                     responses[3] += 1;
                     let read = AppendEntry::decode(&bytes).expect(line);
-                    // An entry of a catch-up carries the leader's term.
+                    // Only the entries of a catch-up carry the sender's term. All other messages
+                    // have 0 there.
                     let is_old = kind == "CR" && read.entries[0].kind != EntryKind::Snapshot;
                     assert_eq!(read.sender_term > Term(0), is_old, "{line}");
                     read.encode().expect(line).to_vec()

@@ -375,7 +375,8 @@ impl Egress {
     /// Adds a delivery to the statistics. `at` is the time, in nanoseconds since the epoch.
     pub fn count_delivered(&self, messages: i64, bytes: i64, at: u64) {
         if messages != 0 {
-            // Threads may reach this point in a different order than their passes began.
+            // Keep the latest time, because a thread whose pass began earlier may reach this point
+            // later.
             if at > self.last_delivery.load(Ordering::Relaxed) {
                 self.last_delivery.store(at, Ordering::Relaxed);
             }
@@ -689,7 +690,7 @@ impl Egress {
     fn blocked(&self, now: u64, pending: usize) -> Box<Blocked> {
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
         let batch_left = pending.min(DEADLINE_BATCH_BYTES);
-        // The writes that have filled the socket count as progress.
+        // Start with `progress` set, because the writes that filled the socket count as progress.
         Box::new(Blocked { deadline, batch_left, progress: true })
     }
 

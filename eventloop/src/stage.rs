@@ -244,8 +244,8 @@ impl Stager {
 
     fn hand_over_batches(&mut self) {
         if self.mailbox.is_none() {
-            // Only a reactor has connections to hold back and drains this list, so other threads
-            // clear it here.
+            // Only a reactor drains `touched_sinks`, to find the connections to hold back. Other
+            // threads must clear the list here.
             self.touched_sinks.clear();
         }
         self.staged_bytes = 0;

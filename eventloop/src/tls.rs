@@ -241,7 +241,8 @@ fn with_traffic<S: Side, R>(
             }
             Ok(ConnectionState::EncodeTlsData(data)) => encode(data, outgoing),
             Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
-            // The session reports this state only once, and the read path has already seen it.
+            // Ignore the peer's close. The session reports it only once, and the read path has
+            // already seen it.
             Ok(ConnectionState::PeerClosed) => {}
             _ => return None,
         }
@@ -636,7 +637,8 @@ impl Tls {
             if self.staged.is_empty() {
                 match &mut layers {
                     None => egress.take(&mut self.staged, usize::MAX),
-                    // With nothing pending, only the close message can remain.
+                    // Yield when the turn's encoding budget is used up. Do not yield if nothing is
+                    // pending, because then only the close message can remain.
                     Some(_) if encoded >= TURN_BYTES && egress.pending_bytes() > 0 => {
                         return Flushed::Later;
                     }

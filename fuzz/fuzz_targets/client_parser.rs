@@ -51,8 +51,8 @@ fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, limits: &Limits) -> Vec<E
                     assert!(worth_it && pos >= before && pos <= carry.len());
                     check_slices(&op, &carry);
                     match op {
-                        // Whether the parser reports the PUB line separately depends on where the
-                        // input is split.
+                        // Skip this operation in the comparison, because whether the parser reports
+                        // the PUB line separately depends on where the input is split.
                         Op::PubLine(_) => continue,
                         Op::Pub(mut publication) => {
                             assert!(publication.header_len as usize <= publication.payload.len());

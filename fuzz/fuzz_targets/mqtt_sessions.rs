@@ -190,7 +190,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                 sessions.takeover(session(step), message, now);
             }
             _ => {
-                // The longer step reaches the periodic sweep.
+                // Occasionally advance the time far enough to trigger the periodic sweep.
                 now += if u.ratio(1, 8)? { 900_000 } else { u.int_in_range(0..=20_000)? };
                 sessions.tick(now);
             }

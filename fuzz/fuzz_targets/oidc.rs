@@ -12,7 +12,8 @@ use nkeys::{KeyPair, KeyPairType};
 use std::sync::LazyLock;
 use sublist::subject::{is_valid_publish_subject, num_tokens};
 
-/// An nkey is an Ed25519 key.
+/// The provider's signing key and its key set. An nkey can serve as that key, because an nkey is an
+/// Ed25519 key.
 static PROVIDER: LazyLock<(KeyPair, KeySet)> = LazyLock::new(|| {
     let key = KeyPair::new_from_raw(KeyPairType::User, [7; 32]).expect("a key");
     let (_, public) = nkeys::from_public_key(&key.public_key()).expect("a public key");

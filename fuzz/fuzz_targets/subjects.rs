@@ -26,7 +26,8 @@ fuzz_target!(|data: &[u8]| {
     for (a, b) in [(a, b), (b, a)] {
         check_relations(a, b);
     }
-    // The cost grows with the square of the number of steps.
+    // Limit the number of steps, because the cost of the check grows with the square of that
+    // number.
     let steps: Vec<_> = data.split(|byte| *byte == b'\n').take(64).collect();
     for list in [Sublist::with_cache(), Sublist::without_cache()] {
         check_steps(&list, &steps);
@@ -100,7 +101,8 @@ fn check_relations(a: &[u8], b: &[u8]) {
     let overlap = meet(&split(a), &split(b));
     assert_eq!(subjects_overlap(a, b), overlap);
     assert!(!overlap || subjects_collide(a, b), "a collision may be a false yes, never a false no");
-    // Tokens that start with `*` but are not wildcards are a special case in the Go server.
+    // Skip subjects with a token that starts with `*` but is not a wildcard, because the Go server
+    // treats such tokens as a special case.
     let plain = |subject| split(subject).iter().all(|t| is_wildcard(t) || !t.starts_with(b"*"));
     if plain(a) && plain(b) {
         if subject_is_literal(a) {

@@ -90,7 +90,8 @@ fn open(dir: &Path, cache_bytes: usize) -> Outcome<FileStore> {
     let created = DateTime::parse("2024-01-01T00:00:00Z")?;
     let mut options =
         FileStoreOptions::new(Arc::new(RealDisk), dir.join("S"), created, Box::new(Zeros));
-    // A stream may stay loaded up to a quarter of the budget.
+    // Make the budget four times the wanted cache size, because one stream may keep blocks loaded
+    // up to a quarter of the budget.
     options.memory = MemoryBudget::new(4 * cache_bytes as u64);
     options.parallel_for = Arc::new(with_threads);
     Ok(FileStore::open(options, config, Timestamp::from_nanos(START))?)

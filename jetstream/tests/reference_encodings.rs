@@ -27,7 +27,8 @@ fn sequence_sets_of_the_go_server_are_decoded_with_any_base() {
         set.check_invariants();
         assert_eq!(len, encoded.len());
         assert_eq!(set.iter().collect::<Vec<_>>(), json::<Vec<u64>>(&format!("{name}.json")));
-        // Our encoding is a different tree with the same members, and has the same length.
+        // This server encodes the same members as a different tree, so the bytes need not be equal.
+        // Compare the length and the decoded set instead.
         let mut own = Vec::new();
         set.encode_into(&mut own);
         assert_eq!(own.len(), encoded.len());

@@ -136,7 +136,8 @@ pub struct PubLine<'a> {
     pub reply: &'a [u8],
     /// Whether the verb was HPUB.
     pub is_hpub: bool,
-    /// Whether the payload is only incomplete; the Go server then checks the line twice.
+    /// Whether the subject must be checked twice, as the Go server does. Set if the payload is
+    /// incomplete, and not if the payload has a wrong terminator.
     pub repeated: bool,
     /// The raw argument, for traces.
     pub arg: &'a [u8],
@@ -237,7 +238,8 @@ impl Parser {
     pub fn wanted(&self) -> usize {
         match self.phase {
             Phase::Payload { line_len, size, .. } => {
-                // The first terminator byte is checked as soon as it arrives.
+                // Wait only for the CR after the payload, because the CR is checked before the LF
+                // arrives.
                 let to_cr = line_len as usize + size as usize + 1;
                 to_cr.max(self.carried as usize + 1)
             }

@@ -211,7 +211,8 @@ impl Decoder {
     #[must_use]
     pub fn eof_error(&self) -> String {
         let cut = match self.stage {
-            // The carried bytes include the bytes of the earlier stages.
+            // The EOF is "unexpected" if part of the current stage has arrived. `carried` can also
+            // include the bytes of earlier stages, which do not count.
             Stage::Detect | Stage::V2Addresses { .. } => self.carried > 0,
             Stage::V2Signature => self.carried > DETECT_LEN,
             Stage::V2Header => self.carried > V2_SIGNATURE.len(),
@@ -397,7 +398,8 @@ fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Trans
     };
 
     *pos += used;
-    // A header whose announced length is below the used length has already been refused.
+    // The subtraction cannot saturate, because a header whose announced length is too short for its
+    // addresses has already been refused.
     let left = len.saturating_sub(used as u16);
     Transition::To(Stage::Skip {
         what: Skipped::Extensions(family),

@@ -87,14 +87,15 @@ fn next_prefixed_secret(text: &[u8], from: usize) -> Option<Span> {
         };
         at += key_len;
 
-        // The key extends to the first position at which a separator follows.
+        // The key may be longer than the prefix. Advance until `:` or `=` and a value follow.
         loop {
             if let Some(span) = value_after_key(text, at) {
                 return Some(span);
             }
             match text.get(at) {
                 Some(byte) if !is_space(*byte) => at += 1,
-                // No key that begins inside this word can end in it either.
+                // This word has no value, so a later key prefix in the same word has none either.
+                // Continue the search after the word.
                 _ => break,
             }
         }
@@ -107,7 +108,7 @@ fn next_exact_secret(text: &[u8], from: usize) -> Option<Span> {
     (from..text.len()).find_map(|at| {
         let begins_word = match at.checked_sub(1) {
             None => true,
-            // The byte before must not belong to the previous secret.
+            // A key must begin a word, and must not directly follow the previous secret.
             Some(before) => before >= from && !is_word(*text.get(before)?),
         };
         if !begins_word {

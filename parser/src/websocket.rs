@@ -295,7 +295,7 @@ impl Decoder {
 
         match first & OPCODE {
             CLOSE | PING | PONG => {
-                // Longer payloads have a length code above this limit too.
+                // This check also rejects the codes 126 and 127, which announce an extended length.
                 if usize::from(second & !MASKED) > MAX_CONTROL_BYTES {
                     return Err(Violation::ControlTooLong);
                 }
@@ -327,8 +327,8 @@ impl Decoder {
     }
 }
 
-/// Returns the payload of the response to a close frame: the received payload, as far as it is
-/// valid.
+/// Returns the payload of the response to a close frame. The response echoes the received payload,
+/// unless its close reason is not valid UTF-8.
 fn close_response(payload: Vec<u8>) -> Result<Vec<u8>, Violation> {
     let (code, reason) = match payload.as_slice() {
         [] => return Ok(payload),

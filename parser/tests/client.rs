@@ -548,7 +548,8 @@ fn only_connect_is_accepted_while_authentication_is_pending() {
         assert_eq!(wire, Some("Authorization Violation"));
     }
     assert_eq!(run_with(b"connect {}\r\n", &limits).ops, ["CONNECT [{}]"]);
-    // Only the first byte is checked before the verb is parsed.
+    // The authentication check looks only at the first byte, so an invalid verb that begins with
+    // `C` gets the ordinary parse error.
     assert_eq!(error_with(b"Cx", &limits).1, Some("Unknown Protocol Operation"));
 }
 

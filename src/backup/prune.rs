@@ -37,8 +37,9 @@ pub(crate) fn prune(
     for chain in chains.iter().filter(|chain| chain.began < anchor.chain.began) {
         match repository.last_point(std::slice::from_ref(chain), None, &Kind::ALL)? {
             Some(last) if last.time < anchor.time => expired.push(chain),
-            // This case needs no read-back. Otherwise a bucket that lists empty folders would cause
-            // a read-back in every run.
+            // Remove an abandoned chain without points at once, without first reading back the last
+            // complete point. Otherwise a bucket that still lists empty folders would cause that
+            // read-back in every run.
             None if now.saturating_since(chain.began) > ABANDONED_AFTER => {
                 remove_chain(repository, chain, Timestamp::ZERO)?;
             }
@@ -49,7 +50,8 @@ pub(crate) fn prune(
         return Ok(0);
     }
 
-    // A concurrent run may add a newer point to an expired chain, so those chains do not count.
+    // Before deleting, read back the last complete point of the remaining chains. Ignore the
+    // expired chains, although a concurrent run may have added a newer point to one of them.
     let kept: Vec<Chain> = chains.iter().filter(|it| !expired.contains(it)).cloned().collect();
     let last = repository.last_point(&kept, None, &[Kind::Complete])?.unwrap_or(anchor.clone());
     join::each_message(repository, &last, &repository.read_point(&last)?, output, &mut |_| Ok(()))?;
@@ -62,8 +64,8 @@ pub(crate) fn prune(
     Ok(removed)
 }
 
-/// Removes a chain whose points are all older than `before`. Returns `false` if a concurrent run has
-/// added a point, which keeps the chain's segments.
+/// Removes a chain whose points are all older than `before`. If a concurrent run has added a point,
+/// keeps the chain's segments and returns `false`.
 fn remove_chain(repository: &Repository, chain: &Chain, before: Timestamp) -> Result<bool> {
     let storage = &repository.storage;
     let points = repository.points(chain)?;
@@ -73,8 +75,9 @@ fn remove_chain(repository: &Repository, chain: &Chain, before: Timestamp) -> Re
     for point in points.iter().rev() {
         storage.delete(&point.object)?;
     }
-    // After a run has added a point, it checks that the previous point still exists. Therefore,
-    // either that run withdraws its new point, or this listing shows the new point.
+    // List the points again, because a concurrent `save` may have added one. That run checks
+    // afterwards that its base point still exists. Therefore, either that run deletes its new
+    // point, or this listing shows the new point.
     if !repository.points(chain)?.is_empty() {
         return Ok(false);
     }

@@ -326,7 +326,8 @@ fn a_backup_point_added_during_pruning_keeps_its_segments() {
         world.save(FULL);
         let point = world.repository().read_point(&old).expect("read");
 
-        // The end of a slow run, which has read `old` as its base.
+        // Simulate a slow `save` that has read `old` as its base, and writes its new point at
+        // access number `at` of the pruning run.
         let other = world.clone();
         let pruning = world.hooked(move |n| {
             if n == at {

@@ -69,7 +69,8 @@ fn trial_config(point: &Point) -> Map<String, Value> {
     config.retain(|key, _| key != "placement" && !timed.contains(&key.as_str()));
     config.insert("num_replicas".into(), json!(1));
     if config.insert("storage".into(), json!("file")) == Some(json!("memory")) {
-        // A message takes more bytes in a file.
+        // Drop the size limit of a memory stream, because the same messages take more bytes in
+        // files.
         config.remove("max_bytes");
     }
 

@@ -77,7 +77,8 @@ pub enum HubEvent {
     /// The system account is connected. The flag says whether the hub has the same JetStream domain
     /// as this server.
     SharesDomain(bool),
-    /// The hub has the same domain, but is not extended because streams would be lost.
+    /// The hub has the same JetStream domain, but this server does not join the hub's meta group,
+    /// because streams would be lost.
     ExtensionRefused,
     /// The remote of an account with `jetstream_cluster_migrate` is down. Leadership is transferred
     /// away after this delay.
@@ -119,7 +120,8 @@ pub struct ServerConnections {
     pub leafnodes: OnceLock<Arc<Leafnodes>>,
     /// Connections to other clusters, where there are gateways.
     pub gateways: OnceLock<Arc<Gateways>>,
-    /// Set by the services layer; a leafnode reports the result to its hub.
+    /// Set by the services layer. A leafnode uses it to tell its hub whether an account has
+    /// JetStream.
     pub has_jetstream: OnceLock<HasJetStream>,
     /// Set by the services layer.
     pub on_hub_event: OnceLock<OnHubEvent>,
@@ -322,7 +324,8 @@ impl ServerConnections {
             }
             _ => return Vec::new(),
         };
-        // Clients ignore an empty list, and would keep the address of the last peer that left.
+        // After the last peer has left, still list this server's own URLs. Clients ignore an empty
+        // list, and would keep the address of that peer.
         let had_others = self.cluster().is_some_and(|cluster| cluster.had_websocket_peers());
         let own = match &self.websocket {
             Some(port) if had_others || !others.is_empty() => port.connect_urls().to_vec(),
@@ -366,8 +369,8 @@ impl ServerConnections {
         let (done, all_done) = mpsc::channel();
         self.reactors.notify_all(|| ReactorMessage::Barrier(done.clone()));
         drop(done);
-        // Each reactor drops its sender when it is done. A reactor that has stopped never takes the
-        // message.
+        // Each reactor drops its sender when it is done. A reactor that has stopped never does, so
+        // check periodically for a shutdown.
         let look_again = std::time::Duration::from_millis(100);
         while all_done.recv_timeout(look_again) != Err(mpsc::RecvTimeoutError::Disconnected)
             && !self.core().lifetime.is_shutting_down()

@@ -242,7 +242,8 @@ fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     assert_eq!(rig.ask(leaf, ""), "LMSG a 4\r\ndown\r\n");
 }
 
-/// Regression test: a service that responded to such a message acknowledged a job of the hub.
+/// Regression test: a leafnode sent a request whose reply subject was an ack subject of the hub,
+/// and the service's response acknowledged a message of the hub's consumer.
 #[test]
 fn a_leafnode_needs_permission_to_use_a_local_consumers_ack_subject_as_reply() {
     let mut rig = Rig::new(
@@ -267,7 +268,7 @@ fn a_leafnode_needs_permission_to_use_a_local_consumers_ack_subject_as_reply() {
     let login = |user: &str| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\"}}\r\n");
     let service = rig.connect(Listener::Client, &(login("a") + "SUB ok 1\r\n"));
     let leaf = rig.connect(Listener::Leaf, &login("r"));
-    // A subscription of the peer itself does not grant the permission.
+    // The leafnode cannot gain the permission by subscribing to the ack subject itself.
     rig.ask(leaf, "LS+ $JS.ACK.S.extended.>\r\nLS+ $JS.ACK.S.local.>\r\n");
     for (names, arrives) in [
         ("S.local", false),
@@ -376,7 +377,8 @@ fn a_leafnode_user_cannot_publish_auth_callout_requests() {
     }
 }
 
-/// A consumer leader on another server, including a Go server, checks the interest in the inbox.
+/// The original inbox is needed because a consumer leader on another server, including a Go server,
+/// checks the interest in that inbox.
 #[test]
 fn an_imported_pull_request_carries_its_original_inbox() {
     let mut rig = Rig::new(
@@ -642,8 +644,8 @@ mod full_inboxes {
     };
     use std::collections::VecDeque;
 
-    /// A server with a shard that reads nothing: a stream stores `commands`, and `raft` has
-    /// priority.
+    /// A server with a shard that reads nothing. A stream stores `orders`, and messages on `raft`
+    /// go to the priority inbox.
     fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
         let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
         let shard = rig.internal_client(&inbox);

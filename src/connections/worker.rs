@@ -104,7 +104,8 @@ impl Connection {
         }
     }
 
-    /// Returns the connection's `Client`, if it has one, for calls that need no protocol follow-up.
+    /// Returns the connection's `Client`, if it has one. Unlike `with_client`, this gives an MQTT
+    /// or HTTP connection no chance to react to what the caller does.
     fn client(&mut self) -> Option<&mut Client> {
         match self {
             Connection::Client(client) => Some(client),
@@ -371,7 +372,8 @@ impl Worker {
             return Connection::Leaf(Box::new(leaf));
         }
 
-        // Leafnodes are excluded, because they may add a compression layer below the frames.
+        // Let delivering threads frame the output themselves. This is not done for leafnodes,
+        // because they may add a compression layer below the frames.
         if let Some(framer) = upgrade.framing.framer() {
             io.set_framer(framer);
         }
@@ -546,8 +548,9 @@ impl Service for Worker {
     }
 
     fn reads_after_reset(&self, conn: &Connection) -> bool {
-        // The last packet of a device decides whether its will is published. A server that stops
-        // sends its last messages, such as `409 Server Shutdown`, right before it closes its links.
+        // Read the remaining input of these connections even after a reset. An MQTT client's last
+        // packet decides whether its will is published. A server that stops sends its last
+        // messages, such as `409 Server Shutdown`, right before it closes its links.
         matches!(
             conn,
             Connection::Mqtt(_)
@@ -591,14 +594,15 @@ impl Service for Worker {
     }
 
     fn holds_producer(&self, conn: &Connection) -> bool {
-        // Connections to other servers carry the traffic of many clients.
+        // Never pause a link for a slow consumer, because a link carries the traffic of many
+        // clients.
         !self.fanout.drop_when_gated
             && !matches!(conn, Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_))
     }
 
     fn is_shared(&self, conn: &Connection) -> bool {
-        // `Inbox::takes` bounds the input of routes and gateways. A leafnode has one account, and
-        // is paused like a client.
+        // Routes and gateways carry many accounts, so `Inbox::takes` bounds their input by refusing
+        // messages. A leafnode carries one account, and is paused like a client.
         matches!(conn, Connection::Route(_) | Connection::Gateway(_))
     }
 

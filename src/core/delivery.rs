@@ -117,9 +117,9 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups that the sending server has chosen. Used only for messages from links.
     pub queues: &'a [&'a [u8]],
-    /// How many times the message was forwarded for `queues`. Only a route or a hub that this
-    /// server dialed may set this count, because a tenant's leafnode could use it to hide its
-    /// messages from streams and plain subscribers.
+    /// How many times the message was forwarded only to reach a member of `queues`. Only a route or
+    /// a hub that this server dialed may set this count, because a tenant's leafnode could use it
+    /// to hide its messages from streams and plain subscribers.
     pub detours: Detours,
     /// The message is a routed reply whose prefix this server has stripped. All queue groups are
     /// eligible, regardless of which groups the sender chose, and the message may cross one more
@@ -183,8 +183,9 @@ pub struct Message<'a> {
     pub shown: Option<ShownSubject<'a>>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// The reply subject to send to other servers of the cluster, if it differs. Those servers
-    /// remember its route, so this subject must not follow the message into another account.
+    /// The reply subject with its gateway routing prefix, which other servers of the cluster get
+    /// instead of `reply`. Those servers remember which gateway it leads to, so this subject must
+    /// not follow the message into another account.
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
@@ -579,7 +580,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> DeliveryOutcome {
-        // For one local client, preparing for links and imports would cost a tenth of the delivery.
+        // Fast path for a single local client. Preparing for links and imports would add a tenth to
+        // the cost of this delivery.
         if let ([sub], []) = (matched.plain(), matched.queues())
             && let Destination::Client(client) = &sub.to
             && !account.gateway_replies.any()
@@ -601,8 +603,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> DeliveryOutcome {
-        // Charge explicitly: receivers that refuse the message stage nothing but still cost time,
-        // and a gateway matches the reply subject.
+        // Count the work here, because staging does not cover all of it: receivers that refuse the
+        // message still cost time, and forwarding to a gateway matches the reply subject.
         stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
         steps::add(matched.fan_out() * STEPS_PER_RECEIVER);
         if self.hops.is_empty() {
@@ -725,8 +727,9 @@ impl Fanout {
         links: &mut LinkTargets<'m>,
     ) -> bool {
         let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
-        // The sending server chose the queue groups in its own account, for the subject that the
-        // message had there.
+        // A message from a link goes only to the queue groups that the sending server chose. That
+        // choice does not apply after a service import, or after this server has stripped a routing
+        // prefix, because it was made for the original account and subject.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
         let all_count = origin.mapped && origin.queues.is_empty();
         if chosen && !all_count && !lookups.is_chosen(group.name()) {

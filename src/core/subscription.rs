@@ -139,8 +139,8 @@ impl Subscription {
             Destination::Internal(endpoint) => endpoint.is_backed_up(),
             Destination::Mqtt(receiver) => receiver.is_backed_up(),
             Destination::Shadow(shadow) => shadow.parent.is_backed_up(),
-            // Use the same limit that stalls clients. With a lower limit, clients would starve
-            // consumers.
+            // Make consumers wait at the same queue size that stalls publishing clients. With a
+            // lower limit, those clients would starve the consumers.
             Destination::Link(remote) => remote.link.egress.is_gated(),
             Destination::Client(_) | Destination::Service(_) | Destination::Responses(_) => false,
         }

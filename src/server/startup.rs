@@ -37,7 +37,7 @@ fn has_plaintext_password(o: &Options) -> bool {
     let maps_certificates = o.tls.as_ref().is_some_and(|tls| tls.verify_and_map);
     (!o.password.is_empty() && plain(&o.password))
         || o.users.iter().any(|user| {
-            // Such a user authenticates with a certificate.
+            // With `verify_and_map`, a user without a password authenticates with a certificate.
             let by_certificate = user.password.is_empty()
                 && maps_certificates
                 && user.allowed_connection_types.allows(ConnectionType::Standard);
@@ -134,7 +134,7 @@ fn serve(options: Options, launch: Launch, log: Arc<Logger>) -> Result<(), Exit>
         })
     };
     let failed = |e: &dyn std::fmt::Display| Exit::failure(&e.to_string());
-    // The thread lives as long as this value.
+    // The signal thread runs until `_signals` is dropped.
     let _signals = signals.map_err(|e| failed(&e))?;
 
     log.configure(&log_options(&options)).map_err(|e| match own_directory("LOGS_DIRECTORY") {

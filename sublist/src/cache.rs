@@ -193,8 +193,9 @@ impl<S: Subscriber> ResultCache<S> {
         self.reducing.store(false, Ordering::Release);
     }
 
-    /// Appends a new subscription to the entries that it matches, or drops them if that takes too
-    /// long or the cache is full. Needs the trie's write lock.
+    /// Appends a new subscription to the cached results that it matches. Drops such a result
+    /// instead if appending would copy too much, or if the cache is full. Needs the trie's write
+    /// lock.
     pub(crate) fn add(&self, hash: u64, subscriber: &S, literal: bool) {
         self.for_affected(hash, subscriber.subject(), literal, |entry| {
             if subscriber.weight() as usize > COPY_MAX || self.bytes() > CACHE_MAX_BYTES {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 const MAX_SCANNED: usize = 16;
 /// Comparing this many bytes counts as one step.
 const BYTES_PER_STEP: usize = 16;
-/// In a search for overlaps, a subject is counted once more for each multiple of this many bytes.
+/// In a search for overlaps, comparing a subject costs one extra step per this many bytes.
 const LONG_SUBJECT_BYTES: usize = 256;
 
 /// The maximum [`Patterns::steps`] of a list. The limit allows every placement of `*` in nine

@@ -379,8 +379,8 @@ mod tests {
         assert!(tally.change(&b, Part::Routed, 0, 1));
         assert_eq!(read(&mut tally, &reader), [("a".into(), 1, false), ("b".into(), 1, false)]);
         assert_eq!(read(&mut tally, &reader), []);
-        // A second subscription of the same kind matters to the peer that holds the first, but a
-        // third matters to no reader.
+        // A count that grows from 1 to 2 is a change for readers, because the peer that holds the
+        // first subscription must learn that another exists. Growing from 2 to 3 is not.
         assert!(tally.change(&plain("a"), Part::Own, 0, 1));
         assert!(!tally.change(&plain("a"), Part::Own, 0, 1));
         assert!(tally.change(&b, Part::Routed, 1, 0));

@@ -12,7 +12,7 @@ pub(crate) enum NodeToken {
     Heap(Box<Vec<u8>>),
 }
 
-/// With the length and the variant, these fill sixteen bytes.
+/// The longest inline token. With its length byte and the enum's tag, it fills sixteen bytes.
 const INLINE: usize = 14;
 
 const _: () = assert!(std::mem::size_of::<NodeToken>() == 16);

@@ -587,8 +587,8 @@ impl PathHash {
         self.then(token_hash(hasher, token))
     }
 
-    /// A literal `*` token cannot occur below a node, so any fixed number can represent the
-    /// wildcard.
+    /// Extends the path by the wildcard `*`. Any fixed number can serve as the wildcard's token
+    /// hash, because no literal child has the token `*`.
     fn partial(self) -> Self {
         self.then(0x9E37_79B9_7F4A_7C15)
     }

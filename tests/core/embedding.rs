@@ -276,7 +276,8 @@ fn a_thousand_starts_and_stops_leave_nothing_behind() {
         let entries = |of| std::fs::read_dir(of).unwrap().flatten().map(|entry| entry.path());
         let names =
             entries("/proc/self/task").flat_map(|it| std::fs::read_to_string(it.join("comm")));
-        // Use a set, because a new allocator thread briefly has this thread's name.
+        // Use a set to ignore duplicate names, because a new allocator thread briefly has the name
+        // of this thread.
         let threads: BTreeSet<String> =
             names.filter(|name| !name.starts_with("jemalloc")).collect();
         let descriptors: Vec<_> = entries("/proc/self/fd").flat_map(std::fs::read_link).collect();

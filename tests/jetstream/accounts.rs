@@ -195,7 +195,8 @@ fn direct_gets_by_subject_obey_permissions_and_are_answered_by_mirrors_too() {
     let got = request(&mut guest, &get(12), "");
     assert!(got.ends_with("locked"), "{got}");
 
-    // Connections of one account share their inbox, so each step takes a new one.
+    // All connections of an account use the same inbox subject, so each step opens a new
+    // connection, which has not received the replies to earlier steps.
     let mut owner = user(&server, "owner");
     create(&mut owner, "COPY", r#","mirror":{"name":"ROOMS"},"mirror_direct":true"#);
     wait_until("the mirror", || (messages(&mut owner, "COPY") == 2).then_some(()));

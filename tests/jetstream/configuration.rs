@@ -167,8 +167,8 @@ fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
 #[test]
 fn jsz_shows_the_configured_sync_interval() {
     for (option, interval, always) in [
-        // Regression check: the interval was shown as two minutes, although nothing is acknowledged
-        // before it is synced.
+        // By default no interval is shown, because every write is synced before it is acknowledged.
+        // Regression check: `/jsz` used to show two minutes.
         ("", None, Some(true)),
         ("sync_interval: 10s", Some(10_000_000_000_u64), None),
         ("sync_interval: always", Some(120_000_000_000), Some(true)),

@@ -76,7 +76,8 @@ fn waiting_pull_requests_are_notified_of_shutdown() {
     server.wait_for_log("JetStream Shutdown");
 }
 
-/// A stream never acknowledges, so these consumers deliver as fast as they can read.
+/// These consumers deliver into a stream, which never acknowledges, so only their read speed limits
+/// them.
 #[test]
 #[ignore = "long"]
 fn consumers_that_deliver_into_a_stream_use_bounded_memory() {

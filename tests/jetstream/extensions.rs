@@ -58,7 +58,8 @@ fn a_dead_letter_that_waits_for_its_stream_survives_a_kill() {
     consumer(&mut wire, "S", "c", rest);
     request(&mut wire, "S", "poison");
     let (_, ack) = fetch(&mut wire, "S.c").remove(0);
-    // The confirmation means that the state with this delivery is on disk.
+    // Once the NAK is confirmed, the consumer's state with this delivery is on disk, and survives
+    // the kill.
     request(&mut wire, &ack, "-NAK");
     assert_eq!(api(&mut wire, "CONSUMER.INFO.S.c", "")["dead_letters"]["waiting"], 1);
     server.signal("KILL");

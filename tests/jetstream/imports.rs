@@ -142,7 +142,7 @@ fn imported_pull_requests_are_served_and_end_when_the_requester_unsubscribes() {
             assert_eq!((subject.as_str(), body.as_str()), ("jobs", expected), "{name}");
         }
 
-        // Messages that wait for acknowledgement would keep the consumer alive.
+        // Purge the stream, because unacknowledged messages would keep the consumer alive.
         api(&mut depot, "STREAM.PURGE.jobs", "");
         wire.send(pull.repeat(4));
         wire.expect_nothing();
@@ -248,8 +248,8 @@ fn advisories_of_an_account_are_collected_in_another_one() {
     }
 }
 
-/// Regression test: both servers answered, and the "JetStream not enabled" error often arrived
-/// first.
+/// Regression test: the request got both the exporter's response and a "JetStream not enabled"
+/// error, and the error often arrived first.
 #[test]
 fn an_account_that_imports_the_api_gets_exactly_one_response() {
     let store = tempfile::tempdir().expect("a directory");

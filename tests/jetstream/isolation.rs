@@ -88,7 +88,7 @@ fn symlinked_data_is_served_and_readiness_fails_while_the_target_is_missing() {
         consumer(&mut wire, "S", "c", "");
         request(&mut wire, "S", "first");
         drop(server);
-        // This start empties the journal.
+        // Start and stop the server once, to empty the journal.
         drop(start(store.path(), "", ""));
 
         fs::rename(store.path().join(linked), at("away")).expect("moved");

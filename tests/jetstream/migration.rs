@@ -220,7 +220,8 @@ fn held_messages_that_a_go_server_would_skip_are_reported() {
         for subject in ["k.a", "k.a", "k.b"] {
             request(&mut wire, subject, subject);
         }
-        // The confirmed acknowledgement makes the state durable, with the held message.
+        // Wait for a confirmed ack, which syncs the consumer's state. That state includes the
+        // second message on `k.a`, which the consumer holds back.
         let (_, ack) = fetch(&mut wire, "S.c").pop().expect("a delivery");
         request(&mut wire, &ack, "+ACK");
         drop(server);
@@ -387,7 +388,8 @@ fn streams_and_imports_that_behave_differently_than_on_a_go_server_are_reported(
     consumer(&mut wire, "S", "near", r#","deliver_subject":"here""#);
     drop(server);
 
-    // Only a Go server creates some of these streams.
+    // Write these streams directly to the store, because only a Go server would create some of
+    // them.
     let tags = format!(r#""placement":{{"tags":{:?}}}"#, vec!["tag"; 1_001]);
     for (name, rest) in [
         ("TAGS", tags.as_str()),

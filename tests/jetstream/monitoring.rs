@@ -86,7 +86,7 @@ fn the_status_page_shows_lagging_consumers_and_active_publishers() {
     assert_eq!(late["settings"]["durable"], true);
     assert_eq!(page["streams"]["rows"][0]["settings"]["max_messages"], 10);
     assert!(!page.to_string().contains("hello"), "no payloads");
-    // Rates are those between two samples.
+    // A rate needs two samples, so the first page has none.
     assert!(late["figures"]["rate"].is_null(), "{late}");
     let page = wait_until("a rate", || {
         request(&mut wire, "S", "hello");

@@ -81,7 +81,8 @@ fn lists_and_monitoring_include_all_streams_after_the_shard_count_changes() {
     }
 }
 
-/// The client may have no permission to send the request that its reply subject names.
+/// A client could otherwise name an API subject as its reply subject, and so make a request for
+/// which it has no permission.
 #[test]
 fn an_api_response_is_not_treated_as_a_request_by_another_shard() {
     let store = tempfile::tempdir().unwrap();

@@ -84,7 +84,8 @@ fn a_stream_moves_to_another_server() {
     assert_eq!(request(&mut wire, "S", "x"), r#"{"stream":"S","seq":501}"#);
 }
 
-/// A restored stream has a new identity, so a source on a Go server copies every message again.
+/// A restored stream has a new identity. On a Go server, that makes a source copy every message
+/// again; this server must not.
 #[test]
 #[ignore = "long"]
 fn a_source_does_not_copy_a_restored_origin_again() {
@@ -103,7 +104,8 @@ fn a_source_does_not_copy_a_restored_origin_again() {
     fill(&mut wire, 5);
     assert_eq!(copied_up_to(&mut wire, 5), 5);
     let archive = snapshot(&server, "S", "");
-    // The old connection has also received the reply to the snapshot request.
+    // Use a new connection, because the old one has also received the reply to the snapshot
+    // request.
     let mut wire = client(&server, "");
     assert_eq!(api(&mut wire, "STREAM.DELETE.S", "")["success"], true);
     assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 5);
@@ -270,7 +272,8 @@ fn a_large_stream_detects_duplicates_after_a_restore_and_a_restart() {
         wire.message();
     }
     let archive = snapshot(&server, "S", "");
-    // The first connection has also got the reply to the snapshot request.
+    // Use a new connection, because the first one has also received the reply to the snapshot
+    // request.
     let mut wire = client(&server, "");
     api(&mut wire, "STREAM.DELETE.S", "");
     assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 1_200);

@@ -489,8 +489,8 @@ fn acknowledgements_from_a_leafnode_survive_step_downs() {
     }
 }
 
-/// Regression test: for two seconds, the gateway's route for the worker's reply counted as
-/// interest.
+/// Regression test: a gateway remembers for two seconds where a reply subject came from, and that
+/// counted as interest in the inbox of a client that had disconnected.
 #[test]
 #[ignore = "long"]
 fn a_pull_request_gets_no_message_after_its_client_in_another_cluster_disconnects() {

@@ -161,8 +161,9 @@ fn streams_and_consumers_are_managed_through_any_server() {
     }
 }
 
-/// The server delays its response by at most 100 ms while the interest propagates. Only a faster
-/// response therefore guarantees that the interest has arrived.
+/// The server holds its response to a creation for at most 100 ms, while the interest in the new
+/// asset propagates. A slower response does not guarantee that the interest has arrived, so the
+/// test checks only the faster ones.
 #[test]
 #[ignore = "long"]
 fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
@@ -338,7 +339,7 @@ fn each_change_of_a_replicated_asset_has_one_advisory() {
     }
     let mut audits = cluster.client(0);
     audits.subscribe("$JS.EVENT.ADVISORY.API");
-    // Subscriptions reach the other servers in order.
+    // Subscriptions reach the other servers in order, so it is enough to wait for the last one.
     cluster.wait_for_interest(0, "A", "$JS.EVENT.ADVISORY.API");
     let mut expect = |subject: &str| {
         assert_eq!(events.next_message().subject, format!("$JS.EVENT.ADVISORY.{subject}"))
@@ -376,7 +377,7 @@ fn the_limits_of_an_account_count_all_servers() {
     let reserving = json!({ "name": "X", "num_replicas": 3, "max_bytes": 40 << 10 });
     assert_eq!(error_code(&client.api("STREAM.CREATE.X", reserving)), 10047);
     client.create_stream(stream("S", 3));
-    // Requests that are in flight count.
+    // Creations that are still in flight count towards the account's stream limit.
     client.subscribe("created");
     for n in 0..6 {
         client.send(

@@ -39,7 +39,8 @@ fn rebalancing_from_three_to_five_servers_survives_a_meta_leader_kill() {
         let plan = system.try_api("META.BALANCE", &json!({ "dry_run": true }))?;
         if plan["total"] == 2 * share { Ok(()) } else { Err(plan.to_string()) }
     });
-    // Only the outcome counts: a request that times out is repeated, and then refused.
+    // Ignore the response: if the request times out, the client repeats it, and the server refuses
+    // the repetition.
     system.api("META.BALANCE", Value::Null);
     wait_for_remaining(&mut system, 2 * share - 2);
 

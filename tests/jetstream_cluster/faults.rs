@@ -169,7 +169,7 @@ fn five_servers_lose_nothing_when_all_lose_power() {
             disks.iter().for_each(Disk::sync);
             workload.wait_for_progress();
         }
-        // No server may see a disk fail and react to it.
+        // Pause all servers first, so that none of them sees its disk fail and reacts.
         (0..5).for_each(|n| cluster.pause(n));
         disks.iter().for_each(Disk::cut_power);
         (0..5).for_each(|n| cluster.kill(n));
@@ -203,8 +203,8 @@ fn set_clock(dir: &Path, offset_seconds: i64) {
     std::fs::rename(dir.join("next"), dir.join("offset")).expect("renamed");
 }
 
-/// The clocks stay within the duplicate window of each other. Those of Go servers cannot be set
-/// this way.
+/// The clock offsets differ by less than the duplicate window. The clocks of Go servers cannot be
+/// set with libfaketime.
 #[test]
 #[ignore = "needs libfaketime: see docs/replacing.md"]
 fn clock_steps_lose_nothing() {

@@ -31,8 +31,8 @@ fn routes_to_a_vanished_server_close_while_a_server_of_the_same_name_runs() {
     cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
 }
 
-/// The route stays open, so the leader learns that clients cannot reach it only because the route
-/// becomes suspect.
+/// The stalled route stays open. The leader's only sign that some clients cannot reach it is that
+/// the route is marked as suspect.
 #[test]
 #[ignore = "long"]
 fn a_leader_steps_down_when_one_of_its_routes_stalls() {
@@ -48,7 +48,8 @@ fn a_leader_steps_down_when_one_of_its_routes_stalls() {
     cluster.wait_for_monitor(0, "/varz", json!({ "stale_connections": 0 }));
 }
 
-/// The reactor collects a large payload without passing any input to the route.
+/// While the reactor collects a large payload, the route's state machine sees no input. The route
+/// must not count as silent during that time.
 #[test]
 #[ignore = "long"]
 fn a_route_stays_open_while_a_large_message_arrives_slowly() {

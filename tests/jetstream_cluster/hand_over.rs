@@ -105,7 +105,8 @@ fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
         let mut worker = cluster.client(server);
         worker.subscribe(inbox);
         worker.send(NEXT, inbox, &[], pull);
-        // The info request takes another route than the pull. This subscription follows the pull.
+        // The info request uses a different route connection, and could overtake the pull. So first
+        // wait for a subscription that follows the pull on the same route.
         worker.subscribe("pulled");
         cluster.wait_for_interest(server, "A", "pulled");
         worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 1 }));

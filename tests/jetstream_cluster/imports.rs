@@ -129,7 +129,8 @@ fn stream_imports_of_jetstream_subjects_allow_pulls_and_direct_gets_but_no_admin
 fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_on_any_inbox() {
     let mut a = importing("V", &["app.inbox.>"]);
     let mut v = importing("A", &["jobs", "path.*"]);
-    // A stream import never leads into a service import, and neither may the acknowledgement.
+    // Import a service under the reply subject. An imported stream's message never continues into a
+    // service import, and its acknowledgement must not do so either.
     let service =
         json!({ "service": { "account": "V", "subject": "service" }, "to": "app.inbox.1" });
     a["imports"].as_array_mut().expect("a list").push(service);
@@ -147,8 +148,8 @@ fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_on_any_inbox() 
         let mut publisher = cluster.client_as(n, "a");
         publisher.subscribe("app.inbox.>");
         wait_for_path(&mut publisher, cluster.client_as(0, "v"), &format!("path.{n}"));
-        // Over a gateway, the interest in the replies travels on a different connection than that
-        // message.
+        // Check the return path too. Over a gateway, the interest in the replies travels on a
+        // different connection than the probe above.
         let back = format!("back.{n}");
         wait_for_path(&mut cluster.client_as(0, "a"), cluster.client_as(n, "a"), &back);
         // The second reply subject commits a fast batch of one message.

@@ -318,7 +318,7 @@ fn a_max_payload_message_crosses_a_leafnode_and_a_larger_reply_keeps_the_link_op
     let source = json!({ "name": "E", "external": { "api": "$JS.edge.API" } });
     at_hub.create_stream(json!({ "name": "H", "sources": [source] }));
     at_hub.api_until("STREAM.INFO.H", |info| info["state"]["messages"] == 1);
-    // In base 64, the message is a third over the limit.
+    // The response carries the message in base 64, which makes it a third larger than the limit.
     assert_eq!(
         at_edge.request("$JS.hub.API.STREAM.MSG.GET.H", r#"{"seq":1}"#).json()["message"]["seq"],
         1

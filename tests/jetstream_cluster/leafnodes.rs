@@ -240,7 +240,7 @@ fn replicas_are_observers_while_their_leafnode_connection_is_down() {
         link.cut();
         for n in 0..3 {
             wait_for_observer(&edge, n, json!(true));
-            // A lower bound holds on a machine of any speed.
+            // Assert only a lower bound on the delay, which holds on a machine of any speed.
             assert!(cut.elapsed() >= Duration::from_millis(900 * delay));
         }
         "leafnodes { reconnect: \"100ms\", remotes: [] }".clone_into(&mut edge.layout.extra);
@@ -376,8 +376,9 @@ fn sources_resume_when_the_server_between_two_domains_is_back() {
     });
 }
 
-/// Regression test: the first server to join kept the old log, or fetched it again from the others.
-/// Also, a reload ignored the first remote of a server with a leafnode port.
+/// Regression test: the first server to join the hub kept the log of its old meta group, or fetched
+/// that log again from the other leafnodes. Also, a reload ignored the first remote of a server
+/// with a leafnode port.
 #[test]
 #[ignore = "long"]
 fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {

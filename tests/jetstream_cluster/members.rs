@@ -119,7 +119,8 @@ fn the_log_reports_joining_and_leaving_servers_and_streams_that_start_empty() {
     client.publish("ALONE", "lost");
     cluster.settled_peers("SHARED", 3);
     cluster.kill(2);
-    // A publish that is still routed to the killed leader gets no reply.
+    // Wait for the new leader, because a publish that is still routed to the killed leader gets no
+    // reply.
     cluster.stream_leader("SHARED");
     client.fill_stream("SHARED", 5);
     cluster.launch(2);
@@ -314,7 +315,8 @@ fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
         (!consumer.exists()).then_some(()).ok_or(String::new())
     });
 
-    // After a kill, the journal could bring the directory back.
+    // Stop the server cleanly. After a kill, replaying the journal could recreate the directory
+    // that the test removes.
     cluster.stop(2);
     std::fs::remove_dir_all(stored(&cluster, 2, "SYS/_js_/_meta_")).expect("removed");
     cluster.launch(2);

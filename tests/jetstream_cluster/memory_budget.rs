@@ -75,7 +75,7 @@ fn memory_use_of_each_clustered_server_stays_within_the_sizing_formula() {
     assert_within_formula(3);
 }
 
-/// Every pass evicts, and the RAFT entries alone exceed the budget.
+/// With a budget of one byte, the RAFT entries alone exceed it, so every pass of a shard evicts.
 #[test]
 #[ignore = "long"]
 fn a_tiny_max_cache_memory_causes_no_lost_or_refused_messages() {

@@ -95,8 +95,9 @@ impl<'a> Case<'a> {
 
     /// Waits until `is` accepts the stream's peers, and the consumer has the same peers.
     fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
-        // A follower of version 2.14 reports itself as the only replica as soon as the
-        // configuration has one replica.
+        // Check which servers have the stream's files. The info is not reliable: a follower of
+        // version 2.14 reports itself as the only replica as soon as the configuration has one
+        // replica.
         let hosts = || {
             let has_files = |n: &usize| {
                 let streams = self.cluster.nodes[*n].store.path().join("jetstream/A/streams");
@@ -178,7 +179,8 @@ fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
                 receiver.ack(&message);
             }
         }
-        // The first attempt may have deleted the consumer.
+        // Ignore an error: if the call was repeated, its first attempt may have deleted the
+        // consumer.
         case.api("CONSUMER.DELETE", &suffix, Value::Null).ok();
     }
     let ephemeral = json!({ "name": "from4", "ack_policy": "explicit", "inactive_threshold": 60_000_000_000_u64,
@@ -281,7 +283,7 @@ fn is_tar(archive: &[u8]) -> bool {
 }
 
 fn restore(case: &mut Case<'_>, request: &Value, chunks: &[Vec<u8>]) -> Result<(), String> {
-    // A second request would find the name in use.
+    // Send the request only once, because a repetition would find the stream name in use.
     let call = format!("$JS.API.STREAM.RESTORE.{}", case.name);
     let started = case.client.request(&call, &request.to_string()).json();
     let subject = started["deliver_subject"].as_str().unwrap_or_else(|| panic!("{started}"));
@@ -314,8 +316,8 @@ fn move_to_new(case: &mut Case<'_>) -> Result<(), String> {
         if case.replicas() == 1 { format!("s{}", 3 + case.leaders[1]) } else { "new".to_owned() };
     let mut config = case.config.clone();
     config["placement"] = json!({ "tags": [tag] });
-    // A meta leader of version 2.14 accepts a repeated request, and the move of a single replica
-    // then stalls.
+    // Repeat the update only if it has not taken effect. A meta leader of version 2.14 accepts a
+    // repeated request, and the move of a single replica then stalls.
     let (client, name) = (&mut case.client, &case.name);
     let response = eventually("the move begins", || {
         let info = client.try_api(&format!("STREAM.INFO.{name}"), &Value::Null)?;

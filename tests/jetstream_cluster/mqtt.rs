@@ -75,7 +75,8 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
         .find(|message| message.payload != "live");
     assert_eq!(kept.expect("a message").brief(), ("one/b", "kept", 1));
     device.leave();
-    // New sessions need only a quorum. Nobody answers a request for a consumer during the election.
+    // New sessions need only a quorum. First wait for a meta leader, because a request to create a
+    // consumer gets no reply during the election.
     cluster.meta_leader();
     let mut other = connect(&cluster, 1, &Hello::new("other"));
     assert_eq!(other.subscribe(&[("three", 1)]), [1]);
@@ -96,7 +97,8 @@ fn a_device_that_reconnects_after_each_message_never_waits_for_a_redelivery() {
         let payloads = ["1", "2", "3", "4"];
         payloads.iter().for_each(|payload| publisher.publish(&name, 1, false, payload));
         for payload in payloads {
-            // The acknowledgement starts a delivery, which finds the connection closed.
+            // Each acknowledgement triggers the next delivery, just as the device closes its
+            // connection.
             let mut got = std::iter::repeat_with(|| device.receive().payload);
             assert_eq!(got.find(|it| it.as_str() >= payload).as_deref(), Some(payload));
             device.leave();
@@ -187,7 +189,8 @@ fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
     let mqtt = "mqtt { listen: \"127.0.0.1:-1\" }";
     let mut leaves = leaves(2, "", format!("{mqtt}\n{}", remotes(&port, &BOTH_ACCOUNTS, "")));
     leaves.start_all();
-    // While the meta leader cannot place a stream on the leafnodes, it falls back to the hub.
+    // Wait until the meta leader can place a stream on the leafnodes. Until then it would place the
+    // MQTT streams on the hub.
     let probe = json!({ "name": "P", "num_replicas": 2, "placement": { "cluster": "LEAF" } });
     eventually("a place", || {
         let created = hub.client(0).try_api("STREAM.CREATE.P", &probe)?;

@@ -120,7 +120,8 @@ fn every_operation_has_taken_effect_when_it_is_confirmed() {
 
 #[test]
 fn r1_streams_and_consumers_are_reachable_as_soon_as_their_server_is_healthy() {
-    // Subscriptions take longer to reach the other servers than the test takes to see `/healthz` pass.
+    // Delay the routes, so that `/healthz` would be seen to pass if it did not wait for the
+    // server's subscriptions to reach the other servers.
     let route_delay = Duration::from_millis(100);
     let mut cluster = Cluster::start_with(Layout { proxied: true, route_delay, ..Layout::of(3) });
     cluster.client(0).create_stream(json!({ "name": "S" }));

@@ -356,7 +356,8 @@ fn servers_fetch_a_revocation_that_they_missed_while_offline() {
         }
         cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": 0 }));
 
-        // Claims issued in the same second count as equally new.
+        // Issue the claims one second ahead, because claims from the same second do not count as
+        // newer.
         tenant.claims.account.revocations.insert(user.id(), now());
         let token = tenant.claims.encode(&realm.operator, now() + 1).expect("claims");
         let response = cluster.system(0).request("$SYS.REQ.CLAIMS.UPDATE", &token).json();
@@ -374,8 +375,8 @@ fn servers_fetch_a_revocation_that_they_missed_while_offline() {
     }
 }
 
-/// Regression test: a cluster looked the claims up again after 30 s, and a single server only at a
-/// login.
+/// Regression test: after the push, the account's streams started only with the next lookup of its
+/// claims. That took 30 s in a cluster, and needed a login on a single server.
 #[test]
 #[ignore = "long"]
 fn pushing_lost_account_claims_starts_the_streams_of_the_account() {

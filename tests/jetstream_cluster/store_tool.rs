@@ -111,7 +111,7 @@ fn fill(client: &mut Client, replicas: usize) {
         client.publish(&format!("s.{}", n % 2), &n.to_string());
     }
 
-    // A pull that is repeated on a slow machine could take a third message.
+    // Pull only once, because a pull that is repeated on a slow machine could take a third message.
     client.pull("S", "c", json!({"batch": 2}));
     let first = client.next_message();
     assert_eq!([first.text(), client.next_message().text()], ["1", "2"]);
@@ -297,7 +297,8 @@ fn unnoticed_flips(store: &Store) -> Vec<String> {
             flipped[at] ^= 1 << (at % 8);
             fs::write(&path, flipped).expect("written");
             let (status, report) = verify();
-            // A Go server changes these files too, so a difference proves no damage.
+            // For these two files, a changed finding is enough and `verify` need not fail. A Go
+            // server changes them too, so a difference does not prove corruption.
             let is_noted =
                 ends(&["tav.idx", "peers.idx"]) && report["findings"] != sound["findings"];
             if status != Some(1) && !is_noted {
@@ -426,7 +427,8 @@ fn each_store_of_a_killed_cluster_can_be_verified_and_exported() {
 
         let assignments = store.run(0, "dump --assignments").into();
         assert_any(&assignments, json!({"stream": "S", "consumer": "c"}));
-        // A timer decides when a snapshot replaces the entry.
+        // The stream is either in a log entry or in a snapshot, depending on when a timer compacts
+        // the log.
         let has_stream = |line: &Value| line["op"] == "assign_stream" || line["streams"] == 1;
         assert!(store.run(0, "dump --log _meta_").iter().any(has_stream));
 

@@ -117,7 +117,7 @@ fn cluster_traffic_follows_the_account_claims_and_survives_a_restart() {
     create_assets(&mut connect(&cluster));
     for (sequence, setting, account) in [(1, "system", &system), (2, "owner", &owner)] {
         setting.clone_into(&mut tenant.claims.account.cluster_traffic);
-        // Claims that equal the present ones would change nothing.
+        // Change the name too, because pushing unchanged claims would have no effect.
         tenant.claims.base.name = format!("T{sequence}");
         eventually("new claims on all servers", || {
             realm.admin(&cluster[0]).push(&realm, &tenant);

@@ -30,7 +30,8 @@ fn a_route_cut_in_the_middle_of_a_message_loses_that_message_and_reconnects() {
         publisher.send(format!("PUB foo 100000\r\n{body}\r\n"));
         publisher.sync();
         first.wait_for_peers(0);
-        // Until it notices the cut, this server still shows the interest of the former connection.
+        // Wait until the second server has noticed the cut too. Until then it still shows the
+        // interest of the former connection.
         second.wait_for_peers(0);
         line.cut_after(None);
         second.wait_for_interest("foo", 1);

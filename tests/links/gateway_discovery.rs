@@ -254,7 +254,8 @@ fn a_shared_advertise_address_is_announced_once_and_kept_while_any_server_has_it
 #[test]
 #[ignore = "long"]
 fn a_leafnode_fails_over_to_a_discovered_hub_when_its_hub_shuts_down() {
-    // Which reactor closes its connections first is a race.
+    // Repeat the test, because the order in which the hub's reactors close their connections
+    // varies.
     for _ in 0..5 {
         run("start A B cluster=C:A{pool_size: -1} hub
             peers A,B=1
@@ -268,7 +269,7 @@ fn a_leafnode_fails_over_to_a_discovered_hub_when_its_hub_shuts_down() {
 #[test]
 #[ignore = "long"]
 fn a_gateway_fails_over_to_a_discovered_server_when_its_remote_shuts_down() {
-    // Which reactor closes its connections first is a race.
+    // Repeat the test, because the order in which the reactors close their connections varies.
     for _ in 0..5 {
         run("start A B cluster=C:A{pool_size: -1} gateway=C
             peers A,B=1

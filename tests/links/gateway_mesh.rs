@@ -310,8 +310,8 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
     );
 }
 
-/// A discovered cluster gets only one connection attempt. That attempt must not consume the dial
-/// that the cluster's successor has triggered.
+/// A discovered cluster is dialed only once. If the cluster returns at a new address while the dial
+/// to its old address is pending, the failure of the old dial must not cancel the new one.
 #[test]
 fn a_cluster_that_returns_at_a_new_address_is_dialed_despite_a_pending_old_dial() {
     run(r#"listen P

@@ -35,8 +35,8 @@ fn existing_routes_receive_the_address_of_a_new_server() {
     let mut first = join(member.routes, "R1", 1111);
     member.wait_for_peers(1);
     let mut second = join(member.routes, "R2", 2222);
-    // The address is the source address of the server's connection, and the port is the port that
-    // the server announced.
+    // The gossiped URL combines the source IP address of the new server's connection with the port
+    // that the new server announced.
     let told = info(&mut first, |info| info["server_id"] == "R2");
     assert_eq!(told["ip"], "nats-route://127.0.0.1:2222/", "{told}");
     assert_eq!(told["port"], 2222);

@@ -343,7 +343,8 @@ fn a_forged_delivery_subject_is_hidden_from_wildcard_subscribers_on_other_server
         a< MSG cmd.read 1 1|x
         b< MSG cmd.delete 2 %ack 1|x"#);
 
-    // A peer without the link extensions gets no mark.
+    // A peer without the link extensions gets the forged delivery as a plain message, without the
+    // reply subject that names the forged subject.
     run(r#"start H cluster=C hub account=X{more: [ \
             { user: l, password: p, permissions: { publish: [cmd.read] } }]}
         ours H

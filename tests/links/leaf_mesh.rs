@@ -54,7 +54,8 @@ fn messages_are_forwarded_in_the_wire_format_of_each_kind_of_link() {
         l< LS- job q"#);
 }
 
-/// After a restart in a chain, every server knows exactly what exists.
+/// After a server in a chain of leafnodes restarts, no server lacks interest or keeps stale
+/// interest.
 #[test]
 fn a_leafnode_chain_forwards_requests_and_survives_a_restart_of_its_root() {
     run(r#"start A hub
@@ -246,8 +247,9 @@ fn loop_detection_closes_only_the_connection_that_forms_the_loop() {
     );
 }
 
-/// Only a real loop counts. The subjects of all three servers travel round it in both directions,
-/// so a race decides which of its connections close: at least one, and possibly the oldest.
+/// Only a real loop is refused. The loop detection subjects of all three servers travel round it in
+/// both directions, so a race decides which connections close: at least one, and possibly the
+/// oldest.
 #[test]
 fn a_loop_is_refused_but_a_reconnect_is_not_mistaken_for_one() {
     run(r#"start A hub

@@ -125,7 +125,7 @@ fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
         store M M one => seq
         request H $JS.API.STREAM.INFO.S => sources.[name:L].lag=0 sources.[name:L].active>0 state.messages>1"#,
     );
-    // Creating the source's consumer again would be a request to the API.
+    // Count the API requests to detect whether the source creates its consumer again.
     let requests =
         |topology: &Topology| topology.server("L").monitor("/jsz")["api"]["total"].as_u64();
     let before = requests(&topology).expect("a count");

@@ -121,8 +121,9 @@ fn leafnode_subscribers_are_counted_only_if_the_system_account_is_shared() {
 
 #[test]
 fn connections_of_a_stopped_server_no_longer_count_towards_the_account_limit() {
-    // A subscriber may receive the event before the system thread of B does. The first ping follows
-    // the event on the route, and the second ping follows the event in that thread's inbox.
+    // A subscriber may receive the connection count event before the system thread of B does, so
+    // the script sends two `$SYS` pings as a barrier. The first follows the event on the route, and
+    // the second follows it in that thread's inbox.
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}
         start A cluster=C %accounts
         client a A/x

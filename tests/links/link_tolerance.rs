@@ -37,7 +37,8 @@ fn fields_of_later_versions_are_ignored_on_links_and_in_the_system_account() {
         request A/sys $SYS.REQ.SERVER.PING {%later} => statsz.active_servers=2"#);
 }
 
-/// A client may not use such reply subjects, so a leafnode sends them.
+/// A client may not use ack or flow control subjects as reply subjects, so the test sends them from
+/// a leafnode.
 #[test]
 fn ack_and_flow_control_replies_get_a_gateway_prefix_only_if_the_peer_supports_it() {
     run(r#"listen P

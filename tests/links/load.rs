@@ -32,8 +32,8 @@ fn connections_that_arrive_during_the_shutdown_are_closed_on_every_port() {
     assert_eq!(connections.len(), 20);
     topology.run("signal A TERM");
     connections.extend(connect(20));
-    // Once the server's port is free, a connection may have been given that port as its own local
-    // port.
+    // Skip connections to themselves. Once the server's port is free, a connecting socket may be
+    // given that port as its own local port.
     for mut connection in
         connections.into_iter().filter(|c| c.local_addr().ok() != c.peer_addr().ok())
     {

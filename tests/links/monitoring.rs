@@ -25,7 +25,7 @@ fn exchange(from: &Server, to: &Server) {
 fn routez_shows_every_connection() {
     let [here, there] = pair(Way::Route, ACCOUNTS);
     exchange(&here, &there);
-    // Messages cross before the pool is complete.
+    // Wait for all routes, because messages can cross before the pool is complete.
     let routez = here.wait_for_monitor("/routez?subs=detail", |routez| routez["num_routes"] == 4);
     let routes = routez["routes"].as_array().expect("a list");
     for route in routes {
@@ -62,7 +62,7 @@ fn routez_shows_every_connection() {
 fn gatewayz_shows_both_directions_and_the_accounts() {
     let [here, there] = pair(Way::Gateway, ACCOUNTS);
     exchange(&here, &there);
-    // The message proves only the outbound connection.
+    // Wait for the inbound connection. The exchanged message proves only the outbound one.
     let gatewayz = here.wait_for_monitor("/gatewayz?accs=1&subs=1", |gatewayz| {
         !gatewayz["inbound_gateways"]["Y"][0].is_null()
     });

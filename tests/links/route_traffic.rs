@@ -170,8 +170,8 @@ fn a_message_for_departed_queue_members_is_rerouted_to_the_remaining_members() {
         b=");
 }
 
-/// Regression test: the queue group missed returned messages, because delivering them would have
-/// given the plain subscriber a duplicate.
+/// Regression test: a queue message that a server sent back for lack of a member never reached the
+/// other members, because delivering it would have given the plain subscriber a duplicate.
 #[test]
 fn a_rerouted_queue_message_is_not_delivered_twice_to_plain_subscribers() {
     run("start A cluster=C{pool_size: -1}

@@ -112,7 +112,7 @@ fn renewed_certificates_reach_links_without_closing_them() {
     let second_config = config(&[first.routes], &tls, "");
     let second = Member::start(&second_config);
     first.wait_for_peers(1);
-    // Under load `/varz` has counted the peer before `/routez` listed its connection.
+    // Poll, because under load `/varz` can count the peer before `/routez` lists its connection.
     let before = wait_until("a route", || first.monitor("/routez")["routes"][0]["rid"].as_u64());
     authority.write("node", &issue("new"));
     first.reload(&config(&[], &tls, "")).expect("a reload");

@@ -75,7 +75,8 @@ fn a_queue_group_avoids_a_suspect_route_until_it_recovers() {
         pub A jobs => near+far");
 }
 
-/// The first hub server keeps the dead connection, and must pass its queue messages on.
+/// The first hub server still holds the dead connection, so it must send its queue messages through
+/// the second hub server instead.
 #[test]
 #[ignore = "long"]
 fn a_leafnode_replaces_a_dead_connection_when_another_hub_server_answers() {

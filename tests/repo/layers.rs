@@ -92,7 +92,8 @@ fn the_folders_of_a_clustered_shard_depend_on_each_other_in_one_direction() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// Otherwise links would not learn of the subscription (docs/internals/connections.md).
+/// Links would not learn of a subscription that other code adds to a sublist directly
+/// (docs/internals/connections.md).
 #[test]
 fn only_the_account_interest_module_modifies_a_sublist() {
     for (path, text) in files(&source()) {

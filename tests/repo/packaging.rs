@@ -35,8 +35,8 @@ fn the_docker_entrypoint_accepts_flags_a_command_or_no_arguments() {
 #[test]
 fn the_docker_image_stops_on_sigterm_and_has_a_valid_configuration() {
     let image = read("packaging/docker/Dockerfile");
-    // `docker stop` waits ten seconds, which is too short for lame duck mode. Another signal starts
-    // that mode.
+    // The image must not make lame duck mode its stop signal, because `docker stop` waits only ten
+    // seconds, which is too short for that mode.
     assert!(!image.contains("STOPSIGNAL"), "SIGTERM ends the server at once");
     for line in
         ["ENTRYPOINT [\"docker-entrypoint.sh\"]", "/etc/nats/nats-server.conf /nats-server.conf"]
@@ -150,7 +150,7 @@ fn flags_and_paths_in_the_readme_and_install_guide_exist() {
 fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
     let store = tempfile::tempdir().expect("a directory");
     for file in ["packaging/debian/nats-server.conf", "packaging/compose/cluster.conf"] {
-        // Only root could create the package's directory.
+        // Remove `store_dir`, because only root could create that directory.
         let text = read(file).replace("store_dir: \"/var/lib/nats\"", "");
         let file = store.path().join("server.conf");
         fs::write(&file, text).expect("written");

@@ -54,7 +54,8 @@ impl ServerProcess {
         let signal: Signal = format!("SIG{name}").parse()?;
         let pid = Pid::from_raw(self.pid().cast_signed());
         kill(pid, signal)?;
-        // Linux gives the signal to one thread. The others run until that thread is scheduled.
+        // Wait until the process has stopped. Linux gives the signal to one thread, and the other
+        // threads keep running until that thread is scheduled.
         #[cfg(target_os = "linux")]
         if signal == Signal::SIGSTOP {
             use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};

@@ -234,7 +234,7 @@ fn the_no_auth_user_can_send_commands_without_connect() {
     let mut wire = server.connect();
     wire.send("PING\r\nSUB foo 1\r\nPUB foo 2\r\nok\r\n");
     wire.expect("PONG\r\n+OK\r\n+OK\r\nMSG foo 1 2\r\nok\r\n");
-    // A CONNECT may still follow, and counts as the second one.
+    // The client may still send a CONNECT, which the server treats like a second CONNECT.
     wire.send(connect_line(""));
     wire.expect("PONG\r\n");
     wire.send("PUB foo 2\r\nno\r\n");

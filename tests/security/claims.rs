@@ -261,7 +261,8 @@ fn an_import_becomes_active_when_its_missing_exporter_is_loaded() {
     let accountz = format!("/accountz?acc={}", b.id());
     assert_eq!(server.monitor(&accountz)["account_detail"]["complete"], false);
     realm.admin(&server).push(&realm, &a);
-    // No login is needed: the exporter's users may all be on other servers.
+    // The push alone completes the importer. It must not need a login of the exporter, whose users
+    // may all be on other servers.
     server.wait_for_monitor(&accountz, |it| it["account_detail"]["complete"] == true);
     let mut exporter = a.user().accepted(&server);
     wait_until("the import is made", || {
@@ -486,8 +487,8 @@ fn an_account_can_query_system_services_only_about_itself() {
     let mut asks = |subject: &str| {
         wire.send(format!("PUB {subject} inbox 0\r\n\r\n"));
         let (_, body) = wire.message();
-        // Searching the reply for digits proves nothing, because a time or size in it may contain
-        // the same digits.
+        // Match the whole status line. A search for `503` could also find a time or size in the
+        // reply.
         !body.starts_with(b"NATS/1.0 503") && !body.is_empty()
     };
     assert!(asks("own") && asks("$SYS.REQ.ACCOUNT.PING.CONNZ"));

@@ -120,7 +120,8 @@ fn a_single_user_or_token_login_cannot_claim_another_identity() {
     }
 }
 
-/// Latency results and advisories describe a connection some time after its request.
+/// This matters because latency results and advisories read a connection's identity some time after
+/// its request.
 #[test]
 fn a_refused_second_login_does_not_rename_the_connection() {
     let server = start("authorization { user: ann, password: p }", "");

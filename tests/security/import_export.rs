@@ -234,7 +234,8 @@ fn responses_after_the_response_threshold_are_dropped() {
     a.expect_nothing();
     b.send("SUB inbox 1\r\n");
     b.expect_nothing();
-    // Let the server's time pass by exchanging commands, a few more on each attempt.
+    // Delay the answer with round trips instead of a sleep, and add more round trips on each
+    // attempt.
     let mut round_trips = 0;
     wait_until("an answer comes too late", || {
         b.send("PUB req inbox 0\r\n\r\n");

@@ -69,7 +69,8 @@ fn an_mqtt_client_with_overlapping_filters_gets_one_copy_if_the_header_is_huge()
     );
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("a/b", 0), ("a/+", 0), ("+/b", 0)]);
-    // This call waits until the SUBSCRIBE no longer holds back live messages.
+    // Use an UNSUBSCRIBE as a barrier. Once it is answered, the SUBSCRIBE above no longer holds
+    // back live messages.
     device.unsubscribe(&["other"]);
 
     let mut publisher = server.client(r#""headers":true"#);

@@ -113,7 +113,7 @@ fn is_shared(who: &Value, account: &str, user: &str) {
 fn latency_is_measured_between_requestor_and_responder() {
     let mut services = Services::start("latency: results", "");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());
-    // Let the server's time pass by exchanging commands, so that the service time eventually
+    // Delay the response with round trips instead of a sleep, so that the service time eventually
     // exceeds its connection's round-trip time.
     let mut round_trips = 0;
     wait_until("a service that takes time", || {
@@ -374,7 +374,7 @@ fn a_percentage_of_the_requests_is_measured() {
         assert_eq!(services.next().1["status"], 200);
     }
     services.results.expect_nothing();
-    // Six standard deviations around 51 percent.
+    // The bounds are six standard deviations around the sampling rate of 51 percent.
     assert!((415..=605).contains(&tracked), "{tracked} of {REQUESTS}");
 }
 
@@ -523,7 +523,7 @@ fn claim_updates_enable_and_disable_latency_tracking() {
     let who = &result["responder"];
     assert_eq!((&who["acc"], &who["user"]), (&json!(a.id()), &json!(responder_user.id())));
     assert_eq!((&who["issuer_key"], &who["jwt"]), (&json!(a.id()), &json!(responder_user.jwt)));
-    // By header only.
+    // With a sampling rate of 0, only requests with a tracing header are tracked.
     a.claims.account.exports = vec![export(latency(0))];
     admin.push(&realm, &a);
     ask("Share: Me\r\n");

@@ -151,8 +151,8 @@ fn long_message_ids_are_deduplicated_without_being_stored_in_full() {
     assert_says(tenant.request("S", &id(7), ""), "duplicate");
 }
 
-/// The message ids count as more than twice the storage limit. The engine's tests cover the
-/// separate limit for ids.
+/// The message ids in this test add up to more than twice the storage limit. The engine's tests
+/// cover the separate limit for ids.
 #[test]
 #[ignore = "long"]
 fn message_ids_do_not_count_against_the_account_storage_limit() {

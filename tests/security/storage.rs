@@ -173,7 +173,8 @@ fn streams_are_limited_in_bytes() {
     assert!(too_large.get("error").is_some(), "{too_large}");
     is_ok(&user.add_stream("foo", &json!({"max_bytes": 1024})));
     is_ok(&user.request("foo", &[0; 900]));
-    // The Go server refuses a message that would displace another message at the account's limit.
+    // At the account's limit, this server accepts a message that displaces an older one. The Go
+    // server refuses it.
     is_ok(&user.request("foo", &[0; 900]));
     a.claims.account.limits.tiers = tier(3072, 2048, true);
     admin.push(&realm, &a);

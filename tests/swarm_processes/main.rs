@@ -26,8 +26,9 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/swarm_proces
 /// The programs that run at once, unless `JOBS` says otherwise. A run mostly waits.
 const JOBS: usize = 3;
 
-/// The other seeds below 12 end at differences that `docs/differences.md` lists for purges and for
-/// messages past `max_deliver`. The model does not imitate those differences.
+/// The seeds that run against the Go server. The other seeds below 12 hit differences that
+/// `docs/differences.md` lists for purges and for messages past `max_deliver`, and the model does
+/// not imitate those.
 const PORTABLE_SEEDS: [u64; 8] = [1, 3, 4, 5, 6, 7, 10, 11];
 
 fn number(variable: &str) -> Option<usize> {

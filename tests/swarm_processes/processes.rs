@@ -14,7 +14,7 @@ use swarm::{
     Subscription, Time,
 };
 
-/// Input gathers for this long, so that clients that answer each other do not take a whole core.
+/// The minimum wait for input, so that clients that answer each other do not use a whole core.
 const SHORTEST_WAIT: Duration = Duration::from_millis(2);
 /// How long one attempt of a check waits for messages from all servers.
 const REACH_WITHIN: Duration = Duration::from_secs(2);
@@ -144,7 +144,8 @@ impl Processes {
         let info = client.try_api(&format!("STREAM.INFO.{stream}"), &Value::Null)?;
         let last_sequence = info["state"]["last_seq"].as_u64().ok_or_else(|| info.to_string())?;
 
-        // Messages up to that sequence can only disappear, so an equal count means an equal state.
+        // Read until the count matches the info. Messages up to `last_sequence` can only disappear,
+        // so an equal count means an equal state.
         let mut content = Content { last_sequence, ..Content::default() };
         let mut next = 1;
         while info["state"]["messages"] != content.messages.len() {

@@ -41,7 +41,8 @@ fn accounts(is_hub: bool) -> String {
         accounts["A"]["jetstream"] = true.into();
         accounts["DEVICES"]["jetstream"] = true.into();
     }
-    // A paused server would otherwise close the connections that wait for their login.
+    // Use a long login timeout, or a server would close the connections that waited for their login
+    // while it was paused.
     format!("accounts {accounts}\nsystem_account: SYS\nauthorization {{ timeout: 60 }}")
 }
 
@@ -219,7 +220,8 @@ impl Topology {
         match fault {
             Fault::Stop | Fault::Kill => cluster.launch(n),
             Fault::LameDuck => {
-                // A server ignores SIGTERM in lame duck mode, and may have ended by itself.
+                // Use SIGINT, because a server ignores SIGTERM in lame duck mode. The server may
+                // already have exited.
                 cluster[n].signal("INT");
                 cluster.wait_for_exit(n);
                 cluster.launch(n);

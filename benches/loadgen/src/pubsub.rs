@@ -162,7 +162,8 @@ fn many_subscriptions(
         let transport = &mut subscriber.transport;
         while !transport.received().windows(LAST.len()).any(|bytes| bytes == LAST) {
             transport.fill()?;
-            // Only a PING can follow the last message.
+            // Keep only the end of the input, where `LAST` will appear. That is enough, because
+            // only a PING can follow the last message.
             transport.consume(transport.received().len().saturating_sub(2 * LAST.len()))?;
         }
         Ok(())

@@ -68,7 +68,8 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
     await_health(servers)?;
     let account = servers[0].core().account("BULK").ok_or("no account")?;
     let mut bulk = Publisher::new(&servers[0], &account, LARGE)?;
-    // A reply can overtake the subscriptions of the server that sent it.
+    // The reply to a create request can arrive before the new subscriptions of the server that sent
+    // it, so wait for those subscriptions.
     let await_interest = |subject: &str| {
         let is_taken = || {
             account
@@ -94,7 +95,7 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
     measure(servers, "watcher", || bulk.ask_for(&create, &body, 1))?;
     measure(servers, "consumer", || bulk.set_consumer(fields))?;
     await_interest(&format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c"))?;
-    // Every 65,536 deliveries cause a snapshot.
+    // This measurement includes snapshots, because every 65,536 deliveries cause a snapshot.
     measure(servers, "deliver", || bulk.pull(messages).map(drop))?;
     let step_down = format!("$JS.API.CONSUMER.LEADER.STEPDOWN.{LARGE}.c");
     measure(servers, "election", || then_wait(bulk.ask_for(&step_down, "", 1)))?;

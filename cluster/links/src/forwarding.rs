@@ -5,8 +5,9 @@
 //! group, preferring nearer members. Only a message whose queue member has left crosses further
 //! routes; see [`Detours`].
 
-/// A mark that is appended to the queue groups of a message once for each of its [`Detours`]. A
-/// real group is named only once, so no subscriber can forge the mark.
+/// A mark that is appended to the queue groups of a message once for each of its [`Detours`]. The
+/// mark is the same name twice. A message lists each real queue group only once, so no subscriber
+/// can forge the mark.
 const GROUPS_ONLY_MARK: [&[u8]; 2] = [b"$GROUPS", b"$GROUPS"];
 /// The maximum number of detours. Without a limit, members that stay subscribed but refuse a
 /// message, for example because of their permissions, would make the message circulate forever.
@@ -238,14 +239,16 @@ pub fn serve_group<'m, M>(
 ) -> QueueReceiver<&'m M> {
     let rank = |target: &Target<'_>| match validate_member(source, target) {
         Verdict::Skip => None,
-        // Routes are considered below, and only if they are needed.
+        // Members behind another route get no rank. They are considered below, and only if they are
+        // needed.
         Verdict::Fallback if source.side == Side::Route => None,
         _ if target.is_suspect => Some(Rank::Suspect),
         Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
         Verdict::Fallback | Verdict::BetterFallback => Some(Rank::Fallback),
         Verdict::LastResort => Some(Rank::Gateway { distance: target.distance }),
     };
-    // The member that follows a run of skipped slots must not inherit their share of the messages.
+    // If the search skips members, the next eligible member would get their share of the messages
+    // as well as its own. To avoid that, draw a random member of the same rank.
     let redraw =
         |wanted| draws(members, seed).find(|member| rank(&describe(member)) == Some(wanted));
     let mut serve = |member, side| match side {
@@ -404,8 +407,8 @@ mod tests {
         assert!(takes(&source(ROUTE, ""), &spoke, true), "an answer of a service finds its way");
     }
 
-    /// Regression test: a reply from another cluster missed a queue inbox on a server with a
-    /// wildcard subscriber.
+    /// Regression test: a reply from another cluster did not reach an inbox that was subscribed in
+    /// a queue group, if the inbox's server also had a wildcard subscriber.
     #[test]
     fn queue_member_on_an_already_used_route_follows_the_rules_of_plain_subscriptions() {
         let members = [to_cluster(ROUTE, b"")];

@@ -78,7 +78,8 @@ impl Heartbeat {
         self.unanswered = self.unanswered.saturating_add(1);
     }
 
-    /// Records a PING of the [watchdog](super::watchdog), which is neither timed nor limited here.
+    /// Records a PING that the [watchdog](super::watchdog) has sent. Such a PING is not used to
+    /// measure the round-trip time, and does not count towards the limit of outstanding pings.
     pub fn probed(&mut self) {
         self.unanswered = self.unanswered.saturating_add(1);
     }

@@ -142,8 +142,8 @@ impl RouteInterestEncoder {
         }
     }
 
-    /// Like [`RouteInterestEncoder::notify`], but also sends interest that the peer was sent
-    /// before.
+    /// Like [`RouteInterestEncoder::notify`], but also resends interest that the peer already
+    /// knows.
     pub fn repeat(
         &mut self,
         out: &mut Vec<u8>,

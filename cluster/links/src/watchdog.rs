@@ -133,7 +133,8 @@ impl Watchdog {
             return true;
         }
 
-        // The peer's probe may be queued far behind the bytes that are arriving.
+        // While data is arriving, send a PING to show the peer that the link is alive. The peer's
+        // own probe may be queued far behind that data, so its PONG could come too late.
         let parsed = traffic.parsed_bytes.saturating_sub(last.parsed_bytes);
         traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed)
     }

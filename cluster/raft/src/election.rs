@@ -214,8 +214,8 @@ impl Raft {
         if self.is_observer() || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
-                // The layer above intervenes in a group only once the group is known to have no
-                // leader.
+                // Forget the silent leader, because the layer above intervenes in a group only once
+                // the group is known to have no leader.
                 if self.managed && self.leader().is_some() {
                     self.become_follower(now, effects);
                 }
@@ -276,7 +276,8 @@ impl Raft {
         if self.has_extensions {
             self.send_extension(None, ExtensionKind::PreVote, (0, Index(0)), effects);
         } else {
-            // A member has turned out to be a Go server.
+            // Give up the pre-vote and campaign directly, because a member has turned out to be a
+            // Go server, which does not answer pre-votes.
             self.campaign_if_allowed(now, effects);
         }
     }
@@ -382,9 +383,10 @@ impl Raft {
         // no other member can be elected, and the removal completes only if this member leads once
         // more. A Go server waits forever in this situation.
         let is_member = self.may_be_member(self.id);
-        // The commit index is lost in a restart, so the server may not know that other members
-        // still rely on it. In addition, a damaged member refuses a candidate if the member has
-        // heard from any server with a more up-to-date log.
+        // A server that believes it is no longer a member also campaigns if it blocks elections,
+        // which can happen in two ways. First, the commit index is lost in a restart, so the server
+        // may not know that other members still rely on it. Second, a damaged member refuses a
+        // candidate if the member has heard from any server with a more up-to-date log.
         is_member || self.blocks_elections()
     }
 
@@ -504,7 +506,8 @@ impl Raft {
                 // inquiry too.
                 self.inquire(now, effects);
             }
-            // The candidate will repeat its request.
+            // This member may not vote yet. It sends no reply, because the candidate will repeat
+            // its request.
             return;
         }
 
@@ -528,8 +531,8 @@ impl Raft {
             self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
         } else if self.outranks_rival(&request) {
-            // Retry soon, because the member that could break the tie between the two candidates
-            // may be the leader that has just died.
+            // The vote is split. Campaign again soon instead of waiting for a tie-breaking vote,
+            // because the member that could cast it may be the leader that has just died.
             self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
@@ -561,8 +564,9 @@ impl Raft {
             let vote = match (response.granted, response.empty) {
                 (false, _) => Vote::Refused,
                 (true, false) if !self.missed_the_beginning() => Vote::Full,
-                // New members vote for a candidate with an empty log. However, they must not elect
-                // a candidate that restarted while it was joining.
+                // If this candidate's own log is empty although the group may have entries, as
+                // after a restart while joining, count every vote as empty. Otherwise new members,
+                // which vote even for an empty log, could elect this candidate.
                 (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);

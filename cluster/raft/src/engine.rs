@@ -344,7 +344,8 @@ impl Raft {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
         if observer && matches!(self.role, Role::Candidate(_)) {
-            // Otherwise the candidate could win, and nothing would ask it to step down again.
+            // End the campaign. Otherwise the observer could win the election, and nothing would
+            // ask it to step down again.
             self.role = Role::Follower(Follower::default());
             self.transfer = false;
         }
@@ -558,7 +559,8 @@ impl Raft {
         if message.from == self.id {
             return effects.notice(Notice::SameId);
         }
-        // The sender may have opened its log, or established its route, after the last inquiry.
+        // Repeat the inquiry if the sender has not answered it yet. The sender may have missed the
+        // last inquiry, because it had not yet opened its log or established its route.
         if matches!(message.kind, ExtensionKind::Wake | ExtensionKind::PreVote)
             && self.waits_for().contains(&message.from)
         {
@@ -683,7 +685,8 @@ impl Raft {
             let removed = !members.peers.contains(&self.id)
                 && self.members.at(before).peers.contains(&self.id);
             self.log.write(LogWrite::Peers(members), effects);
-            // The group is repaired. Members that join from now on must raise the quorum again.
+            // End a rescue once the normal majority is no larger than the rescue quorum, so that
+            // members that join from now on raise the quorum again.
             self.rescue.take_if(|(quorum, _)| self.members.majority() <= *quorum);
             if removed {
                 effects.events.push(Event::Removed);

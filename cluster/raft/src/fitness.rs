@@ -27,8 +27,8 @@ const MAX_STALLED_AFTER: u32 = 30;
 /// offer to lead. Otherwise a member that no leader can reach would cause endless leadership
 /// transfers.
 const NO_OFFERS_FOR: u32 = 300;
-/// [`NO_OFFERS_FOR`] ends early after this many heartbeats without a pre-vote request. The member
-/// has then found its leader, and its next request concerns a different fault.
+/// [`NO_OFFERS_FOR`] ends early after this many heartbeats without a pre-vote request. The
+/// unreached member has then found its leader, so a later pre-vote request indicates a new fault.
 const SETTLED_AFTER: u32 = 10;
 
 /// The facts from which a member judges whether it is fit to lead.

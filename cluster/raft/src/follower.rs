@@ -247,8 +247,8 @@ impl Raft {
         if term > self.hard_state.term {
             self.adopt_term(term, now, effects);
             if caught_up {
-                // The leader is in a new term, but received the catch-up request in an old term. It
-                // will send further messages.
+                // The entry answers a catch-up request from an earlier term, so drop it. The leader
+                // will send further messages in its new term.
                 return;
             }
         }
@@ -294,7 +294,8 @@ impl Raft {
     ) -> bool {
         let (Some(id), Some(reply)) = (leader, reply) else { return false };
         if !matches!(self.role, Role::Follower(_)) {
-            // A leader reaches this point only if a vote was lost or cast twice somewhere.
+            // This member is a candidate, or a second leader of the same term. A second leader is
+            // possible only if some member has lost a vote or voted twice.
             self.become_follower(now, effects);
         }
         let Role::Follower(follower) = &mut self.role else { return false };
@@ -570,7 +571,8 @@ impl Raft {
         let from = catch_up.map_or(self.log.last(), |request| self.resume_position(request));
         let last = from.index;
         if stalled && !gap && catch_up.is_some_and(|request| request.target <= last) {
-            // The catch-up is complete. A Go leader steps down if asked for more than it has.
+            // The catch-up is complete. Do not send another request, because a Go leader steps down
+            // if it is asked for more entries than it has.
             if let Role::Follower(follower) = &mut self.role {
                 follower.stop_catch_up(effects);
                 effects.notice(Notice::CaughtUp(last));

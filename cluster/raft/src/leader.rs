@@ -606,8 +606,8 @@ impl Raft {
                 vec![self.as_entry(&snapshot)]
             }
             ReadContent::Nothing => {
-                // This leader cannot read the entries that the follower needs. Another member may
-                // be able to.
+                // Step down, because this leader cannot read the entries that the follower needs.
+                // Another member may be able to read them.
                 let _refused = self.step_down(None, now, effects);
                 return;
             }

@@ -191,11 +191,13 @@ impl Raft {
 
     pub(super) fn on_wake(&mut self, now: Time, effects: &mut Effects) {
         self.wake_as_leader(now);
-        // Otherwise a leader that has restarted would wait for its election timeout.
+        // Wake this member if it has lost its leader or quorum. Otherwise a leader that has
+        // restarted would have to wait for its election timeout.
         if self.is_orphaned(now) {
             self.wake(now, effects);
         }
-        // The sender may have opened its log after the last request for votes.
+        // A candidate repeats its vote request, because the sender may have opened its log only
+        // after the last request.
         if let Role::Candidate(candidate) = &mut self.role
             && candidate.repeat_due != Time::MAX
         {

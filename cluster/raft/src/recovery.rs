@@ -370,7 +370,8 @@ impl Raft {
             self.adopt_term(furthest.term, now, effects);
         }
         if self.hard_state.term == furthest.term && self.hard_state.vote.is_none() {
-            // The forgotten vote may have been given in this term.
+            // The member may already have voted in this term and forgotten it. Record a vote for
+            // the member itself, so that it cannot vote a second time.
             self.set_hard_state(HardState { vote: Some(self.id), ..self.hard_state }, effects);
         }
 

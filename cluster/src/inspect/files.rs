@@ -86,7 +86,7 @@ fn files_below(
     let mut files = Vec::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
-        // Only root may list this directory of a file system.
+        // Skip the file system's `lost+found` directory, which only root may list.
         if dir.ends_with("lost+found") {
             continue;
         }
@@ -125,7 +125,8 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
         )
         | (_, ["meta.key"]) => Verdict::Intact,
         (_, ["msgs", file]) if is_block(file) => {
-            // The key of the next block is written in advance.
+            // A key file without its block is normal, because the key of the next block is written
+            // in advance.
             let is_used = disk.try_exists(&path.with_extension("blk"))?;
             if is_used { Verdict::Intact } else { Verdict::Unchecked("no block uses the key") }
         }

@@ -196,7 +196,8 @@ impl Inspector {
         let mut audit = LogReader::audit(options)?;
         let mut last = 0;
         while let Some(mut block) = audit.next_block()? {
-            // A crash cannot tear an entry that was synced.
+            // If the block ends before the last synced entry, its doubtful bytes are damage and not
+            // a torn write, because a crash cannot tear an entry that was synced.
             last = last.max(block.last);
             if last < synced.0 {
                 block.damaged_bytes += std::mem::take(&mut block.doubtful_bytes);

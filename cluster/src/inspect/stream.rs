@@ -60,7 +60,8 @@ impl<'a> InspectedStream<'a> {
         let Some(stored) = stored_meta(inspector, place, &files, assigned, findings)? else {
             return Ok(None);
         };
-        // The assignment may belong to a later stream with the same name.
+        // Use the assignment only if the creation times match, because it may belong to a later
+        // stream with the same name.
         let created = stored.created.to_timestamp();
         let assigned = assigned.filter(|it| it.assignment.created.to_timestamp() == created);
         if assigned.is_none() && inspector.has_log(META_LOG) {
@@ -220,7 +221,8 @@ impl<'a> InspectedStream<'a> {
         }
         scrub.advance(store, StreamSequence::MAX)?;
 
-        // Limits remove the oldest blocks without leaving a record.
+        // If the stream has limits, ignore gaps before its first message, because limits remove the
+        // oldest blocks without leaving a record.
         let stored_first = store.fast_state().first_seq.get();
         let config = self.config();
         let has_limit = config.max_age > 0 || config.max_bytes > 0 || config.max_msgs > 0;
@@ -328,7 +330,8 @@ fn stored_meta(
             return Ok(Some(meta));
         }
         Err(error @ DirectoryError::Unreadable(_)) => return Err(error),
-        // A replica writes its configuration with its first sync.
+        // Incomplete metadata is not damage for a replica, which writes its configuration only with
+        // its first sync.
         Err(DirectoryError::Incomplete(_)) if has_log => {}
         Err(DirectoryError::Incomplete(_)) if files.holds_no_data() => return Ok(None),
         Err(error) if assigned.is_some() => findings.damage(place, error),

@@ -277,7 +277,8 @@ impl StreamAssignment {
     /// Gives the stream a new identity, because it starts again without its messages. Stored files
     /// and sources use the creation time to distinguish streams of the same name.
     pub(crate) fn start_over(&mut self, now: Timestamp) {
-        // An earlier meta leader's clock may have been ahead.
+        // The new creation time must be later than the old one, even if an earlier meta leader's
+        // clock was ahead.
         let earliest = self.created.to_timestamp().saturating_add(Duration::from_nanos(1));
         self.created = now.max(earliest).to_date_time();
     }
@@ -427,8 +428,9 @@ impl ConsumerAssignment {
         let Some(json) = &self.state else { return Ok(None) };
         let mut state =
             read_consumer_state(json).map_err(|error| DecodeError(error.to_string()))?;
-        // Version 2.14 leaves out the pending messages, which would never be delivered again.
-        // However, replicas must start with the same state as their Go peers.
+        // Version 2.14 leaves the pending messages out of the state, so they would never be
+        // delivered again. Rewind to the ack floor to deliver them, but only for an unreplicated
+        // consumer, because replicas must start with the same state as their Go peers.
         let lacks_pending = state.pending.is_empty()
             && state.redelivered.is_empty()
             && state.delivered.consumer > state.ack_floor.consumer;

@@ -279,7 +279,8 @@ impl Assignments {
                 changes.extend(consumers.map(|gone| Change::NoConsumer(gone, String::new())));
                 stream.assignment
             }
-            // This server may still have the stream on its disk.
+            // Report the removal even though the stream has no assignment, because this server may
+            // still have the stream on its disk.
             None => removal,
         };
 
@@ -305,7 +306,7 @@ impl Assignments {
     ) {
         let Some(streams) = self.accounts.get_mut(removal.account()) else { return };
         let Some(stream) = Arc::make_mut(streams).get_mut(&removal.stream) else { return };
-        // A newer consumer may have the same name.
+        // Compare the group names too, so that a newer consumer with the same name is not removed.
         let is_it = |consumer: &Arc<ConsumerAssignment>| consumer.group.name == removal.group.name;
         if stream.consumers.get(&removal.name).is_some_and(is_it)
             && let Some(gone) = stream.consumers.remove(&removal.name)
@@ -332,7 +333,8 @@ impl Assignments {
             wanted.insert(key, (stream, consumers));
         }
 
-        // A stream that was deleted and recreated is a different stream with the same name.
+        // Remove the streams that are not in the snapshot. This includes a stream that was deleted
+        // and recreated, because the snapshot then has a different stream with the same name.
         let mut changes = Vec::new();
         let present: Vec<Arc<StreamAssignment>> =
             self.all().map(|stream| stream.assignment.clone()).collect();

@@ -77,7 +77,8 @@ pub(crate) fn replace(
         StorageType::File => (demand.file_bytes, capacity.max_storage),
         StorageType::Memory => (demand.memory_bytes, capacity.max_memory),
     };
-    // Even an empty stream needs a server that has its kind of storage.
+    // Require at least one byte, so that even an empty stream moves only to a server that has the
+    // stream's storage type.
     let headroom = (u64::try_from(capacity).ok()? / HEADROOM_PARTS).max(1);
 
     let kept: Vec<PeerId> = peers.iter().copied().filter(|peer| *peer != from).collect();

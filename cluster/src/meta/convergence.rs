@@ -236,7 +236,8 @@ pub struct View<'a> {
     pub successors: &'a [PeerId],
     /// A change of members is not committed yet.
     pub is_changing: bool,
-    /// The uncommitted change adds the last member, and the leader can revert it.
+    /// The uncommitted change adds the last entry of `members`, and the leader can revert that
+    /// change.
     pub is_adding: bool,
     /// The log has a snapshot.
     pub has_snapshot: bool,
@@ -502,8 +503,10 @@ fn blocking_newcomer(view: &View<'_>, desired: &DesiredState) -> Option<PeerId> 
         return view.is_adding.then_some(newcomer);
     }
 
-    // A committed membership never shrinks below the configured replicas. A scale-down must first
-    // choose the peers to keep, and a removed peer that is not a desired peer would lose its copy.
+    // A newcomer whose addition is committed may be removed only under three conditions. The group
+    // keeps the configured number of replicas. No scale-down is still choosing the peers to keep.
+    // And the newcomer's copy is not needed: either it is a desired peer, which keeps its copy, or
+    // a majority of the desired peers is current.
     let is_spare = view.members.len() > view.replicas
         && !desired.scale_down
         && (desired.peers.contains(&newcomer) || view.majority_is_current(&desired.peers));
@@ -583,7 +586,8 @@ fn leave_behind(view: &View<'_>, desired: &DesiredState, unwanted: &[PeerId]) ->
             };
         }
     } else if !desired.peers.iter().any(|peer| view.has_messages(*peer)) {
-        // The consumer could not deliver any message until the stream has been copied.
+        // Keep the consumer on its old peers for now, because on the desired peers it could not
+        // deliver any message until the stream has been copied there.
         return MigrationAction::Wait(
             "catchup",
             "waiting for a desired peer to have the stream".to_owned(),

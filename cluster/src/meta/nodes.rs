@@ -127,8 +127,8 @@ pub struct Node {
     pub domain: String,
     /// When its process started.
     pub started: Timestamp,
-    /// The time that this server's clock showed when the local server started, estimated from this
-    /// server's last statistics.
+    /// The time that this node's clock showed when the local server started, estimated from the
+    /// node's last statistics.
     pub clock_origin: Option<Timestamp>,
     /// The last statistics appeared to be delayed, so `clock_origin` comes from the previous
     /// statistics.
@@ -421,7 +421,8 @@ impl Nodes {
     /// Records the health status that a server reports.
     pub(crate) fn set_status(&mut self, peer: PeerId, status: Status, now: Time) {
         let Some(node) = self.nodes.get_mut(&peer) else { return };
-        // An unchanged table is not copied to the stream shards.
+        // Do not update the time for a healthy status. The table then stays unchanged, and need not
+        // be copied to the stream shards.
         if status != Status::default() {
             node.status_at = now;
         }
@@ -462,7 +463,8 @@ impl Nodes {
         let is_reachable = match found {
             Some(Link::Route) => true,
             Some(Link::Indirect) => node.link != Some(Link::Route),
-            // The permissions of a link can hide a server whose statistics still arrive.
+            // A server to which no link was ever found counts as reachable while its statistics
+            // arrive, because the permissions of a link can hide the server.
             None => node.link.is_none() && node.reports > 0 && now < node.seen + SILENT,
         };
         if is_reachable {

@@ -334,7 +334,9 @@ impl Planner<'_> {
             if config.retention == RetentionPolicy::Limits {
                 origin.retention = None;
             } else if changes_retention {
-                // Messages may be removed by interest only when every peer has every consumer.
+                // Keep the old retention policy in force until the change is complete, because
+                // messages may be removed for lack of interest only when every peer has every
+                // consumer.
                 origin.retention.get_or_insert(before.retention);
             }
         }
@@ -386,7 +388,8 @@ impl Planner<'_> {
         config.num_replicas = origin.replicas;
         config.placement.clone_from(&origin.placement);
         config.retention = origin.retention.unwrap_or(config.retention);
-        // A server that has left the cluster meanwhile would never join.
+        // Leave out the servers that have left the cluster meanwhile, because they would never join
+        // the group.
         let mut peers = origin.peers.clone();
         peers.retain(|peer| self.choice.members.contains(peer));
         if peers.is_empty() {
@@ -446,8 +449,8 @@ impl Planner<'_> {
         Some(group)
     }
 
-    /// Removes peers from a group that has a desired state immediately. If no peer is left, a new
-    /// group starts on the desired peers.
+    /// Immediately removes peers from a group, if the group has a desired state. If no peer is
+    /// left, a new group starts on the desired peers.
     fn drop_peers(&mut self, kind: char, group: &mut Group, dropped: &[PeerId]) {
         let Some(desired) = &mut group.desired else { return };
         group.peers.retain(|peer| !dropped.contains(peer));

@@ -109,8 +109,8 @@ impl<'a> ClusterLog<'a> {
                 Level::Info,
                 "the log is up to date, and this server votes normally again".to_owned(),
             ),
-            // A server may have thousands of consumers, and each lacks a few entries after a
-            // restart.
+            // Do not log the catch-ups of consumers. A server may have thousands of consumers, and
+            // each lacks a few entries after a restart.
             Notice::CaughtUp(_) if asset.is_some_and(|asset| asset.consumer.is_some()) => return,
             Notice::CaughtUp(index) => {
                 (Level::Info, format!("caught up with its leader at entry {}", index.0))

@@ -259,7 +259,8 @@ impl ClusterContext<'_> {
         let stream = entry.key();
         let found =
             self.meta.assignments().consumer(&stream.account, &stream.name, consumer.name());
-        // A newer consumer with the same name may be assigned but not running yet.
+        // Compare the creation times, so that a newer consumer with the same name, which is
+        // assigned but not running yet, is not deleted.
         if let Some(found) = found.filter(|it| it.created.to_timestamp() == consumer.created()) {
             let mut assignment = (**found).clone();
             assignment.reply.clear();
@@ -332,7 +333,7 @@ impl ClusterContext<'_> {
 
     /// Replaces a group's log up to `index` by a snapshot.
     pub(crate) fn install_snapshot(&mut self, id: GroupId, index: Index, state: Bytes) {
-        // A newer snapshot from the leader may have arrived meanwhile.
+        // Ignore a refusal, because a newer snapshot from the leader may have arrived meanwhile.
         self.with_raft(id, |raft, _, effects| _ = raft.snapshot(index, state, effects));
     }
 

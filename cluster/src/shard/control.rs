@@ -182,7 +182,8 @@ impl ClusterState {
         self.hosting.follow_restores(&self.assets, cx);
         self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
         self.held_requests.start.check(cx);
-        // A stream whose deletion is queued would look like an orphan.
+        // Look for orphans only while no change is queued, because a stream whose deletion is
+        // queued would look like an orphan.
         if !cx.changes.has_queued() {
             self.hosting.orphans_mut().resume_check(&mut self.assets, cx);
         }

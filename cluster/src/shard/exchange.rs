@@ -300,8 +300,9 @@ impl ClusterContext<'_> {
             self.shards.command_all(move |state, cx| {
                 let has_filled = |(peer, _)| nodes.is_full(peer) && !cx.nodes.is_full(peer);
                 if nodes.iter().any(has_filled) {
-                    // Check now, because publishers could use up the disk reserve before the next
-                    // periodic check.
+                    // A server's disk has just become full. Check the streams led here now, because
+                    // publishers could use up that server's disk reserve before the next periodic
+                    // check.
                     state.assets.replicas().check_led_streams(cx);
                 }
                 cx.take_nodes(nodes);

@@ -174,8 +174,8 @@ impl Meta {
         let parent = &stream.assignment;
         let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
         let consumer = stream.consumers.get(name)?;
-        // When a stream changes its peers, the stream's consumers wait for the meta leader to
-        // assign their new peers.
+        // While the stream is changing its peers, a consumer keeps its current number of replicas
+        // until the meta leader assigns its new peers.
         let waits = parent.group.desired.is_some()
             && consumer.group.desired.is_none()
             && !self.follows_in_the_old_way(consumer, parent, nodes);

@@ -361,8 +361,8 @@ impl ServerShard {
                 let read = Read::DirectGet(target, message);
                 return cluster.assets.replicas().read(id, read, &mut cx);
             }
-            // A stream on `$NRG.>` would store its own replication messages, and replicate those
-            // again in an endless loop.
+            // Never store RAFT traffic. A stream on `$NRG.>` would store its own replication
+            // messages, and replicate those again in an endless loop.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
             Target::Publish(stream) => {
@@ -468,7 +468,8 @@ impl ServerShard {
     /// Takes the next job, if any. The caller runs the job on any thread, and then passes it to
     /// [`ServerShard::finish`].
     pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
-        // RAFT jobs go first, because quorums wait for them.
+        // RAFT jobs normally go first, because quorums wait for them. An engine job goes first only
+        // when the groups give way, which keeps the engine's jobs from starving.
         if self.engine.has_jobs()
             && self.cluster.as_deref_mut().is_some_and(|it| it.services.groups.gives_way())
             && let Some(job) = self.engine.next_job()
@@ -525,7 +526,8 @@ impl ServerShard {
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
             cluster.assets.resume_transfers(Time::MAX, &mut cx);
             cluster.assets.replicas_mut().end_hand_overs(&mut cx);
-            // Former leaders end their pull requests and reject queued work.
+            // Handle the step-downs, so that former leaders end their pull requests and reject
+            // queued work.
             cluster.resume(&mut cx);
 
             // With these snapshots, the next startup need not replay entries that the streams'

@@ -2,7 +2,7 @@
 //! server to the peer: log entries, and the messages of catch-ups and repairs. The shards of a
 //! server share the windows.
 //!
-//! Heartbeats and new entries use the same connection, as these transfers, and wait behind any
+//! Heartbeats and new entries use the same connection as these transfers, and wait behind any
 //! queued transfer data. The window is therefore derived from the receiver's acknowledgements: it
 //! is the number of bytes acknowledged within about the last [`HORIZON`]. The queue then takes
 //! about that long to drain on any link. On a fast link, the window doubles with every round trip.
@@ -41,7 +41,7 @@ pub(crate) struct SharedWindows(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// When the monotonic clock of the first shard was zero.
+    /// The wall-clock time at which the monotonic clock of the first shard was zero.
     since: Option<Timestamp>,
     peers: BTreeMap<PeerId, Window>,
     next_ticket: u64,
@@ -158,7 +158,8 @@ impl PeerWindows {
     pub(crate) fn acknowledge(&self, peer: PeerId, offset: Offset, bytes: usize, now: Time) {
         self.with(peer, now, |window, now| {
             window.arrived = offset.clamp(window.arrived, window.sent);
-            // A large message may have taken longer than the horizon.
+            // If the acknowledgement took longer than `HORIZON`, as it can for a large message,
+            // count only the share of the bytes that the link carried in one `HORIZON`.
             let took = now.saturating_sub(window.waits_since).max(HORIZON);
             let carried = (bytes as f64 * HORIZON.div_duration_f64(took)) as u64;
             window.granted = window.granted_at(now).saturating_add(carried).min(window.sent);

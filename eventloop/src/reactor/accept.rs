@@ -48,7 +48,8 @@ impl Listener {
     /// from `reserved_from` up are reserved.
     pub(super) fn accept(&mut self, reserved_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
-            // The system assigns the lowest free descriptor number.
+            // Duplicate a descriptor to find the number that `accept` would return. The system
+            // always assigns the lowest free number.
             let next = self.socket.as_fd().try_clone_to_owned()?;
             if next.as_raw_fd() >= reserved_from {
                 return Err(io::Error::from_raw_os_error(libc::EMFILE));

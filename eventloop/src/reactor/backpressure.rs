@@ -126,7 +126,8 @@ impl<S: Service> Core<S> {
             self.arm(token, KIND_HOLD, until);
             return;
         } else {
-            // The hold timed out. Destinations that barely drained must not throttle producers.
+            // The hold timed out. Mark the destinations that have barely drained as lagging, so
+            // that they do not throttle producers again.
             for (egress, before) in &held.destinations {
                 let pending = egress.pending_bytes();
                 if pending > HOLD_UNTIL_BYTES

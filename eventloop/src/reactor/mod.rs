@@ -375,8 +375,8 @@ impl<S: Service> Core<S> {
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
 
-        // If the connection's own output were handed over with another connection's output, it
-        // would stay behind the fence.
+        // Hand the output over now if this connection has a fence. If its own output were handed
+        // over later, together with another connection's output, it would be held behind the fence.
         let is_fenced = |io: &Io<'_>| io.stager.destinations() > 0 && io.egress.is_fenced();
         if io.stager.take_meets_fence()
             || io.close.is_some()
@@ -435,7 +435,8 @@ impl<S: Service> Core<S> {
         let Some(entry) = self.entry(token) else { return };
         entry.paused = paused;
         if !paused {
-            // The kept input may contain complete commands.
+            // The input that was kept during the pause may contain complete commands, so process it
+            // without waiting for new bytes.
             entry.carry_more = !entry.carry.is_empty();
             self.make_ready(token);
         }

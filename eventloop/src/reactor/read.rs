@@ -41,7 +41,8 @@ impl<S: Service> Core<S> {
             // A payload larger than a block is gathered in a buffer of its own, which grows with
             // the bytes that have actually arrived, and is then shared without copying.
             if !feed_carried {
-                // A payload's length is known; the length of a long line is not.
+                // For a payload, read up to its known length. For a long line, whose length is
+                // unknown, read one more block.
                 let target = if wanted > carried + 1 { wanted } else { carried + BLOCK_BYTES };
                 let limit = target.min((carried * 2).max(BLOCK_BYTES));
                 carry.resize(limit, 0);
@@ -277,7 +278,8 @@ impl<S: Service> Core<S> {
         if taken.secure
             && let Some(tls) = &mut entry.tls
         {
-            // The rest is the peer's side of the handshake.
+            // TLS begins here, so pass the unused input to the session as the start of the peer's
+            // handshake.
             tls.replay(rest.to_vec());
             return self.make_ready(token);
         }
@@ -304,8 +306,8 @@ impl<S: Service> Core<S> {
         if elsewhere {
             tls.step_elsewhere();
         }
-        // Replay the input that the state machine left unused; `feed` does so for the input being
-        // processed.
+        // Pass the carried-over input to the TLS session as the start of the handshake. `feed` does
+        // the same for the unused part of the input that is being processed.
         tls.replay(std::mem::take(&mut entry.carry));
         entry.carry_more = false;
         entry.egress.set_mode(WriteMode::Owner);

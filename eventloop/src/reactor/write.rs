@@ -58,7 +58,8 @@ impl<S: Service> Core<S> {
 
         let pool = &mut self.stager.pool;
         let buffers = &mut self.tls_buffers;
-        // These buffers mostly came from other threads, which will need buffers again.
+        // Offer the written buffers to other threads first, because most of the buffers came from
+        // those threads and they will need buffers again.
         let mailbox = &self.mailbox;
         let mut recycle = |buffer| {
             if let Some(buffer) = mailbox.keep_spare(buffer) {

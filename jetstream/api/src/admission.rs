@@ -85,13 +85,15 @@ impl Receiver {
         use Receiver as R;
 
         let admits_cause = match cause {
-            // Any user who may create a stream could read the credentials in a callout's request.
+            // No stream may store auth callout requests, because any user who may create a stream
+            // could then read the credentials in them.
             Publish | Request | Relayed => self != R::Stream || subject != AUTH_CALLOUT.as_bytes(),
             Answer => match self {
-                // A stream on inboxes is meant to record responses.
+                // A stream accepts an answer only on an inbox subject, because a stream on such
+                // subjects is meant to record responses.
                 R::Stream => is_inbox(subject),
-                // On any other subject, the answer could be mistaken for a server's event or
-                // request.
+                // Accept answers only on the peers' inboxes. On any other subject, an answer could
+                // be mistaken for a server's event or request.
                 R::Peer => PEER_INBOXES.iter().any(|inbox| subject.starts_with(inbox)),
                 R::Source | R::DeadLetter | R::Inbox => true,
                 R::Api | R::Command | R::Service | R::Shard => false,
@@ -107,7 +109,8 @@ impl Receiver {
                 | R::Shard => false,
             },
             Event => match self {
-                // The members of a cluster follow the statistics and shutdowns of all servers.
+                // Peers accept events because the members of a cluster track the statistics and
+                // shutdowns of all servers.
                 R::Stream | R::Service | R::Peer => true,
                 R::Api | R::Command | R::Source | R::DeadLetter | R::Inbox | R::Shard => false,
             },

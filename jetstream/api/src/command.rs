@@ -43,7 +43,8 @@ pub enum Command {
     StreamList(PageRequest),
     /// Create a stream.
     CreateStream(StreamConfigRequest),
-    /// Update a stream. The planner compares the names, after it has checked the configuration.
+    /// Update a stream. The stream name in the body is checked later, by the planner, after it has
+    /// checked the configuration.
     UpdateStream(StreamConfigRequest),
     /// Show a stream.
     StreamInfo(StreamInfoRequest),
@@ -216,7 +217,8 @@ fn parse_call(
                 body.read(&shapes::CREATE_CONSUMER_REQUEST)?;
             admission.check(header)?;
             match request::check(subject, &requested.stream_name, &mut requested.config) {
-                // Replicas are checked last, so the request has passed all other checks.
+                // A cluster supports replicas, so ignore this error. Replicas are checked last,
+                // which means that the request has passed all other checks.
                 Err(Some(error))
                     if admission.is_clustered
                         && error.is(ErrorKind::StreamReplicasNotSupported) => {}
@@ -310,7 +312,8 @@ fn parse_for_consumer(
     body: &mut Body<'_>,
     admission: Admission,
 ) -> Result<Command, ApiError> {
-    // Calls differ in whether this error or an error in the body is reported first.
+    // Keep the admission result for later, because some calls report an admission error before an
+    // error in the body, and other calls report it after.
     let admitted = admission.check(header);
     match call {
         ConsumerCall::Info => body.none().and(admitted).map(|()| Command::ConsumerInfo),

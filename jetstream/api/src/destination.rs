@@ -9,7 +9,8 @@
 use crate::reserved::{AUTH_CALLOUT, Sender, has_routing_prefix, is_api, is_command};
 use sublist::subject::{is_valid_subject, subject_has_wildcard};
 
-/// Keeps the control line of a dead letter below the limit of routes and leafnodes.
+/// The maximum length of a dead-letter subject. The limit keeps the control line of a dead letter
+/// below the limit of routes and leafnodes.
 const MAX_DEAD_LETTER_BYTES: usize = 1024;
 
 /// What the server sends to a destination.
@@ -88,10 +89,12 @@ impl Purpose {
             Purpose::Republish => {
                 is_always_reserved(subject) || !Sender::Client.may_publish(subject)
             }
-            // No existing deployment needs dead letters in a bucket or on any other `$` subject.
+            // Reserve all `$` subjects, including those of buckets. This breaks no existing
+            // deployment, because none needs dead letters there.
             Purpose::DeadLetters => subject.starts_with(b"$") || is_always_reserved(subject),
-            // Receivers trust the server's own requests. Below `$JS.ACK.`, an empty request would
-            // acknowledge a message of any consumer.
+            // Restrict the API prefix, because receivers trust the server's own requests. With a
+            // prefix below `$JS.ACK.`, for example, an empty request would acknowledge a message of
+            // any consumer.
             Purpose::OriginApi => {
                 let request = [subject, b".CONSUMER"].concat();
                 !is_api(&request) && Purpose::Republish.is_reserved(&request)

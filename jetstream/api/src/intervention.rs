@@ -45,7 +45,8 @@ interventions! {
         "A JetStream command was not passed on through a broad stream import",
         "import the command's subjects by name, or give the import a prefix";
 
-    /// A receiver could have mistaken a delivery for a publish that its sender may not make.
+    /// A consumer's delivery was passed on under its deliver subject. Under its original subject,
+    /// the receiver could have mistaken it for a publish that its sender may not make.
     HiddenSubject = "hidden_subject",
         "A consumer's delivery was passed on as a publish on its deliver subject, because the \
          receiver also listens on the message's own subject",
@@ -75,7 +76,8 @@ interventions! {
          on other subjects",
         "copy the messages with a source or with republish";
 
-    /// JetStream reads the subject of a rollup, a direct get or a consumer's creation as a filter.
+    /// An import did not pass on a subject with a wider wildcard than its own. JetStream reads the
+    /// subject of a rollup, a direct get or a consumer's creation as a filter.
     UncoveredWildcard = "uncovered_wildcard",
         "A message was not passed on through an import, because its subject has > where the import \
          has *",
@@ -91,7 +93,8 @@ interventions! {
         "The trace destination of a message from another account was disabled",
         "set allow_trace on the service export or stream import";
 
-    /// Some client libraries would read a forged header after the bare line end.
+    /// A bare CR or LF in a header was replaced, because some client libraries would read the text
+    /// after it as a forged header field.
     HeaderLineEnd = "header_line_end",
         "A bare CR or LF in the header of a message from another account was replaced with a space",
         "encode line ends in header values";
@@ -116,19 +119,21 @@ interventions! {
         "A stream did not store the request of an auth callout, because the request holds credentials",
         "let the authorization service record the logins";
 
-    /// The consumer would publish where its creator may not.
+    /// A consumer request was refused, because the consumer would publish dead letters on a subject
+    /// on which its creator may not publish.
     ForeignDeadLetters = "foreign_dead_letters",
         "A request through a service import was refused, because the requester may not publish to \
          the consumer's dead_letter_subject",
         "import that subject as a service under the same name, and allow it for the user";
 
-    /// Permissions also apply to acknowledgements, responses, mapped subjects and MQTT's subjects.
+    /// A leafnode's permissions stopped a message. The permissions also apply to acknowledgements,
+    /// responses, mapped subjects and MQTT's subjects.
     LeafnodePermission = "leafnode_permission",
         "A message did not cross a leafnode connection, because the leafnode's permissions forbid \
          its subject",
         "allow the subject for the leafnode's user";
 
-    /// The other server would have closed the link.
+    /// A message was not sent to another server, which would have closed the link on receiving it.
     LinkLimit = "link_limit",
         "A message was not sent, because it exceeds the limits of another server or has white space \
          in a subject",
@@ -139,12 +144,14 @@ interventions! {
         "A mirror or source ignored a message outside its filters",
         "check the filters of the origin's consumer";
 
-    /// The Go server treats the topic levels `*` and `>` as wildcards.
+    /// An MQTT subscription matches the topic levels `*` and `>` literally, whereas the Go server
+    /// treats them as wildcards.
     MqttWildcard = "mqtt_wildcard",
         "An MQTT subscription matches the levels * and > literally, not as wildcards",
         "subscribe with + and #";
 
-    /// A stream's successor could not tell whether another leader has stored the publish.
+    /// A publish was dropped after a failed leadership transfer, because the successor could not
+    /// tell whether another leader had stored it.
     FailedHandOver = "failed_hand_over",
         "A publish may have been dropped, because a transfer of its stream's leadership failed",
         "repeat publishes that time out, with a message id";

@@ -43,7 +43,7 @@ pub enum FilterError {
 pub fn check_filters<'a>(
     filters: impl Iterator<Item = &'a str> + Clone,
 ) -> Result<(), FilterError> {
-    // Nearly all filter lists are too short to break any limit.
+    // Fast path: nearly all filter lists are too short to break any limit.
     if filters.clone().map(|filter| filter.len() + 1).sum::<usize>() <= MAX_MATCH_STEPS {
         Ok(())
     } else if filters.clone().count() > MAX_SUBJECTS {

@@ -60,27 +60,31 @@ impl Rule {
         const NO_CLIENT: &[Sender] = &[Leafnode, OnBehalf, Server];
 
         if subject.starts_with(b"$NRG.") {
-            // The entries of RAFT groups name accounts, and subjects of the system account.
+            // Restricted to the system account and servers, because RAFT entries can name any
+            // account, and subjects of the system account.
             Some(Rule { publish: &[SystemClient, Server], reply: &[SystemClient, Server] })
         } else if has_routing_prefix(subject) {
-            // The next server removes this routing prefix, and does not check what is left.
+            // Only servers may use a routing prefix, because the next server removes the prefix and
+            // does not check the remaining subject.
             Some(Rule { publish: &[Server], reply: &[Server] })
         } else if is_dead_letter_reply(subject)
             || MQTT_STATE.iter().any(|it| subject.starts_with(it))
         {
-            // A stream's acknowledgement of a dead letter removes the original. An MQTT connection
-            // acts on its state with the rights of its own user.
+            // Clients must not forge these messages: the acknowledgement of a dead letter removes
+            // the original message, and an MQTT connection acts on its stored state with the rights
+            // of its own user.
             Some(Rule { publish: NO_CLIENT, reply: NO_CLIENT })
         } else if is_api(subject)
             || is_below(subject, b"$JS.EVENT.")
             || subject == AUTH_CALLOUT.as_bytes()
         {
-            // As a reply subject, an empty response would delete a stream, and a stored message as
-            // the response could be any request.
+            // These subjects are never allowed as reply subjects, because the response would be
+            // executed as a request. An empty response could delete a stream, and a stored message
+            // sent as the response could be any request.
             Some(Rule { publish: ALL, reply: &[] })
         } else if is_below(subject, b"$JS.") || subject.starts_with(b"_R_.") {
-            // These reply subjects mark a delivery, flow control, a chunk of a snapshot, and a
-            // request of another account.
+            // Clients may not use these reply subjects, which identify a message as a delivery,
+            // flow control, a chunk of a snapshot, or a request from another account.
             Some(Rule { publish: ALL, reply: NO_CLIENT })
         } else {
             None
@@ -119,7 +123,8 @@ pub fn is_api(subject: &[u8]) -> bool {
     let mut tokens = rest.split(|byte| *byte == b'.');
     match tokens.next() {
         Some(b"API") => true,
-        // The next token is the name of a stream, which may be `API`.
+        // `ACK` and `FC` are not domains. The next token is the name of a stream, which may be
+        // `API`.
         Some(b"ACK" | b"FC") => false,
         _ => matches!(tokens.next(), Some(b"API")),
     }

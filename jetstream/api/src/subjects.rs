@@ -58,7 +58,7 @@ pub enum StreamCall {
     Update,
     /// Configuration and state.
     Info,
-    /// Delete the stream or consumer that the subject names.
+    /// Delete the stream.
     Delete,
     /// Remove messages.
     Purge,
@@ -91,7 +91,7 @@ pub enum ConsumerCall {
     Info,
     /// A page of the messages that were taken for delivery and are not acknowledged.
     Unacked,
-    /// Delete the stream or consumer that the subject names.
+    /// Delete the consumer.
     Delete,
     /// Pause or resume the consumer.
     Pause,

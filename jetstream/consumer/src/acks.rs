@@ -75,7 +75,8 @@ impl Consumer {
             _ if payload.starts_with(NEXT) => {
                 self.acknowledge_processed(turn, target);
                 self.pull(turn, reply, b"", &payload[NEXT.len()..]);
-                // The reply subject belongs to the pull request.
+                // Send no confirmation, because the reply subject of `+NXT` is used for the pull
+                // request.
                 false
             }
             _ if payload.starts_with(NAK) => {
@@ -143,7 +144,8 @@ impl Consumer {
         let consumer = match self.config().ack_policy {
             AckPolicy::None => return false,
             AckPolicy::Explicit => {
-                // A message that this consumer has never delivered may belong to another consumer.
+                // Check that this consumer has delivered the message. Otherwise the message may
+                // belong to another consumer.
                 was_delivered = self.progress.pending().contains_key(&stream)
                     || self.progress.redelivered().contains_key(&stream);
                 self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
@@ -187,8 +189,8 @@ impl Consumer {
             self.progress.take_exhausted(floor.stream)
         };
 
-        // The store and the replicas raise their floor only if the acknowledged message is pending
-        // in their own state.
+        // Also record the last message that was pending, because the store and the replicas raise
+        // their ack floor only if the acknowledged message is pending in their own state.
         if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream) {
             self.recorder.record_acked(floor.consumer, last, now, &mut self.outbox);
         }
@@ -339,8 +341,9 @@ impl Consumer {
             return;
         }
 
-        // Acknowledging this message would also acknowledge the earlier messages, which were not
-        // deleted. The Go server does that, and so forgets messages that nobody has acknowledged.
+        // Drop the message without acknowledging it. With this ack policy, an acknowledgement would
+        // also cover the earlier messages, which were not deleted. The Go server does acknowledge
+        // it, and so forgets messages that nobody has acknowledged.
         self.readiness.wake_if(self.is_at_max_ack_pending());
         self.progress.remove_pending(stream);
         self.forget_pending(stream);

@@ -168,7 +168,8 @@ impl DeadLetters {
         self.reading.is_wanted()
     }
 
-    /// Takes the load that has given up, if any. The next load does not give up.
+    /// Takes the load that was abandoned because it was too slow for a turn, if any. The next load
+    /// runs to completion.
     pub(super) fn take_slow_read(&mut self) -> Option<SlowRead> {
         self.reading.take_wanted()
     }
@@ -217,9 +218,10 @@ impl DeadLetters {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
-            // The permissions of the user who set the dead-letter subject were checked only against
-            // the filters of that update, so a message outside the current filters is not
-            // published. The message stays pending, so that a work queue does not lose the message.
+            // Do not publish a message outside the consumer's current filters, because the
+            // permissions of the user who set the dead-letter subject were checked only against the
+            // filters of that update. The message stays pending, so that a work queue does not lose
+            // it.
             Ok(Some(message)) if !filter.matches(message.subject()) => {
                 attempt.is_refused = true;
                 self.record_failed_attempt(

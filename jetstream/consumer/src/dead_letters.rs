@@ -103,7 +103,8 @@ impl Consumer {
         if !self.progress.pending().contains_key(&sequence) {
             return false;
         }
-        // A held message is still to be delivered, and can be terminated then.
+        // Ignore a TERM for a held message. The message is still to be delivered, and can be
+        // terminated then.
         if !self.subjects.is_held(sequence, &self.progress) {
             self.outbox
                 .advise(Event::Terminated { delivery: target.info(), reason: reason.into() }, now);
@@ -128,7 +129,8 @@ impl Consumer {
             {
                 PublishStep::Continue => {}
                 PublishStep::Gone(sequence) => self.terminate_gone(turn, sequence, UNACKED_DELETED),
-                // The driver looks for slow reads only among the consumers that are ready.
+                // Mark the consumer as ready if a slow read is waiting, because the driver looks
+                // for slow reads only among ready consumers.
                 PublishStep::Postponed => return self.readiness.wake_if(letters.has_slow_read()),
                 PublishStep::Done => return,
             }

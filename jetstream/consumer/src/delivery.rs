@@ -174,7 +174,7 @@ impl Consumer {
         if self.reading.deadline().is_none() {
             self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
         }
-        // Otherwise the deadline of a paced message would stay due.
+        // Clear the pacing deadline, which would otherwise stay due for the whole pause.
         self.pacer.clear_held();
         self.publish_dead_letters(turn);
     }
@@ -402,9 +402,9 @@ impl Consumer {
 
         while let Some(list) = self.skip_list.get() {
             let Some(sequence) = list.sequences().next() else {
-                // The list is not built yet. The consumer does not wait for messages that the
-                // stream still lacks, because they may never arrive. Ending the list earlier is
-                // safe: the consumer then skips fewer messages.
+                // The skip list is not built yet. Limit it to the stream's current last sequence
+                // instead of waiting for messages that may never arrive. A shorter list is safe,
+                // because the consumer then skips fewer messages.
                 self.skip_list.limit_to(turn.store.fast_state().last_seq);
                 self.recount(turn);
                 return Err(Stall::Searching);
@@ -505,7 +505,8 @@ impl Consumer {
 
     fn lookup_failed(&mut self, error: &StoreError, store: &StoreRef<'_>) -> Stall {
         if store.lost().is_some() {
-            // Another replica will send the lost message to this server again.
+            // The store has lost messages, so wait until they have been repaired from another
+            // replica.
             return Stall::NotDurable;
         }
         let text = format!(

@@ -48,8 +48,8 @@ impl Consumer {
             last.is_none_or(|last| now.saturating_since(last) > time)
         };
         if self.is_at_max_ack_pending() {
-            // A busy consumer is always at its limit, and processing a job may take all of
-            // `ack_wait`.
+            // Being at `max_ack_pending` is no problem in itself: a busy consumer is always at that
+            // limit, and a client may need all of `ack_wait` to process a message.
             let ack_wait = Duration::from_nanos(self.config().ack_wait.unsigned_abs());
             let is_overdue =
                 redelivered > 0 || none_within(self.recorder.last_delivery(), ack_wait);

@@ -50,8 +50,8 @@ impl<T: Ord + Copy> FilterIndex<T> {
     }
 
     /// Calls `visit` for every consumer that gets messages of `subject`. A consumer whose filters
-    /// overlap may be visited more than once. Returns the extra work of the search, measured in
-    /// ordinary matches.
+    /// overlap may be visited more than once. Returns the extra cost of the search, where one unit
+    /// is the cost of matching a subject against an ordinary filter.
     pub fn matching(&self, subject: &[u8], mut visit: impl FnMut(T)) -> usize {
         self.list.match_counting(subject, |id| visit(*id)) / STEPS_OF_A_MATCH
     }

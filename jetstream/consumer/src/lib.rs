@@ -84,7 +84,7 @@
 //! An idle consumer costs no time and little memory: optional state is allocated on demand, and
 //! empty queues free their buffers.
 //!
-//! Every change that must be persisted or replicated goes through the `recorder` module.
+//! The `recorder` module stores deliveries and acknowledgements, and proposes them to the replicas.
 
 #![warn(unreachable_pub)]
 
@@ -433,7 +433,8 @@ impl Consumer {
         self.passes.look_for_gone_exhausted(&self.progress, turn);
 
         if recovering || self.skip_list.get().is_some_and(|list| !list.is_built()) {
-            // Lists and monitoring show this upper bound until a job has computed the exact count.
+            // The stream's message count is an upper bound of `num_pending`. Lists and monitoring
+            // show this bound until a job has computed the exact count.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
         } else {
@@ -443,7 +444,8 @@ impl Consumer {
         self.drop_gone(turn);
         self.passes.look_for_gone_interior(&self.progress, turn);
         if !self.progress.pending().is_empty() {
-            // Check sooner than usual, in case the clients that held messages are gone.
+            // Check the pending messages sooner than usual, because the clients that received them
+            // may be gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
             let delay = self.config().ack_timeout().map_or(Duration::ZERO, |wait| wait.min(jitter));
             self.ack_timer.set(turn.now.saturating_add(delay));
@@ -672,7 +674,8 @@ impl Consumer {
         written
     }
 
-    /// Confirms an ACK or a TERM. A replicated work queue must remove the `job` first.
+    /// Confirms an ACK or a TERM of the message with the sequence `job`. In a replicated work
+    /// queue, the confirmation is sent only after that message has been removed.
     fn confirm_finished(&mut self, job: StreamSequence, reply: &[u8]) {
         if !reply.is_empty() && self.retention == RetentionPolicy::WorkQueue && self.is_replica() {
             let subject = Bytes::copy_from_slice(reply);

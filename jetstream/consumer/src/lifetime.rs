@@ -31,7 +31,7 @@ impl Consumer {
         self.inactivity.restart(now);
     }
 
-    /// Records that the consumer is in use, because a client has answered a message.
+    /// Records that the consumer is in use, because a client has sent some kind of acknowledgement.
     pub(super) fn record_use(&mut self, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.record_use(now);

@@ -69,8 +69,9 @@ impl Count {
             return store.num_pending(self.from, &self.filter, by_subject);
         };
         if store.fast_state().last_seq <= list.resume() {
-            // The listed messages are still the last of their subjects, which a store counts
-            // without lookups.
+            // The stream has no message newer than the skip list, so the listed messages are still
+            // the last of their subjects. The store can count those without looking up each
+            // message.
             return store.num_pending(self.from, &self.filter, true);
         }
 
@@ -233,7 +234,8 @@ impl Consumer {
         compared + (matches / 8 + copied / 4096) as usize
     }
 
-    /// The number of entries that one call checks when messages are removed.
+    /// The number of pending, redelivered and skip list entries that the consumer checks in one
+    /// turn after a bulk removal.
     pub fn deliveries_under_way(&self) -> usize {
         let listed = self.skip_list.get().map_or(0, SkipList::len);
         let lengths = [self.progress.pending().len(), self.progress.redelivered().len(), listed];

@@ -126,8 +126,8 @@ impl Passes {
     }
 
     /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
-    /// know. Other removed messages need no pass, because their removal is noticed when they are
-    /// redelivered.
+    /// know. Only messages that have reached `max_deliver` need this pass. The consumer notices the
+    /// removal of any other pending message when it tries to redeliver the message.
     pub(super) fn look_for_gone_exhausted(&mut self, progress: &Progress, turn: &Turn<'_>) {
         if has_gaps(turn) && !progress.redelivered().is_empty() {
             self.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));

@@ -76,11 +76,11 @@ impl Consumer {
         next.is_none()
     }
 
-    /// Gives up an expired message if it has reached `max_deliver`.
+    /// Gives up a message whose ack wait has expired, if the message has reached `max_deliver`.
     ///
-    /// This compares the number of redeliveries, so only consumers whose `max_deliver` is 1 or was
-    /// lowered give up here. Other consumers give up when the message is next taken from the
-    /// redelivery queue.
+    /// The check counts redeliveries, not deliveries, so it gives up a message only if
+    /// `max_deliver` is 1 or was lowered. In all other cases, the message is given up later, when
+    /// it is taken from the redelivery queue.
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);

@@ -187,7 +187,8 @@ impl Progress {
         // The Go server reports the first delivery of the acknowledged message as the floor.
         let first = self.pending.get(&floor.stream).map(|own| own.sequence);
         let bounds = first.into_iter().chain([next.sequence.previous()]);
-        // The store and the replicas ignore a floor that does not rise.
+        // Use only bounds above the current floor, because the store and the replicas ignore a new
+        // floor that is not higher than the current floor.
         let rising = bounds.filter(|bound| *bound > self.floor.consumer);
         SequencePair { consumer: rising.fold(floor.consumer, Ord::min), ..floor }
     }
@@ -404,6 +405,7 @@ impl Progress {
         policy: AckPolicy,
     ) -> ConsumerOp {
         // Unless the policy is `explicit`, an acknowledgement also covers all earlier messages.
+        // `Acked` is then safe only if the consumer tracks no earlier message.
         let is_first = self.pending.range(..=stream).next().is_none()
             && self.redelivered.range(..stream).next().is_none();
         if is_first || policy == AckPolicy::Explicit {

@@ -61,8 +61,8 @@ impl Consumer {
         {
             pull.remove_replaced(tag);
             if pull.has_many_requests() {
-                // This counts as a scan of all requests, which limits how often a client can cause
-                // a scan.
+                // `remove_replaced` has scanned the whole queue. Run a regular check too, which
+                // records the time of the scan and so limits how often a client can cause a scan.
                 self.check_waiting(turn.interest, turn.now, false);
             }
         }
@@ -158,7 +158,8 @@ impl Consumer {
             request.expires.is_none().then_some("404 No Messages")
         } else {
             let wanted = match self.mode.pull_mut().filter(|pull| !pull.may_check(turn.now)) {
-                // Each request wants at least one message.
+                // The queue may not be scanned now, so use a lower bound: each waiting request
+                // wants at least one message.
                 Some(pull) => pull.waiting().len() as i64,
                 None => self.check_waiting(turn.interest, turn.now, false),
             };
@@ -190,8 +191,8 @@ impl Consumer {
     pub(super) fn heartbeat_header(&self) -> String {
         let mut delivered = self.progress.delivered();
         if self.awaits_durable() {
-            // Report a missed delivery, which makes a mirror or source on any server repeat its
-            // request.
+            // Claim one delivery more than was sent. A mirror or source on any server then assumes
+            // that it has missed a message, and requests its consumer again.
             delivered.consumer = self.progress.next_consumer();
         }
         format!(

@@ -67,7 +67,8 @@ enum Verdict {
     Serve,
     /// The request stays at the front until its receiver has room.
     Wait,
-    /// The request waits for another message.
+    /// The request does not get this message. It moves to the end of the queue, and waits for
+    /// another message.
     Rotate,
     /// The request ends with this status and its remaining counts. There is no status if its reply
     /// subject lacks interest.
@@ -118,12 +119,14 @@ impl PullState {
         self.last_used = now;
     }
 
-    /// Returns the memory size of the waiting and the absent requests.
+    /// Returns the memory size of the waiting requests, and of the *absent* requests, which are set
+    /// aside while their clients reconnect.
     pub(super) fn bytes(&self) -> u64 {
         self.waiting.bytes() + self.absent.bytes()
     }
 
-    /// Returns the waiting and the absent requests, merged by reply subject.
+    /// Returns the waiting requests and the requests of reconnecting clients, merged by reply
+    /// subject.
     pub(super) fn open_pulls(&self) -> Vec<OpenPull> {
         OpenPull::merge(self.waiting.open_pulls().chain(self.absent.open_pulls()).collect())
     }

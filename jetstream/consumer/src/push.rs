@@ -33,11 +33,13 @@ impl Consumer {
         if !self.config().is_mqtt() || self.progress.pending().is_empty() {
             false
         } else if self.config().deliver_group.is_empty() {
-            // This also applies to a new leader: messages that the former leader has not sent may
-            // fill the client's window.
+            // Resend when the subscription appears. This includes the first subscription that a new
+            // leader sees, because pending messages that the former leader never sent may fill the
+            // client's window.
             active && !self.is_active()
         } else {
-            // While a deliver group has members, the members may still be processing the messages.
+            // Resend only when the last member of the deliver group has left. Until then, the
+            // members may still be processing the messages.
             !active
         }
     }

@@ -141,7 +141,7 @@ impl PushState {
     /// Compares the stream's `newest` epoch with the epoch that the reader knows.
     pub(super) fn compare_epoch(&mut self, newest: EpochId, role: Role) {
         if role == Role::Follower {
-            // The leader may report other epochs to the reader.
+            // A follower cannot know which epochs the leader has reported to the reader.
             self.epoch.newest = EpochId::UNKNOWN;
         }
         self.epoch.is_outdated = self.epoch.newest != newest;

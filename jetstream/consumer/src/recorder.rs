@@ -40,7 +40,7 @@ impl Recorder {
         &self.store
     }
 
-    /// Returns the store for writes to disk, and for changes that are not proposed.
+    /// Returns the store. The caller must itself propose any change that the replicas need.
     pub(super) fn store_mut(&mut self) -> &mut ConsumerStore {
         &mut self.store
     }
@@ -213,8 +213,8 @@ impl Recorder {
         run.filters == self.filter_digest
     }
 
-    /// Begins a run with the work-queue message that is delivered next, unless the current run
-    /// includes that message.
+    /// Begins a new `DeliveryRun` at `job`, the work-queue message that is delivered next, unless
+    /// the current run includes that message.
     pub(super) fn include_in_run(&mut self, job: StreamSequence, outbox: &mut Outbox) {
         if self.store.run().is_none_or(|run| run.first > job) {
             self.record_run(DeliveryRun { first: job, filters: self.filter_digest }, job, outbox);
@@ -230,22 +230,24 @@ impl Recorder {
     /// Persists and proposes a run that continues at `next`.
     fn record_run(&mut self, run: DeliveryRun, next: StreamSequence, outbox: &mut Outbox) {
         self.store.set_run(Some(run));
-        // For a consumer without acknowledgements, a Go server would mistake the entry for an
-        // invalid delivery.
+        // A consumer without acknowledgements does not propose its run, because a Go server would
+        // mistake the entry for an invalid delivery.
         if self.config().ack_policy != AckPolicy::None {
             outbox.propose(ConsumerOp::Run { run, next });
         }
     }
 
-    /// Ends the run before the consumer skips jobs under different filters. The replicas need not
-    /// be told: their position moves only with the next delivery, which begins a new run, and a
-    /// [`ConsumerOp::Dropped`] removes its job from the old run.
+    /// Ends the current run of deliveries if the run was made with other filters, because the new
+    /// filters may skip work-queue messages. The replicas need not be told. Their position moves
+    /// only with the next delivery, which begins a new run, and a [`ConsumerOp::Dropped`] removes
+    /// its message from the old run.
     pub(super) fn end_run_of_other_filters(&mut self) {
         let run = self.store.run().filter(|run| run.filters == self.filter_digest);
         self.store.set_run(run);
     }
 
-    /// Returns the current run, unless a reset to `next` skips or forgets one of its jobs.
+    /// Returns the current run of deliveries, unless a reset to `next` skips or forgets one of the
+    /// run's messages.
     pub(super) fn run_after_reset(
         &self,
         next: StreamSequence,

@@ -60,7 +60,7 @@ pub enum ConsumerOp {
     Run {
         /// The run.
         run: DeliveryRun,
-        /// The first sequence that the leader has not passed.
+        /// The first sequence that the leader has neither delivered nor skipped.
         next: StreamSequence,
     },
     /// Delivery continues at this sequence.
@@ -149,7 +149,8 @@ impl Consumer {
         } else if let Some(before) = self.replication.state() {
             self.recorder.propose_dropped_since(before, &self.progress, &mut self.outbox);
             for stream in self.progress.exhausted_dropped_since(before) {
-                // With sequence 0, followers only forget the count of redeliveries.
+                // An acknowledgement with consumer sequence 0 only makes the followers forget the
+                // message's redelivery count.
                 self.outbox.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
             }
         }

@@ -169,8 +169,8 @@ impl Replication {
                     && let Ok(state) = store.state()
                 {
                     match policy {
-                        // A message that this consumer has never delivered may belong to another
-                        // consumer.
+                        // Report only messages that this consumer has delivered. Any other message
+                        // may belong to another consumer.
                         AckPolicy::Explicit | AckPolicy::None => {
                             let was_delivered = state.pending.contains_key(stream)
                                 || state.redelivered.contains_key(stream);
@@ -190,12 +190,14 @@ impl Replication {
                                 outbox.push(ConsumerEffect::AckedMany(Box::new(all)));
                             } else {
                                 gone.extend(state.pending.range(..below).map(|(at, _)| *at));
-                                // Messages past `max_deliver` are no longer pending.
+                                // The acknowledgement also covers messages past `max_deliver`,
+                                // which have a redelivery count but are no longer pending.
                                 let exhausted = state.redelivered.range(..below).map(|(at, _)| *at);
                                 gone.extend(exhausted.filter(|at| !state.pending.contains_key(at)));
                             }
-                            // The state forgets the acknowledged message even if an earlier message
-                            // is pending.
+                            // If the acknowledged message is itself past `max_deliver`, report it
+                            // even if an earlier message is pending, because the state forgets it
+                            // in any case.
                             if *stream >= below
                                 && state.redelivered.contains_key(stream)
                                 && !state.pending.contains_key(stream)

@@ -132,8 +132,9 @@ impl Consumer {
         Ok(())
     }
 
-    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed that
-    /// sequence.
+    /// Returns the sequence to which a mirror or source asks to rewind its consumer, with the
+    /// metadata key [`EARLIER_START`] in `config`. Returns `None` if there is no such request, or
+    /// if the sequence is above the ack floor.
     pub(super) fn earlier_start(
         &self,
         config: &ConsumerConfig,
@@ -153,8 +154,8 @@ impl Consumer {
     }
 
     /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
-    /// repeat its request. After a successful reply, the source would skip the messages below the
-    /// ack floor.
+    /// repeat its request. If the reply reported success instead, the source would miss the
+    /// messages below the ack floor.
     pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
         self.outbox.warn(format!(
             "JetStream consumer '{}' could not find its new start: {error}",
@@ -210,7 +211,8 @@ impl Consumer {
             self.outbox.propose(ConsumerOp::StreamEnd(end));
         }
         if self.retention == RetentionPolicy::Interest {
-            // The stream checks the range in parts, and keeps what another consumer needs.
+            // Release the messages before the new start. The stream checks them over several turns,
+            // and keeps those that another consumer needs.
             let state = turn.store.fast_state();
             if state.first_seq < first && first.previous() <= state.last_seq {
                 self.outbox.release(self.retention, state.first_seq, first.previous());

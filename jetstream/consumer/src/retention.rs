@@ -35,8 +35,8 @@ impl Consumer {
             return false;
         }
         if self.awaits_durable() {
-            // A direct consumer has no acknowledgements, so it is unknown which deliveries the
-            // mirror or source has stored.
+            // Keep every matching message. A direct consumer has no acknowledgements, so it is
+            // unknown which deliveries the mirror or source has stored.
             return true;
         }
         if let Some(is_needed) = self.replication.needs(sequence) {
@@ -53,7 +53,8 @@ impl Consumer {
     /// [`DeliveryRun`](crate::store::run::DeliveryRun). If such a job matches the consumer's
     /// filters and the consumer no longer needs the job, then the job has been acknowledged.
     pub fn has_in_run(&self, job: StreamSequence) -> bool {
-        // A closed consumer proves no acknowledgement, so the job is kept.
+        // A closed consumer has no state that could prove an acknowledgement. The result is then
+        // `false`, and the stream keeps the message.
         self.committed_store().unwrap_or(self.store()).state().is_ok_and(|state| {
             state.run.is_some_and(|run| self.recorder.has_filters_of(run) && run.first <= job)
                 && job <= state.delivered.stream

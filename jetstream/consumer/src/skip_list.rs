@@ -177,7 +177,8 @@ impl SkipListState {
     ) {
         if let Some(list) = self.0.take_if(|list| list.is_built && list.sequences.is_empty()) {
             progress.skip_to(list.resume.next());
-            // Replicas see the gaps when they apply the deliveries.
+            // Only an unreplicated consumer reports the skipped messages here. Replicas notice the
+            // skipped ranges when they apply the deliveries.
             if retention == RetentionPolicy::Interest && outbox.role() == Role::Standalone {
                 outbox.push(ConsumerEffect::Skipped { first: list.first, last: list.resume });
             }

@@ -113,7 +113,8 @@ impl Reading {
             if filter.cost() <= MAX_COST_OF_SHORT_READ {
                 return Some(read(store));
             }
-            // The message that the job has found may be gone, or the filter may have changed.
+            // Limit the search again. It may still be long, because the message that the job has
+            // found may be gone, or the filter may have changed.
             let found = briefly(store, read);
             if found.is_none() {
                 *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));

@@ -97,8 +97,8 @@ pub(super) fn threshold_of_source(
     } else if retention == RetentionPolicy::Limits {
         Some(OUTDATED_THRESHOLD)
     } else {
-        // A Go server or version 0.1 may have given the consumer the threshold of its stream. The
-        // consumer must not expire.
+        // A durable consumer on an interest or work-queue stream must never expire. Override any
+        // threshold that a Go server or version 0.1 has copied from the stream to the consumer.
         Some(Duration::ZERO)
     }
 }

@@ -19,7 +19,8 @@ use sublist::subject::subject_has_wildcard;
 /// A search with a wildcard filter fits into one turn only if the stream has at most this many
 /// subjects.
 const MAX_SUBJECTS: u64 = 2_048;
-/// The maximum margin by which a consumer that has lost its state starts before its creation time.
+/// A consumer that has lost its state restarts somewhat before its creation time, to allow for
+/// clock skew. This is the maximum of that margin.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// The highest start sequence: one past the last sequence that a stream can have. A stored state
@@ -78,7 +79,8 @@ impl Consumer {
         let seen = if is_interest { StreamSequence::ZERO } else { seen };
         let starts_at_end = match config.deliver_policy {
             DeliverPolicy::New | DeliverPolicy::Last => true,
-            // A watcher only needs the current values.
+            // An ephemeral consumer, or a consumer of a stream with one message per subject, only
+            // needs the current values, and so can start afresh.
             DeliverPolicy::LastPerSubject => {
                 config.is_durable() && store.config().max_msgs_per_subject != 1
             }
@@ -130,8 +132,9 @@ impl Consumer {
             chosen.max(state.first_seq)
         };
 
-        // A mirror or source skips to its consumer's start. The start must not be past removed
-        // sequences that are not durable, because the stream reuses them after a crash.
+        // Do not start after removed sequences that are not durable yet. A mirror or source skips
+        // ahead to its consumer's start, and after a crash the stream would reuse those sequences
+        // for new messages.
         if config.is_internal() && first == state.first_seq {
             let passed = first.previous().min(turn.visible);
             first = passed.next().max(StreamSequence::new(config.opt_start_seq));

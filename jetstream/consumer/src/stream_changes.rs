@@ -106,7 +106,8 @@ impl Consumer {
             self.terminate_gone(turn, sequence, UNACKED_DELETED);
         } else if self.progress.forget_redeliveries(sequence) {
             self.redelivery.remove(sequence);
-            // With sequence 0, only the count of redeliveries is forgotten.
+            // An acknowledgement with consumer sequence 0 only clears the message's redelivery
+            // count.
             self.recorder.record_acked(0.into(), sequence, turn.now, &mut self.outbox);
         }
     }
@@ -233,7 +234,8 @@ impl Consumer {
             && self.config().deliver_policy != DeliverPolicy::LastPerSubject
             && self.count_from(self.progress.next_stream()).takes_long(&turn.store);
         if uses_list && from.is_zero() && kind != PurgeOverlap::Nothing {
-            // The consumer may skip messages whose removal has not been reported to it yet.
+            // Request a recount, because the purge moves the consumer forward, possibly past
+            // messages whose removal has not been reported to the consumer yet.
             if self.progress.next_stream() < first {
                 self.num_pending.mark_stale();
             }
@@ -290,8 +292,8 @@ impl Consumer {
     }
 
     /// Advances past the purged messages, and forgets a bounded part of the purged deliveries,
-    /// beginning at `from`. With `look`, also checks whether messages after `first` still exist.
-    /// Returns where the next part begins.
+    /// beginning at `from`. If `look` is set, also checks whether the delivered messages after
+    /// `first` still exist. Returns the sequence at which the next part begins.
     fn drop_purged(
         &mut self,
         turn: &mut Turn<'_>,
@@ -338,7 +340,8 @@ impl Consumer {
             self.redelivery.remove(*stream);
         }
         if is_replica && self.retention == RetentionPolicy::WorkQueue {
-            // The jobs of a former filter are still stored, and must not count as acknowledged.
+            // Messages that were delivered under a former filter may still be stored. Drop them in
+            // a way that does not count as an acknowledgement.
             let pending = gone.iter().filter(|job| exhausted.binary_search(job).is_err());
             for &job in pending.filter(|job| !is_gone(&mut turn.store, **job)) {
                 self.recorder.store_mut().drop_unacknowledged(job);
@@ -353,7 +356,8 @@ impl Consumer {
                 && self.progress.redelivered().range(..stream).next().is_none();
             let releases_no_other = is_first || self.config().ack_policy == AckPolicy::Explicit;
             if releases_no_other && is_gone(&mut turn.store, stream) {
-                // With sequence 0, followers only forget the count of redeliveries.
+                // An acknowledgement with consumer sequence 0 only makes the followers forget the
+                // message's redelivery count.
                 self.outbox.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
             } else {
                 self.recorder.store_mut().drop_unacknowledged(stream);

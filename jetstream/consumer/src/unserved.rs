@@ -26,7 +26,8 @@ pub struct OpenPull {
     pub reply: Bytes,
     /// The tag of the latest request, if the requests have an owner.
     pub tag: Option<PullTag>,
-    /// The messages and bytes that are left of the requests with heartbeats, if there are any.
+    /// The numbers of messages and bytes that the requests still want. Only requests with
+    /// heartbeats count; `None` if there is no such request.
     pub left: Option<(i64, i64)>,
 }
 
@@ -78,7 +79,7 @@ struct Message {
     payload: Bytes,
 }
 
-/// The reason why an [`UnservedRequest`] request reaches no leader.
+/// The reason why an [`UnservedRequest`] reaches no leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// No leader has been elected.
@@ -158,7 +159,8 @@ impl UnservedRequest {
     pub fn waits_through(&self, failure: Failure) -> bool {
         match (failure, &self.content) {
             (Failure::NoLeader, _) => true,
-            // After "no responders", a client that pulls continuously waits for missed heartbeats.
+            // Keep the request waiting. If it failed with "no responders", a client that pulls
+            // continuously would not pull again until it had missed heartbeats.
             (Failure::ServerDown, Content::OwnedPull(_, request)) => !request.heartbeat.is_zero(),
             (Failure::ServerDown | Failure::Unavailable | Failure::Deleted, _) => false,
         }

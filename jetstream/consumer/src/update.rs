@@ -167,7 +167,8 @@ impl Consumer {
             self.caught_up = false;
         }
         if new.sourcing && !new.direct {
-            // A source that requests its consumer again resumes after its ack floor at the latest.
+            // A source has requested its consumer again. Resume after the ack floor, or at the
+            // earlier sequence that the source has asked for.
             self.move_to(turn, earlier);
         }
         if changes_filters {

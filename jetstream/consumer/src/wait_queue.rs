@@ -87,7 +87,8 @@ impl WaitingRequest {
         u64::from(self.size()) * UNIT_BYTES as u64
     }
 
-    /// Whether a request with `tag` comes from the same inbox.
+    /// Whether a new request with `tag` replaces this request, because both come from the same
+    /// inbox.
     pub(super) fn is_replaced_by(&self, tag: PullTag) -> bool {
         self.tag.is_some_and(|own| own.inbox == tag.inbox)
     }

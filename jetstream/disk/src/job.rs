@@ -172,7 +172,8 @@ impl DiskStep {
                 commit.add_staged(path)?;
                 staged.push(path.clone());
             }
-            // The records of the new directory cover the other steps.
+            // The remaining steps need no records of their own, because the records of the new
+            // directory cover them.
             _ => {}
         }
         Ok(())
@@ -678,7 +679,8 @@ mod tests {
         assert_eq!(sim.read(Path::new("/d/a")).expect("there"), b"kept");
     }
 
-    /// The earlier job may be queued separately, for example a sync that a purge has taken over.
+    /// The earlier job may also be queued on its own, and must then do nothing either. An example
+    /// is a sync that a purge has taken over.
     #[test]
     fn abandoning_a_job_also_abandons_the_job_it_depends_on() {
         let disk = SimDisk::new(3);

@@ -33,7 +33,8 @@ pub struct OverlayDisk {
     lower: SharedDisk,
     /// The changed paths. For a path without a node, the nearest ancestor with a node applies.
     nodes: Mutex<BTreeMap<PathBuf, Node>>,
-    /// The unchanged files that are open, by their lower paths. Their readers must see a change.
+    /// The unchanged files that are open, by their paths on the lower disk. They are tracked so
+    /// that an open handle sees later changes to its file.
     readers: Mutex<BTreeMap<PathBuf, Weak<Mutex<Content>>>>,
     pages: Arc<Mutex<Pages>>,
     unreadable: Arc<Mutex<BTreeSet<PathBuf>>>,
@@ -89,7 +90,8 @@ impl OverlayDisk {
         })
     }
 
-    /// Creates a second overlay on top of this overlay, for changes that are dropped sooner.
+    /// Creates a second overlay on top of this overlay, so that its changes can be dropped without
+    /// dropping the changes of this overlay.
     pub fn layer(self: &Arc<Self>) -> Arc<OverlayDisk> {
         OverlayDisk::new(self.clone(), self.pages.lock().scratch.clone())
     }

@@ -19,8 +19,8 @@ use nix::errno::Errno;
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
 use jetstream_util::work_counter;
 
-/// The steps that a disk call counts towards a turn. A mutating call costs more, because it may
-/// wait for the journal.
+/// The cost that a disk call adds to the work counter, with which tests measure the length of a
+/// turn. A mutating call costs more, because it may wait for the journal.
 const STEPS_OF_A_CHANGE: usize = 5_000;
 const STEPS_OF_A_READ: usize = 500;
 

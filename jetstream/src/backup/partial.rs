@@ -21,8 +21,8 @@ pub struct Omitted {
 
 /// The data that identifies the history of a stream's messages.
 pub(crate) struct History<'a> {
-    /// A mirror has the epochs of its origin. Only the creation time distinguishes the mirror from
-    /// an earlier mirror with other transforms.
+    /// The stream's creation time. A mirror has the epochs of its origin, so only this time
+    /// distinguishes the mirror from an earlier mirror that had other transforms.
     pub created: Timestamp,
     pub epochs: &'a Epochs,
     pub last: u64,

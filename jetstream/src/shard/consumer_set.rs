@@ -232,8 +232,8 @@ impl ConsumerSet {
         !self.volatile.is_empty()
     }
 
-    /// Returns the durable consumers with `mem_storage` that deliver stored messages when they are
-    /// created again.
+    /// Returns the durable consumers with `mem_storage` that would deliver already stored messages
+    /// if their clients recreated them after a restart.
     pub(crate) fn volatile_durables(&self) -> impl Iterator<Item = &Consumer> {
         self.volatile_durables.iter().filter_map(|id| self.get(*id)).map(|entry| &entry.consumer)
     }
@@ -465,8 +465,8 @@ impl ConsumerSet {
         Demand { cost, ..demand }
     }
 
-    /// Returns the position of the furthest consumer. Every consumer needs all later messages that
-    /// match its filters.
+    /// Returns the highest position of any consumer. No consumer has delivered a later message, so
+    /// each consumer still needs all later messages that match its filters.
     pub fn furthest_position(&self) -> StreamSequence {
         self.values().map(|entry| entry.consumer.recorded_position()).max().unwrap_or_default()
     }

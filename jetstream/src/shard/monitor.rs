@@ -372,8 +372,8 @@ impl Shard {
                 continue;
             }
             if !state.enabled {
-                // An operator takes a healthy server as the signal to discard the previous
-                // encryption key.
+                // Report a stream that still needs the previous encryption key, because an operator
+                // may discard that key once the server is healthy.
                 let mut own = stored.of(name).iter().filter(|it| self.shard.holds(name, it));
                 if let Some(old) = own.find(|it| self.files.needs_previous_key(name, it)) {
                     let text = format!(
@@ -409,7 +409,8 @@ impl Shard {
             for lost in stored.of(name) {
                 let is_wanted =
                     (stream.is_empty() || lost == stream) && self.shard.holds(name, lost);
-                // The stream may have been deleted since the listing.
+                // Check that the directory still exists, because the stream may have been deleted
+                // since the directories were listed.
                 if is_wanted
                     && !self.is_taken(name, lost)
                     && self.files.exists(&self.files.stream_dir(name, lost)) != Ok(false)
@@ -461,7 +462,8 @@ impl StreamDetail {
     ) -> StreamDetail {
         let info = entry.listed_stream(cx);
         let name = entry.name.clone();
-        // The info of a clustered stream counts the consumers of all servers.
+        // Show only this server's consumers. In a cluster, `info` counts the consumers of all
+        // servers.
         let public = entry.consumers.public_count();
         let state = StreamState { consumers: public as u64, ..info.state };
 

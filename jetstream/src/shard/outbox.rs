@@ -16,7 +16,8 @@ pub type RemovalResult = Result<Result<u64, ApiError>, ApplyError>;
 pub enum ShardEvent {
     /// A consumer has been inactive for too long. The meta group deletes it.
     Inactive(ConsumerId),
-    /// A mirror asks to start over. The meta group replaces it.
+    /// A mirror must be emptied and copy its origin again from the start. The meta group replaces
+    /// the mirror.
     StartOver(StreamId),
     /// A request must wait for the next leader of the stream's consumer of that name.
     Unserved(StreamKey, String, Box<UnservedRequest>),
@@ -32,9 +33,11 @@ pub enum ShardEvent {
     /// The consumer with this id could not find its start position; see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
-    /// A job has read a block of this group's stream, whose other replicas are about to be removed.
+    /// A job has verified one block of this group's stream, before the stream's other replicas are
+    /// removed.
     Verified(GroupId, StoreResult<Option<ScrubProgress>>),
-    /// Whether a job has written what an asset needs before it loses this group's log.
+    /// A job has written the files that an asset needs before it stops using this group's log. The
+    /// flag says whether the job has succeeded.
     Saved(GroupId, bool),
     /// A job has ended, and an assignment change of this stream was waiting for that job.
     Ready(StreamKey),

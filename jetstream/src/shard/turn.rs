@@ -246,7 +246,8 @@ impl Shard {
         for id in dirty {
             self.with_stream(id, now, out, StreamEntry::start_commit);
         }
-        // The streams have now written the removals of the acknowledged messages.
+        // Confirm the acknowledgements only now, after the streams have written the removals of the
+        // acknowledged messages.
         for id in hurried {
             self.with_stream(id, now, out, |it, cx| confirm_without_sync(it, id, cx));
         }
@@ -311,7 +312,8 @@ impl Shard {
     /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where
     /// possible.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
-        // The effects that were left for later turns include acknowledgements of stored messages.
+        // First carry out the effects that were left for later turns, because they include the
+        // publish acknowledgements of stored messages.
         let has_effects = |it: &&StreamEntry| it.has_effects();
         while let Some(id) = self.streams.values().filter(has_effects).map(StreamEntry::id).min() {
             self.with_stream(id, now, out, StreamEntry::catch_up);

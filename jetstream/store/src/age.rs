@@ -73,7 +73,7 @@ pub enum AgeRule {
     Remove,
 }
 
-/// What a pass does with one message that is too old.
+/// What an expiry pass does with one message that is too old.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AgeDecision {
     Remove,

@@ -1074,7 +1074,8 @@ pub(crate) fn delete_marker_is_proposed_again_after_a_leader_change(make: Maker<
     let proposed = bench.effects();
     assert!(matches!(proposed[..], [StoreEffect::Publish { .. }]), "{proposed:?}");
     bench.store.reset_proposals();
-    // Less than the two seconds after which any proposal is repeated.
+    // Wait less than the two seconds after which any proposal is repeated, so that only the reset
+    // can cause the repetition.
     bench.run(Duration::from_millis(1500));
     assert_eq!(bench.effects(), proposed);
 }

@@ -199,8 +199,9 @@ pub struct SourceEpochs {
     /// The recorded rewind of the source, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
-    /// The last sequence up to which the source's predecessors have copied the same history. The
-    /// messages that they copied after this sequence are different messages.
+    /// The origin's last sequence up to which this source's predecessors (removed sources with the
+    /// same origin) have copied the origin's current history. The messages that the predecessors
+    /// copied after this sequence differ from the origin's current messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessors_end: Option<u64>,
 }

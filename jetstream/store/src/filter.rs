@@ -19,9 +19,9 @@ const LISTED_WILDCARDS: usize = 8;
 /// With at least this many literals, a union looks them up by hash.
 const HASHED_LITERALS: usize = 16;
 
-/// An ordinary match compares fewer tokens than this.
+/// The number of token comparisons that cost as much as one ordinary match.
 pub const STEPS_OF_A_MATCH: usize = 32;
-/// An ordinary subject or filter is shorter than this.
+/// The length of a subject or filter, in bytes, that costs as much as one ordinary match.
 pub const BYTES_OF_A_MATCH: usize = 128;
 
 /// A set of subjects, given by literal subjects and wildcards.

@@ -124,8 +124,8 @@ pub(super) fn removed_sources(old: &StreamConfig, new: &StreamConfig) -> Vec<(St
         return Vec::new();
     }
 
-    // With transforms, two sources may turn one message into different jobs, and one source may lag
-    // behind the other.
+    // Do not remember a source if its origin had several sources and any of them had transforms.
+    // Such sources may turn one message into different jobs, and one source may lag behind another.
     let mut origins: BTreeMap<String, (usize, bool)> = BTreeMap::new();
     for source in &old.sources {
         let (count, transforms) = origins.entry(old_origin_name(source)).or_default();

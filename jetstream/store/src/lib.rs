@@ -156,8 +156,8 @@ pub enum Access<'a> {
     Remove(StreamSequence),
     /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
     Expire(StreamSequence),
-    /// Running this purge. A purge counts as cached only if it removes a few messages of one
-    /// subject.
+    /// Running this purge. `is_cached` returns `true` only for a purge that removes a few messages
+    /// of one subject.
     Purge(PurgeRequest),
     /// Skipping this many sequences.
     Skip(u64),

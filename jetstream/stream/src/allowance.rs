@@ -33,7 +33,7 @@ pub(super) fn allowance_for(stream: &str, proposal: &Proposal) -> Option<Allowan
             Some(if exists { SESSIONS } else { ADDITIONS })
         }
         "$MQTT_out" => Some(PUBRELS),
-        // The publish that clears a retained message passes through all of these streams.
+        // An empty message clears a retained message, and passes through all of these streams.
         "$MQTT_qos2in" | "$MQTT_msgs" | "$MQTT_rmsgs" => {
             proposal.payload.is_empty().then_some(ADDITIONS)
         }

@@ -97,7 +97,8 @@ impl Stream {
             Err(error) if is_single && !proposal.trusted => {
                 return self.refuse(&proposal.reply, ErrorKind::StreamStoreFailed.with(error));
             }
-            // No client would retry this message, so store it without republishing it.
+            // The previous sequence cannot be read. No client would retry this message, so store it
+            // without republishing it.
             Err(_) => None,
         };
 
@@ -135,7 +136,8 @@ impl Stream {
                 if error.is_passing()
                     && place == StorePosition::Next
                     && !is_in_atomic
-                    // A failure after the store accepted the message is handled below.
+                    // If the store accepted the message before it failed, the next arm handles the
+                    // error.
                     && self.store.fast_state().last_seq == self.last_sequence =>
             {
                 // The error is transient, usually a full disk, so smaller messages may still fit.
@@ -249,7 +251,8 @@ impl Stream {
     /// Completes the rollups of the last write, in case the server has crashed before it purged the
     /// replaced messages.
     pub fn finish_rollups(&mut self) {
-        // A mirror may have stored a rollup while its configuration did not allow rollups.
+        // Skip mirrors: a mirror may have stored a rollup while its configuration did not allow
+        // rollups, and must not carry it out now.
         if rules::allows_rollup(&self.config)
             && self.config.mirror.is_none()
             && let Err(error) = self.rollups.recover(&mut self.store, self.last_sequence)

@@ -432,7 +432,8 @@ pub(super) fn unreadable(
     lost: Option<(StreamSequence, StreamSequence)>,
 ) -> ApiError {
     if lost.is_some() {
-        // Another replica takes over as leader.
+        // This replica has lost messages, so another replica will take over as leader. Report a
+        // temporary error.
         return ErrorKind::ClusterNotAvail.into();
     }
     ErrorKind::StreamStoreFailed.with(error)

@@ -441,7 +441,8 @@ fn start_of(request: &GetRequest, store: &mut dyn Store) -> StoreResult<StreamSe
 /// Returns the lookup for a request that asks for one message.
 fn target_of(request: &GetRequest, start: StreamSequence) -> Target {
     if !request.next_for.is_empty() && request.seq > 0 && request.up_to_seq == request.seq {
-        // `read_permissions` forwards a get for a revision of a key in this form.
+        // Load exactly this sequence, and only if its subject matches. `read_permissions` forwards
+        // a get for one revision of a key in this form.
         Target::Matching(SubjectFilter::new(&request.next_for), start)
     } else if !request.next_for.is_empty() {
         Target::Next(SubjectFilter::new(&request.next_for), start)

@@ -149,7 +149,8 @@ impl Stream {
     /// source that reads the consumer `reader`.
     pub fn history_header(&self, reader: Option<&ConsumerConfig>) -> Vec<u8> {
         let mut header = self.identity_header();
-        // A Go server could take the consumer over, and would not tell its reader of later epochs.
+        // Report no epochs while a Go server is in the group. That server could take over the
+        // consumer, and would not tell the mirror or source of later epochs.
         if self.replica_status().has_go_member {
             return header;
         }

@@ -43,8 +43,8 @@ impl Stream {
 
     /// Records unreadable messages as lost, unless other replicas may have them.
     pub(super) fn record_unreadable(&mut self, messages: u64, first: u64, last: u64) {
-        // The configuration counts too: a replica's store is opened before the stream joins its
-        // RAFT group.
+        // Check `num_replicas` too, because a replica's store is opened before the stream joins its
+        // RAFT group, when `is_replicated` is still false.
         if !self.is_replicated() && self.config.num_replicas <= 1 {
             self.incidents.unreadable(messages, first, last);
         }
@@ -55,7 +55,7 @@ impl Stream {
         let mut findings = Vec::from_iter(self.disk_finding());
         let cannot_write = !findings.is_empty();
         findings.extend(self.incidents.report(self.last_sequence, now));
-        // A mirror assigns no timestamps.
+        // Skip mirrors, because they keep the timestamps of their origin.
         if self.config.mirror.is_none()
             && let Some(floor) = self.replication.leader().map(|leader| leader.timestamp_floor())
             && floor.saturating_since(now) > MAX_AHEAD

@@ -28,7 +28,8 @@ impl Stream {
     pub fn must_make_room(&mut self) -> bool {
         let has_failed = self.write_error().is_some();
         let Some(store) = self.store.get().free() else { return false };
-        // After a failure, a job is useful only if more messages have been removed.
+        // Once the store has failed, a sync job is useful only if there are removals that the store
+        // has not persisted yet.
         !store.try_flush() && (!has_failed || !store.keeps_removals())
     }
 
@@ -46,7 +47,8 @@ impl Stream {
             if let Err(error) = store.try_again() {
                 return !error.is_passing();
             }
-            // Smaller messages may fit again.
+            // A failed store resumes even without room for the refused message, because smaller
+            // messages may fit.
             size.is_none_or(|size| store.has_room(size)) || has_failed
         })
     }
@@ -94,8 +96,8 @@ impl Stream {
         let (account, name) = (&self.context.account, &self.config.name);
         self.outbox.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.is_replicated() {
-            // New links would resume after the stored messages, and duplicate the messages that are
-            // proposed but not yet stored.
+            // Keep the existing links. New links would resume after the stored messages, and
+            // duplicate the messages that are proposed but not yet stored.
             self.sourcing.wake_idle(now);
         } else if self.config.mirror.is_some() || !self.config.sources.is_empty() {
             self.start_sourcing(now);

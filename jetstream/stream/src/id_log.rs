@@ -283,8 +283,8 @@ mod tests {
     fn hash_tables_resize_at_different_times() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
-        // Tables of equal size would double at about 229,000 ids, and move some 24,000 in one
-        // round.
+        // If all tables had the same size, they would all double at about 229,000 ids, and rehash
+        // some 24,000 ids in one round.
         for round in 0..125_u64 {
             let mut ids = round * 2_000..(round + 1) * 2_000;
             let (moved, ()) =

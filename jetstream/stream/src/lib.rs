@@ -191,7 +191,8 @@ pub struct Stream {
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     timers: TimerQueue,
-    /// Independent of `lookup`: a message of a batch may need a block after its lookup.
+    /// The block that the next step waits for. This is separate from `lookup`, because a message of
+    /// a batch may need a block after its lookup has finished.
     prefetch: Prefetch,
     lookup: WildcardLookup,
     trace: Trace,
@@ -352,8 +353,8 @@ impl Stream {
     /// job and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: InboundMessage, now: Timestamp) -> PublishOutcome {
         if let Some(mut header) = headers::without_status(&message.header) {
-            // A message with a status line is not traced, so its trace destination has not been
-            // checked.
+            // Remove the trace destination too. A message with a status line is not traced, so that
+            // destination has not been checked.
             headers::remove(&mut header, "Nats-Trace-Dest");
             message.header = header.into();
         }

@@ -35,8 +35,9 @@ impl PurgedStore {
             // The store remembers any error.
             let _ = store.sync();
         } else if request.keep > 0 {
-            // A Go server skips such a purge when it replays the log, so the files must have the
-            // tombstones after a crash. The next flush reports any error.
+            // A Go server skips a purge with `keep` when it replays the log, so flush the
+            // tombstones, which must be in the files after a crash. The next flush reports any
+            // error.
             store.try_flush();
         }
         purged
@@ -237,7 +238,8 @@ impl Stream {
 
         if is_small || self.store.with(|store| store.is_cached(&Access::Purge(request.clone()))) {
             match self.purge_store(request.clone()) {
-                // A deferred purge is repeated until it succeeds.
+                // After a read error, defer the purge. A deferred purge is retried until it
+                // succeeds.
                 Err(StoreError::ReadFailed(_)) => {}
                 purged => return purged.map(drop),
             }

@@ -110,7 +110,8 @@ impl Stream {
             return Ok(false);
         }
         if sequence > self.last_sequence {
-            // The consumer's leader reads another replica, which is ahead of this one.
+            // This replica has not stored the message yet: the consumer's leader reads another
+            // replica, which is ahead. A later retention scan checks the message.
             self.request_review(sequence, sequence);
             return Ok(false);
         }

@@ -24,10 +24,12 @@ use jetstream_store::lease::StoreSlot;
 use jetstream_util::time::Timestamp;
 use std::borrow::Cow;
 
-/// The maximum number of expired messages and timer messages that one step handles.
+/// The maximum number of expired messages, delete markers and scheduled messages that one step
+/// handles.
 const MAX_SETTLED_PER_TURN: usize = 250;
-/// A step stops storing timer messages once this many bytes are not yet reported to the account and
-/// the server. Otherwise the limits would be checked against an outdated usage.
+/// A step stops storing delete markers and scheduled messages once this many stored bytes have not
+/// been reported to the account and the server. Otherwise their limits would be checked against an
+/// outdated usage.
 const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
 impl Stream {
@@ -41,8 +43,8 @@ impl Stream {
             || (self.replication.has_unblocked_queue() && !self.has_rollup())
     }
 
-    /// Takes the access that the driver should prefetch. Without the prefetch, the next call of
-    /// [`next_step`](Stream::next_step) is slow.
+    /// Takes the store access that the next step needs, so that the driver can prefetch the data
+    /// for it. Without the prefetch, the next call of [`next_step`](Stream::next_step) is slow.
     pub fn take_wanted_access(&mut self) -> Option<Access<'static>> {
         self.prefetch.take_request()
     }
@@ -137,9 +139,10 @@ impl Stream {
         Some(Access::Publish { subject, bytes, last_of })
     }
 
-    /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages.
-    /// Called at the end of every entry point that can cause them. Storing a message here causes no
-    /// further requests, because only timers trigger them.
+    /// Handles a bounded number of the requests from the store's timers: removing expired messages,
+    /// and publishing delete markers and scheduled messages. Every entry point that can cause such
+    /// requests calls this function last. Storing a message here causes no further requests,
+    /// because only timers trigger them.
     pub(super) fn settle(&mut self, now: Timestamp) {
         self.drain_store();
         // No other write may come between the messages of an atomic batch.
@@ -184,7 +187,8 @@ impl Stream {
         }
 
         if self.is_replicated() && !self.has_rollup() && !self.replication.is_applying() {
-            // A replica stores only what is durable in the logs of a quorum.
+            // Every stored message already counts as durable, because a replica stores a message
+            // only after a quorum has synced its log entry.
             self.committed(self.last_sequence);
             self.drain_queue(now);
         }

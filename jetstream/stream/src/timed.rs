@@ -27,16 +27,17 @@ use jetstream_util::time::Timestamp;
 pub(super) use timer_queue::TimerQueue;
 
 impl Stream {
-    /// Stores or proposes a timer's message, unless the message that caused it has been removed or
-    /// superseded.
+    /// Stores or proposes a delete marker or a scheduled message, unless the message that caused it
+    /// has been removed or superseded.
     pub(super) fn publish_timed(
         &mut self,
         message: InboundMessage,
         cause: &Cause,
         now: Timestamp,
     ) -> PublishOutcome {
-        // A replica on a Go server transforms a marker's subject again. That replica would keep the
-        // expired message, and remove the messages of another subject.
+        // A replica on a Go server applies the stream's subject transform to a marker a second
+        // time. If that changes the subject, the replica would keep the expired message and remove
+        // the messages of another subject, so no marker may be published.
         let has_go_member = self.replica_status().has_go_member;
         let misplaces_marker =
             || has_go_member && self.transform.changes(&cause.subject, &mut self.random);
@@ -58,7 +59,8 @@ impl Stream {
         published
     }
 
-    /// Advances a schedule if the skipped message, which no consumer wants, is one of its firings.
+    /// Handles a message that was not stored because no consumer wants it. If a schedule has
+    /// published the message, the schedule still advances.
     pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
         if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
             let event = ScheduleEvent::Skipped(header.clone());
@@ -67,8 +69,8 @@ impl Stream {
     }
 }
 
-/// Returns the subjects of the schedules that the messages up to `last` have ended, and that are
-/// still stored. The schedule that was ended last comes first.
+/// Returns the subjects of the schedules that are still stored although a message up to `last` has
+/// ended them. The most recently ended schedule comes first.
 pub(super) fn ended_schedules(
     store: &mut StoreSlot,
     last: StreamSequence,

@@ -17,9 +17,9 @@ pub(super) use trace::Trace;
 use trace::outcome;
 
 impl Stream {
-    /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has
-    /// the outcome for the trace. With `only`, nothing is stored and only errors are sent to the
-    /// publisher.
+    /// Like [`start_publish`](Stream::start_publish), for a traced message. Call
+    /// [`take_traced`](Stream::take_traced) for the outcome. If `only` is set, the message is
+    /// traced but not stored, and the publisher gets a reply only for an error.
     pub fn start_traced(&mut self, mut message: InboundMessage, only: bool, now: Timestamp) {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -54,7 +54,8 @@ impl Stream {
         self.lookup.has_suspended() || self.atomic.is_committing() || self.awaited().is_some()
     }
 
-    /// Takes the result of a step as the outcome of a traced message, unless more steps follow.
+    /// Records the result of a step as the outcome of the traced message, unless the publish needs
+    /// more steps.
     pub(super) fn record_traced(&mut self, published: Option<&PublishOutcome>) {
         if self.trace.is_publishing()
             && let Some(published) = published

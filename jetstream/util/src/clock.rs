@@ -28,17 +28,17 @@ pub struct ClockStep {
 }
 
 impl ClockStep {
-    /// Shifts times that are only compared with the current time, such as when something began or
-    /// ends.
+    /// Shifts times by the size of the clock step. Use this for times that matter only relative to
+    /// the current time, such as the start or the end of a timeout.
     pub fn shift<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
         for time in times {
             *time = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
         }
     }
 
-    /// Like [`ClockStep::shift`], for the timestamps of stored messages, but never moves a
-    /// timestamp further into the future. The messages may have been stored before the server
-    /// started with a clock that was behind.
+    /// Like [`ClockStep::shift`], for the timestamps of stored messages, but never advances a
+    /// timestamp beyond the current time. The server may have started with a clock that was behind,
+    /// and the messages stored before that start already have correct timestamps.
     pub fn shift_stored<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
         for time in times {
             let shifted = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
@@ -53,8 +53,9 @@ impl ClockStep {
         }
     }
 
-    /// Shifts deadlines that may depend on absolute time, such as message ages, but only earlier.
-    /// Firing early is harmless, because the handler checks again.
+    /// Shifts deadlines if the clock was set back, and leaves them unchanged if it was set forward.
+    /// Use this for deadlines that may depend on absolute time, such as message expiry. Firing
+    /// early is harmless, because the handler checks again.
     pub fn hasten<'a>(self, deadlines: impl IntoIterator<Item = &'a mut Timestamp>) {
         if self.nanos < 0 {
             self.shift(deadlines);

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 /// How long deferred work waits for the next write, counted from the previous write.
 const MAX_WAIT: Duration = Duration::from_millis(250);
-/// A flow is steady when it has lasted this long, and ends with a pause of this length.
+/// A flow of writes counts as steady once it has lasted this long. A pause of the same length ends
+/// the flow.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
 /// The current run of writes.
@@ -41,7 +42,7 @@ impl Flow {
         self.is_steady.then(|| self.last.saturating_add(MAX_WAIT))
     }
 
-    /// Defers no work until the next write. Call this at the [`Flow::deadline`].
+    /// Stops deferring work until the next write is recorded. Call this at the [`Flow::deadline`].
     pub fn pause(&mut self) {
         self.is_steady = false;
     }

@@ -39,7 +39,7 @@ const PREFIX_BYTES: usize = 4;
 
 const MAX_CONTENT_BYTES: usize = 4 << 20;
 const MAX_SNAPPY_CONTENT_BYTES: usize = 64 << 10;
-/// A block that does not shrink can become a little longer.
+/// The maximum size of a chunk's body. Compression can make incompressible content a little longer.
 const MAX_BODY_BYTES: usize = MAX_CONTENT_BYTES + MAX_CONTENT_BYTES / 6 + 64;
 
 /// The reason why a stream cannot be decoded.

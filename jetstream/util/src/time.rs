@@ -190,8 +190,8 @@ impl DateTime {
     /// Reads `YYYY-MM-DDTHH:MM:SS[.fraction](Z|+hh:mm|-hh:mm)`; digits of the fraction past the
     /// ninth are dropped.
     pub fn parse(text: &str) -> Result<DateTime, InvalidDateTime> {
-        // Some existing stores and meta logs have dates that a zone offset has moved into these two
-        // days.
+        // Some existing stores and meta logs have dates that a zone offset has moved one day
+        // outside the years 0 to 9999. Read such a date as the nearest valid time.
         for (day, nearest) in [("10000-01-01T", DateTime::MAX), ("-001-12-31T", DateTime::MIN)] {
             if let Some(time) = text.strip_prefix(day) {
                 return DateTime::parse(&format!("2000-01-01T{time}")).map(|_| nearest);

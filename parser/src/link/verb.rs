@@ -42,7 +42,8 @@ pub(super) fn walk_verb(bytes: &[u8], kind: LinkKind) -> Walk<Verb> {
     }
 }
 
-/// `RMSG` and `LMSG`, `RS` and `LS` share their states: the first letter tells them apart.
+/// Determines the exact verb from its first letter. The grammar uses the same states for `RMSG` and
+/// `LMSG`, and for `RS` and `LS`.
 fn complete(verb: Verb, bytes: &[u8], kind: LinkKind) -> Verb {
     let leaf = matches!(bytes.first(), Some(b'L' | b'l'));
     match verb {

@@ -47,7 +47,8 @@ pub fn other_writer(dir: &Path, extension: &str) -> Option<u32> {
     None
 }
 
-/// In a container, the same path may lead to another file.
+/// Returns whether two paths lead to the same file. Equal paths are not sufficient, because the
+/// path of a process in a container may lead to another file here.
 fn is_same_file(one: &Path, other: &Path) -> bool {
     let file_id = |path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     file_id(one).is_some_and(|one| file_id(other) == Some(one))

@@ -28,7 +28,7 @@ fn attributes() -> Option<libc::sched_attr> {
 /// Sets the time slice of the calling thread, where 0 is the default, and keeps the thread's policy
 /// and niceness. Returns whether the kernel has accepted the request; a refusal costs only latency.
 pub fn set_time_slice(nanos: u64) -> bool {
-    // Kernels that ignore the request report no slice.
+    // A kernel that does not support custom time slices reports a slice of 0.
     let has_slice = |found: &libc::sched_attr| {
         found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime > 0
     };

@@ -31,7 +31,8 @@ pub(super) fn list(cx: &Context<'_>, from: &str) -> Result<Status> {
         let mut points = Vec::new();
         if cx.arguments.streams.is_empty() {
             points.extend(repository.last_point(&chains, None, &Kind::ALL)?);
-            // Only a restore point contains the stream's exact name.
+            // The folder name is not always the exact stream name, so read the name from the last
+            // restore point.
             let last = repository.last_point(&chains, None, &Kind::WITH_MESSAGES)?;
             match last.map(|name| repository.read_point(&name)).transpose() {
                 Ok(point) => label = point.map_or(label, |point| point.stream().to_owned()),

@@ -76,8 +76,9 @@ fn all_streams(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
         storage_failures = if is_storage { storage_failures + 1 } else { 0 };
         status = status.and(match saved {
             Ok(status) => status,
-            // The stream was deleted during this run. A leader that lacks an assigned stream sends
-            // the same error.
+            // A stream that was deleted during this run is not a failure. Confirm the deletion with
+            // the list of streams, because a leader that lacks an assigned stream also replies
+            // "stream not found".
             Err(error)
                 if selects_all
                     && error.is_stream_not_found()

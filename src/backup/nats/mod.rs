@@ -158,8 +158,9 @@ impl Client {
         let timeout = self.timeout;
         let mut is_repeated = false;
         self.with_retries(&mut |session, wait| {
-            // A Go cluster ignores the snapshot request of an offline stream, which would delay the
-            // other streams by the whole timeout.
+            // Before a retry, check whether the stream is offline. A Go cluster does not answer the
+            // snapshot request of an offline stream, so further retries would delay the other
+            // streams by the whole timeout.
             if std::mem::replace(&mut is_repeated, true)
                 && let Err(offline @ Error::Api { code: STREAM_OFFLINE, .. }) =
                     response(&session.request(&info, b"", wait)?)
@@ -301,7 +302,8 @@ impl Session {
         let reply = self.next_reply_subject();
         let (id, chunks) = (self.last_id, format!("{reply}.chunks"));
         self.connection.send(format!("SUB {chunks} {id}\r\n").as_bytes())?;
-        // Any value makes a server of this implementation report its position.
+        // Send the header even without a position: with any value, the header makes a server of
+        // this implementation report the position for the next partial snapshot.
         let mut header = Vec::new();
         headers::append(&mut header, headers::BACKUP_AFTER, request.position.unwrap_or("none"));
         let body = json!({
@@ -358,7 +360,8 @@ impl Session {
             let mut chunk = Vec::new();
             backup.take(self.chunk_bytes).read_to_end(&mut chunk).map_err(temporary_file_error)?;
             let mut reply = self.request(subject, &chunk, wait)?;
-            // The server's subscription may not have reached this client's server yet.
+            // Retry after "no responders": in a cluster, the subscription for the chunks may not
+            // have reached the server that this client is connected to yet.
             for pause in [50, 200, 1000].map(Duration::from_millis) {
                 if status(&reply) == Some(503) {
                     std::thread::sleep(pause);

@@ -82,7 +82,8 @@ pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<
             let payload = Payload { msg, aad: object.as_bytes() };
             key.cipher.decrypt(nonce.into(), payload).map_err(|_| corrupt())
         }
-        // Otherwise anyone who can write to the repository could forge a point.
+        // With a key, refuse unencrypted objects. Otherwise anyone who can write to the repository
+        // could forge a point.
         (PLAIN, Some(_)) => refused("it is not encrypted, but --key-file is given"),
         (ENCRYPTED, None) => refused("it is encrypted: use --key-file"),
         _ => Err(corrupt()),

@@ -247,14 +247,15 @@ impl Page {
 
 fn document(body: &[u8]) -> Option<roxmltree::Document<'_>> {
     let text = std::str::from_utf8(body).ok()?;
-    // The parser recurses into elements, so their depth is limited first. A comment or an instruction could hide tags.
+    // The XML parser is recursive, so limit the nesting depth before parsing. Refuse comments and
+    // processing instructions, which could hide tags from this check.
     let mut depth = 0_usize;
     for tag in text.split('<').skip(1) {
         let inside = tag.split('>').next().unwrap_or_default();
         let is_empty_element = inside.ends_with('/') && !inside.contains(['"', '\'']);
         match tag.as_bytes().first() {
             Some(b'!') => return None,
-            // Only the declaration at the start is expected.
+            // Refuse `<?` inside an element: only the XML declaration at the start is expected.
             Some(b'?') if depth > 0 => return None,
             Some(b'/') => depth = depth.saturating_sub(1),
             _ if is_empty_element => {}

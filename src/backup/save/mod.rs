@@ -22,8 +22,8 @@ use std::fs::File;
 use std::time::Duration;
 use survey::Survey;
 
-/// An incomplete snapshot is requested at least this many times. Further attempts follow while they
-/// are cheap.
+/// While the server's snapshots are incomplete, at least this many are requested. Further attempts
+/// follow until `MAX_ATTEMPTS` is reached or `CHEAP_BYTES` have been received.
 const MIN_ATTEMPTS: u32 = 3;
 const MAX_ATTEMPTS: u32 = 20;
 const CHEAP_BYTES: u64 = 32 << 20;
@@ -94,7 +94,8 @@ impl Saver<'_> {
         if first.defect.is_none() || !first.begins_chain {
             return Ok(first);
         }
-        // The incomplete point may have the messages that the next snapshot omits.
+        // The first point of the new chain is incomplete, so save once more with that point as the
+        // base. The base may supply the messages that the second snapshot omits.
         let base = Base { point: self.repository.read_point(&first.name)?, name: first.name };
         let previous = Some(base.name.time);
         let second = self.add_point(source, Some(base), previous)?;
@@ -107,7 +108,8 @@ impl Saver<'_> {
         if name.kind == Kind::Deleted {
             return Ok(None);
         }
-        // The last point of an old chain is read too, because it reveals a wrong key.
+        // Read the point even if its chain is too old to be continued, so that a wrong encryption
+        // key is detected.
         match self.repository.read_point(&name) {
             Ok(point) => Ok((name.chain.began >= since).then_some(Base { name, point })),
             Err(damage @ Error::Damaged { .. }) => {
@@ -173,7 +175,9 @@ impl Saver<'_> {
             return Err(survey::unreadable("it belongs to another stream".into()));
         }
 
-        // A concurrent run may have added a later point to an older chain, which a restore would use.
+        // Skip the new point only if the base is equal and is also the latest point of all chains.
+        // A concurrent run may have added a later point to an older chain, and a restore would use
+        // that point.
         let is_unchanged =
             base.as_ref().is_some_and(|it| it.point == point && Some(it.name.time) == previous);
         if !is_unchanged {
@@ -265,7 +269,9 @@ impl Saver<'_> {
         let name = PointName::new(&chain, time, point.live.count(), kind)?;
         self.repository.write(&name.object, &point.encode().map_err(Error::refused)?)?;
 
-        // Pruning deletes a chain's points before its segments; see `prune::remove_chain`.
+        // Delete the new point again if a concurrent run is pruning this chain. Pruning deletes a
+        // chain's points before its segments, so the base point is then missing; see
+        // `prune::remove_chain`.
         if let Some(base) = base
             && !self.repository.has_point(&base)?
         {

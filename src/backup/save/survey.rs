@@ -82,7 +82,8 @@ impl Survey {
             }
         }
 
-        // The base's last message proves that the stream has the same history as the base.
+        // If the snapshot lacks messages, try to take them from the base. This requires that the
+        // snapshot contains the base's last message, which proves that both have the same history.
         if let Some(base) = base
             && continues_base
             && live.count() < head.state.messages

@@ -284,8 +284,8 @@ impl Loader<'_> {
         Some(texts)
     }
 
-    /// Reads a string or an array of strings, up to the first element that is no string or comes
-    /// from an environment variable. That element is reported.
+    /// Reads a string or an array of strings. Stops with an error at the first element that is not
+    /// a string or that comes from an environment variable.
     pub(super) fn leading_strings(&mut self, field: &str, value: &Value) -> Vec<String> {
         let Some(items) = value.as_array() else {
             return self.string_array(field, value).unwrap_or_default();
@@ -293,8 +293,8 @@ impl Loader<'_> {
 
         let mut texts = Vec::new();
         for item in items {
-            // The error shows the type of an element from an environment variable, and the
-            // wrapper's type for any other element.
+            // The error names the element's real type only if the element comes from an environment
+            // variable. Otherwise it names `*conf.token`, the Go server's wrapper type for values.
             let found = match (item.as_text(), &item.position) {
                 (Some(text), Some(_)) => {
                     texts.push(text.into());

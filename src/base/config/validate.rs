@@ -130,8 +130,9 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
         let Ok(user) = claims.user(&options.default_sentinel) else {
             return fail("default sentinel JWT not valid");
         };
-        // A user of a scoped signing key gets its rights from the account, which is not known yet,
-        // so such a user is checked at login.
+        // A sentinel from a scoped signing key may be a bearer token through its scope. The scope
+        // is in the account JWT, which is not known yet, so such a sentinel is checked at login
+        // instead.
         let scoped = !user.issuer_account.is_empty() && user.has_empty_permissions;
         if !user.bearer_token && !scoped {
             return fail("default sentinel must be a bearer token");
@@ -496,7 +497,8 @@ fn mqtt(options: &Options) -> Result<(), String> {
         return fail("JS API timeout must be a positive value");
     }
 
-    // A leafnode may use the JetStream of its hub.
+    // A server with leafnode connections needs no JetStream of its own, because it may use the
+    // JetStream at the other end.
     let leafnode = options.leafnode.port.is_set() || !options.leafnode.remotes.is_empty();
     if !options.jetstream.enabled && !clustered && !leafnode {
         return fail("mqtt requires JetStream to be enabled if running in standalone mode");

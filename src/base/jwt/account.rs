@@ -383,7 +383,8 @@ fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>,
     let object = nats.object("mappings")?;
     for source in object.members().into_iter().flat_map(serde_json::Map::keys) {
         let mut destinations = Vec::new();
-        // The name comes from the object itself, so the lookup finds exactly that member.
+        // Member lookups ignore case, but prefer an exact match. `source` is one of the object's
+        // own keys, so the lookup finds exactly that member.
         for item in object.array(source)?.unwrap_or_default() {
             let mapping = Object::of(item, "WeightedMapping")?;
             let weight = mapping.integer("weight")?;

@@ -265,13 +265,14 @@ pub struct Import {
     /// A human-readable name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The subject in the exporting account, except for a service without `local_subject`.
+    /// The subject in the exporting account. For a service import with the old field `to`, this is
+    /// instead the subject in the importing account.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// The exporting account.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// An activation.
+    /// The activation token, which permits importing a private export.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub token: String,
     /// The old form of `local_subject`.

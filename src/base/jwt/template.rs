@@ -9,8 +9,8 @@ use std::collections::btree_map::{BTreeMap, Entry};
 const MAX_SUBJECTS: usize = 4096;
 /// The maximum bytes of templates and values used to expand one list. The account controls both.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Replaces a missing or unsuitable value. A subject cannot contain a space, so the result is
-/// invalid.
+/// The text that replaces a missing or unsuitable value of a placeholder. A subject cannot contain
+/// a space, so the resulting subject is invalid.
 const UNFIT: &str = " ";
 
 /// The account values that fill the placeholders of a template, in addition to the user's own
@@ -84,7 +84,8 @@ fn expand_lists(
         *deny = expand_list(deny, true, user, account)?;
     }
 
-    // An allow list that has become empty would allow everything.
+    // An empty allow list would allow everything. If the expansion has removed all entries, deny
+    // everything instead.
     if had_allow && lists.allow.as_ref().is_none_or(Vec::is_empty) {
         let deny = lists.deny.get_or_insert_default();
         if !deny.iter().any(|subject| subject == ">") {
@@ -153,7 +154,8 @@ fn values(
         if !has_prefix || !operation.ends_with(')') {
             continue;
         }
-        // If the prefix has a different case, it stays part of the name, which then matches no tag.
+        // `strip_prefix` is case-sensitive. With `TAG(x)`, for example, the prefix stays part of
+        // the name, which then matches no tag.
         let name = operation.strip_prefix(prefix).unwrap_or(operation);
         let name = name.strip_suffix(')').unwrap_or(name);
         let key = format!("{}:", name.to_lowercase());

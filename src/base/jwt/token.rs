@@ -33,7 +33,7 @@ static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = BASE64URL_NOPAD.specification();
     specification.check_trailing_bits = false;
     specification.ignore.push_str("\r\n");
-    // The alphabet is that of a valid encoding.
+    // The fallback is never used, because the alphabet comes from a valid encoding.
     specification.encoding().unwrap_or(BASE64URL_NOPAD)
 });
 

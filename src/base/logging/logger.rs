@@ -188,7 +188,8 @@ impl Logger {
     /// # Errors
     /// The destination cannot be opened.
     pub fn open(&self, options: &LogOptions) -> Result<OpenedLog, LogError> {
-        // A queued line may rotate the file that is about to be opened.
+        // Write the queued lines first, because writing one of them may rotate the file that is
+        // about to be opened.
         self.flush();
         let sink = if self.custom.is_some() { None } else { open_sink(options)? };
         Ok(OpenedLog { sink, options: options.clone() })
@@ -227,7 +228,8 @@ impl Logger {
         let options = {
             let destination = self.destination.lock();
             if destination.output.is_none() {
-                // There is nowhere to say that the request was ignored.
+                // Without a log destination, not even the notice that the request is ignored can be
+                // written.
                 return Ok(());
             }
             destination.options.clone()
@@ -383,7 +385,8 @@ impl Logger {
     }
 
     fn deliver(&self, level: Level, verbose: bool, about: &LineContext<'_>, message: &[u8]) {
-        // Traces have a separate limit, and a peer cannot cause a fatal line more than once.
+        // Truncate and sanitise the message, except for trace and fatal lines. Traces have a
+        // separate length limit, and a peer cannot cause a fatal line more than once.
         let shown = (!matches!(level, Level::Trace | Level::Fatal)).then(|| confined(message));
         let message = shown.as_deref().unwrap_or(message);
         if let Some(sink) = &self.custom {

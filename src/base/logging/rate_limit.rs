@@ -64,7 +64,7 @@ impl StatementLimiter {
 
 /// The bytes of warnings and errors that one account may cause in a second, in the long run.
 const ACCOUNT_BYTES_PER_SECOND: u32 = 16 * 1024;
-/// The burst allowance: an account may spend this much time's budget in advance.
+/// The burst allowance: an account may log at once as many bytes as its rate allows in this period.
 const ACCOUNT_BURST: Duration = Duration::from_secs(64);
 
 /// Tracks how much log output each account has caused. Shared by all threads.

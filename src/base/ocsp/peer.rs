@@ -59,8 +59,8 @@ impl PeerVerifier<'_> {
                 return true;
             }
 
-            // The last certificate is trusted and is not checked, because only that certificate
-            // could vouch for itself.
+            // Check each certificate against its issuer. The last certificate is the trusted root
+            // and is not checked, because it has no other issuer that could report its status.
             let eligible: Vec<Link<'_>> = chain
                 .windows(2)
                 .take(if self.options.checks_issuers { chain.len() } else { 1 })

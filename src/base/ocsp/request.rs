@@ -18,7 +18,8 @@ pub fn request(certificate: &Certificate, issuer: &Certificate) -> Vec<u8> {
     id.extend(element(OCTETS, &sha1(&issuer.subject)));
     id.extend(element(OCTETS, &sha1(&issuer.key.bits)));
     id.extend(element(INTEGER, &certificate.serial));
-    // The request list, the request and the certificate id are nested in this order.
+    // Wrap the id in five nested sequences: `CertID`, `Request`, `requestList`, `TBSRequest` and
+    // `OCSPRequest`.
     (0..5).fold(id, |inner, _| element(SEQUENCE, &inner))
 }
 

@@ -99,7 +99,8 @@ impl ResponderLimiter {
             known.replied = Some(now);
             known.silent_until = None;
         } else if known.replied.is_none_or(|at| at < begun) {
-            // No other request has received a reply in the meantime either.
+            // This request got no reply, and no other request has got one since it began. Start the
+            // backoff.
             known.silent_until = Some(now + BACKOFF);
         }
 

@@ -88,7 +88,7 @@ pub struct StapleConfig<'a> {
     pub log: &'a Arc<Logger>,
 }
 
-/// A status, and the certificate with it.
+/// An OCSP response, and the certificate with that response stapled to it.
 #[derive(Clone, Debug)]
 struct StapledCertificate {
     response: Arc<Response>,

@@ -95,7 +95,8 @@ pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permission
     Ok(Permissions {
         publish: of(&template.publish).transpose()?,
         subscribe: of(&template.subscribe).transpose()?.map(|mut lists| {
-            // An empty allow list for subscribing would allow all subjects.
+            // An empty allow list for subscribing would allow all subjects, so deny all subjects
+            // explicitly.
             if lists.allow.as_ref().is_some_and(Vec::is_empty) {
                 lists.deny.push(">".to_owned());
             }

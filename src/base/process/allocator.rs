@@ -98,7 +98,8 @@ mod imp {
         for arena in 0..count {
             let key = format!("arena.{arena}.dirty_decay_ms\0");
             let delay = key.as_str().name();
-            // An arena that no thread has used has no setting. A delay of 0 releases all pages.
+            // Set the decay delay to 0, which releases all unused pages, and then restore the
+            // delay. The read fails for an arena that no thread has used.
             if let Ok(milliseconds) = Access::<isize>::read(delay)
                 && delay.write(0_isize).is_ok()
             {
@@ -108,7 +109,8 @@ mod imp {
     }
 
     pub(super) fn restart_threads() {
-        // Without background threads, the allocator returns memory on the threads that call it.
+        // A failure to restart the background threads is harmless: the allocator then returns
+        // memory on the threads that call it.
         if background_thread::read().unwrap_or(false) && background_thread::write(false).is_ok() {
             let _ = background_thread::write(true);
         }

@@ -142,7 +142,7 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
         if is_glob && !pid.to_string().starts_with(prefix) {
             continue;
         }
-        // The system would interpret these numbers as process groups.
+        // Refuse ids of 0 or less, which `kill` would interpret as process groups.
         let sent = if pid > 0 { processes.kill(pid, signal) } else { Err(Errno::ESRCH) };
         if let Err(errno) = sent {
             failures.push((pid, errno));

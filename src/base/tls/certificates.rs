@@ -91,8 +91,8 @@ mod tests {
         }
     }
 
-    /// Regression test: old devices have such keys, and got the misleading error that the authority
-    /// is unknown.
+    /// Regression test: old devices have short RSA keys, and were refused with the misleading error
+    /// that the certificate authority is unknown.
     #[test]
     fn a_short_rsa_key_is_reported_as_too_short() {
         let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);

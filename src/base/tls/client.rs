@@ -18,7 +18,8 @@ use std::sync::Arc;
 /// Certificates cannot be used.
 pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, TlsError> {
     let (provider, versions) = match options {
-        // Listeners and `--migrate` warn of suites that are not offered.
+        // Discard the warnings about cipher suites that are not offered. Listeners and `--migrate`
+        // report those warnings.
         Some(options) => algorithms(options, &mut Vec::new()),
         None => (Arc::new(aws_lc_rs::default_provider()), DEFAULT_VERSIONS.to_vec()),
     };

@@ -47,7 +47,7 @@ impl Attribute {
     /// Reads `kind=value`. If the text has no equals sign, the kind is empty. If it has several,
     /// the last equals sign is the separator.
     fn parse(symbols: &[Symbol]) -> Option<Attribute> {
-        // Such a value is encoded in BER, which is not supported.
+        // A value that begins with `#` is encoded in BER, which is not supported.
         if symbols.windows(2).any(|pair| pair == b"=#".map(Symbol::Plain)) {
             return None;
         }
@@ -59,7 +59,8 @@ impl Attribute {
     }
 
     fn matches(&self, other: &Attribute) -> bool {
-        // The Go server folds case by Unicode's simple rules; names are ASCII.
+        // The Go server folds case by Unicode's rules. ASCII folding is sufficient, because the
+        // names of attributes are ASCII.
         self.kind.eq_ignore_ascii_case(&other.kind) && self.value == other.value
     }
 }

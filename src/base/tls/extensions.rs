@@ -9,10 +9,11 @@ use x509_parser::extensions::ParsedExtension;
 
 /// The encoded prefix 2.5.29, under which the standard extensions are numbered.
 const STANDARD: [u8; 2] = [0x55, 0x1d];
-/// The numbers of the standard extensions that restrict a certificate: key usage, alternative names,
-/// basic constraints, name constraints, policies, policy mappings, policy constraints, extended key
-/// usage and "inhibit anyPolicy". The library can fail on such an extension despite a valid syntax,
-/// for example on a negative count. Ignoring the extension would lift its restriction.
+/// The numbers of the standard extensions that restrict a certificate: key usage, alternative
+/// names, basic constraints, name constraints, policies, policy mappings, policy constraints,
+/// extended key usage and "inhibit anyPolicy". The X.509 library can fail to parse such an
+/// extension despite a valid syntax, for example on a negative count. The certificate is then
+/// refused, because ignoring the extension would lift its restriction.
 const RESTRICTING: [u8; 9] = [15, 17, 19, 30, 32, 33, 36, 37, 54];
 
 /// The information in a certificate's extensions. The default value describes a certificate without

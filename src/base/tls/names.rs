@@ -164,7 +164,8 @@ impl NameConstraints {
             }
             _ => false,
         };
-        // A wildcard must not match an excluded host either, even a partial wildcard such as `*a`.
+        // Also refuse a wildcard name that could match an excluded host. A partial wildcard such as
+        // `*a` is treated like `*`.
         let overlaps = |subtree: &Name| match (subtree, name, domain.split_once('.')) {
             (Name::Dns(host), Name::Dns(_), Some((first, parent))) if first.starts_with('*') => {
                 contains(subtree) || is_child(host, parent)

@@ -95,7 +95,8 @@ impl Peer {
     pub fn of_certificate(der: &[u8]) -> Option<Peer> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let mut peer = Peer::of_subject(certificate.subject());
-        // A certificate whose extension cannot be read has been refused before.
+        // An error can be ignored here, because the verifier has already refused any certificate
+        // whose alternative names cannot be read.
         if let Ok(Some(names)) = certificate.subject_alternative_name() {
             for name in &names.value.general_names {
                 match name {

@@ -13,11 +13,12 @@ const WILDCARD: &[u8] = &[0x55, 0x1d, 0x20, 0];
 pub(crate) struct Policies {
     /// The policies under which the certificate was issued.
     pub asserted: BTreeSet<Vec<u8>>,
-    /// Policies of the issuer, each with its name in the certificates below.
+    /// Each pair has a policy of the issuer, and the equivalent policy in the certificates below.
     pub mappings: Vec<(Vec<u8>, Vec<u8>)>,
     /// After this many further certificates, a policy is required.
     pub required_after: Option<u32>,
-    /// After this many further certificates, a mapping ends its policy.
+    /// After this many further certificates, mapping is inhibited: a mapped policy becomes invalid
+    /// instead of being replaced by its equivalent.
     pub no_mapping_after: Option<u32>,
     /// After this many further certificates, anyPolicy is ignored.
     pub no_wildcard_after: Option<u32>,

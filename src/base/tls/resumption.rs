@@ -35,7 +35,8 @@ impl VerifiedTickets {
         let Some((own, others)) = certificates.split_first() else { return false };
         let verified = self.verifier.verify_client_cert(own, others, now);
         if verified.is_err() {
-            // The handshake has not failed, so discard the recorded refusal.
+            // Only the ticket is rejected, and a full handshake follows. Discard the refusal that
+            // the verifier has recorded for the log.
             take_refusal();
         }
         verified.is_ok()

@@ -89,7 +89,8 @@ impl ServerVerifier {
             return Err(format!("{kind} peer missing OCSP Staple"));
         }
 
-        // A directly trusted certificate must sign its own status.
+        // A directly trusted certificate is alone in its chain and counts as its own issuer, so it
+        // must sign its own status.
         let Some([own, issuer, ..] | [own @ issuer]) = chains.first().map(Vec::as_slice) else {
             return Err(format!("{kind} peer missing TLS verified chains"));
         };
@@ -132,7 +133,8 @@ impl ServerCertVerifier for ServerVerifier {
         let all = || std::iter::once(end_entity).chain(intermediates);
         let rejected = |rejection: Rejection| match self.link {
             Some(_) => reject(&rejection, all()),
-            // The caller of an HTTP request sees only the error, and takes no recorded refusal.
+            // For an HTTP request, put the reason into the error itself, because the HTTP client
+            // does not call `take_refusal`.
             None => Error::Other(OtherError(Arc::new(rejection))),
         };
         let presented = trust::parse_all(all()).map_err(rejected)?;

@@ -22,7 +22,8 @@ const UNUSED: Syntax = Repeated(&Any);
 const ALGORITHM: Syntax = Fields(SEQUENCE, &[OID, Optional(&Any)]);
 const ATTRIBUTE: Syntax = Fields(SEQUENCE, &[OID, Text]);
 const NAME_PART: Syntax = Fields(SET, &[ATTRIBUTE, Repeated(&ATTRIBUTE)]);
-/// The library stops at an empty part, so empty parts are harmless only at the end.
+/// A distinguished name. The X.509 library stops parsing at the first empty part, so empty parts
+/// are accepted only at the end.
 const NAME: Syntax = Fields(SEQUENCE, &[Repeated(&NAME_PART), Repeated(&Fields(SET, &[]))]);
 const EXTENSION: Syntax = Fields(SEQUENCE, &[OID, Optional(&BOOLEAN), OCTETS]);
 const SIGNED_FIELDS: &[Syntax] = &[

@@ -73,8 +73,9 @@ impl Client {
         }
     }
 
-    /// Returns the user name that the client presented. The name is empty for an OIDC user, because
-    /// a reload removes the retained messages of all users who are not in the configuration.
+    /// Returns the user name that the client presented, or an empty name for an OIDC user. With a
+    /// name, an OIDC user would lose its retained MQTT messages at the next reload, which removes
+    /// those of all named users who are not in the configuration.
     pub(crate) fn user_name(&self) -> &str {
         if self.login.user().is_some_and(|user| user.is_oidc) {
             ""

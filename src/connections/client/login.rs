@@ -45,8 +45,8 @@ impl Client {
             self.drop_subscriptions();
             // Drop the response permissions that the connection gained as the previous user.
             self.shared.set_permissions(None, false);
-            // A full account is not an error here, just as it is not when the connection is
-            // accepted.
+            // Ignore a full global account, as for a newly accepted connection: the login has yet
+            // to determine the client's account.
             let _ = self.enter_account(server.global_account().clone());
         }
 
@@ -112,7 +112,8 @@ impl Client {
         if !self.login.waits() || self.reason.is_some() {
             return;
         }
-        // The commands that the client sent before it hung up must still be executed.
+        // Close early only if no command other than a PING followed CONNECT. Other commands that
+        // the client sent before it hung up must still be executed.
         let expects_nothing = left.is_empty() || left == encode::PING;
         if expects_nothing && gone {
             return self.close(io, ClosedState::ClientClosed);
@@ -139,7 +140,8 @@ impl Client {
             && self.enter_account(user.account.clone()).is_err()
         {
             self.shared.server.stats.failures.count_over_limit(Some(&user.account.name));
-            // Report the connection with the credentials that it sent, and with the full account.
+            // The account has reached its connection limit. Monitoring shows the refused connection
+            // under that account, with the credentials that the client sent.
             self.login.forget_user();
             self.shared.update_details(|d| d.token = None);
             self.report_jwt();
@@ -161,7 +163,8 @@ impl Client {
             self.finish_connect(io, trigger == LoginTrigger::FirstConnect);
         }
 
-        // Checked last, so that the log line has the connection's full label.
+        // Check the subscription limit last, so that its log line has the connection's complete
+        // label.
         if user.is_some() && self.max_subscriptions == 0 {
             self.too_many_subscriptions(io);
             io.arm(TIMER_SUBSCRIPTIONS, SUBSCRIPTIONS_CLOSE_MS);
@@ -270,7 +273,8 @@ impl Client {
             d.account.clone_from(&self.account.name);
         });
         self.login.report_identity(&self.shared);
-        // The JWT of a repeated CONNECT is reported only after its verification.
+        // On a connection that is already authenticated, monitoring shows the JWT of a new CONNECT
+        // only after that JWT has been verified.
         if !self.login.is_authenticated() {
             self.report_jwt();
         }
@@ -290,7 +294,8 @@ impl Client {
     /// tried to log in to, if known.
     #[cold]
     fn refuse(&mut self, io: &mut Io<'_>, denial: &Denial, account: &Arc<Account>) {
-        // The server may have filled in default credentials.
+        // Update the details for monitoring again, because the login may have filled in default
+        // credentials.
         self.update_details();
         self.shared.update_details(|details| details.account.clone_from(&account.name));
 
@@ -319,8 +324,8 @@ impl Client {
 pub(crate) fn limits_of(login: &Login, account: &Account) -> AccountLimits {
     let mut limits = account.limits();
     if let Some(token) = login.user().and_then(|user| user.token.as_ref()) {
-        // For a user from an auth callout, the limits of its scope were already applied at
-        // admission.
+        // Look up the current scope of the signing key only if the client sent its own JWT. For a
+        // user from an auth callout, the scope's limits were already applied to `token` at login.
         let own = !login.options.jwt.is_empty();
         let trust = if own { account.trust() } else { None };
         let current = trust.and_then(|trust| {

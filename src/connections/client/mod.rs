@@ -116,7 +116,8 @@ pub struct Client {
     permissions: Option<Box<PublishCheck>>,
     /// `None` if no rate limit applies.
     throttle: Option<Box<Throttle>>,
-    /// The connection is paused until this window has room.
+    /// The publish window of a stream, if that window is full. The connection is paused until the
+    /// stream's leader grants more credit.
     full_window: Option<Arc<PublishWindow>>,
     /// The generation of the account's rate limits that `throttle` was made from.
     rate_generation: u64,
@@ -386,7 +387,8 @@ impl Client {
                 if self.login.options.pedantic && !is_valid_literal_subject(line.subject) {
                     self.send_error(io, "Invalid Publish Subject");
                     if line.repeated {
-                        // The Go server checks a publish twice if it is split across reads.
+                        // Send the error a second time, because the Go server checks a publish
+                        // twice if it is split across reads.
                         self.send_error(io, "Invalid Publish Subject");
                     }
                 }

@@ -25,9 +25,9 @@ use std::time::Duration;
 /// The maximum number of subscriptions that one timer event serves. The event serves fewer if its
 /// turn on the reactor ends first. The remaining subscriptions are served in the next tick.
 const MAX_SERVED: usize = 1_024;
-/// The maximum number of [steps](::sublist::steps) for one lookup of a request's receivers; an
-/// ordinary lookup takes a few dozen. Lookups are repeated while the client is idle, so a costly
-/// request has no owner.
+/// The maximum number of [steps](::sublist::steps) for one lookup of a pull request's receivers; an
+/// ordinary lookup takes a few dozen. A request whose lookup costs more gets no owner, because an
+/// owner repeats the lookup even while the client is idle.
 const MAX_LOOKUP_STEPS: usize = 512;
 
 impl Client {
@@ -98,7 +98,8 @@ impl Client {
             return;
         }
         let now = self.shared.with_pulls(|pulls| {
-            // A timer cannot be cancelled, so an earlier timer may have taken this timer's place.
+            // Timers cannot be cancelled, so this timer may have been superseded by one with an
+            // earlier deadline. Continue only if the recorded deadline is due.
             pulls.timer_tick.take_if(|tick| *tick <= io.now)?;
             Some(pulls.now())
         });
@@ -131,7 +132,8 @@ impl Client {
         }
     }
 
-    /// Ends the requests that would be lost with the connection, because the server shuts down.
+    /// Ends the open pull requests at server shutdown, which would otherwise be lost with the
+    /// connection.
     pub(super) fn end_unsent_pulls(&self, io: &mut Io<'_>) {
         if !self.shared.traits().owns_pulls() {
             return;
@@ -144,8 +146,9 @@ impl Client {
         }
     }
 
-    /// Returns the subscription of this connection that matches a reply subject, or `None` if
-    /// several match. The other subscriptions would receive the statuses that the owner withholds.
+    /// Returns the only subscription of this connection that matches a reply subject, or `None` if
+    /// none or several match. With several subscriptions, the pull owner could withhold a status
+    /// message from one of them, but the others would still receive it.
     fn only_own_subscription(&self, reply: &[u8]) -> Option<Arc<Subscription>> {
         let mut matches = Matches::new();
         self.account.sublist().match_into(reply, &mut matches);
@@ -154,7 +157,8 @@ impl Client {
         own.next().is_none().then(|| first.clone())
     }
 
-    /// Returns `None` if the lookup takes more than [`MAX_LOOKUP_STEPS`].
+    /// Looks up the receivers of a pull request on `subject`. Returns `None` if the lookup takes
+    /// more than [`MAX_LOOKUP_STEPS`].
     fn look_up_receivers(&self, io: &mut Io<'_>, subject: &[u8]) -> Option<Receivers> {
         let receivers = Receivers::of(&self.account, subject);
         io.stager.charge(receivers.steps);

@@ -51,7 +51,7 @@ impl Client {
             return self.auth_violation(io, &Denial::of(reason));
         }
         if self.login.user().is_some_and(|user| user.is_oidc) {
-            // The client's token is verified again under the new rules.
+            // Verify the OIDC token again under the new configuration.
             let step = self.login.renew(&self.shared);
             return self.resume(io, step);
         }
@@ -96,12 +96,13 @@ impl Client {
         let server = self.shared.server.clone();
         let account = user.map_or_else(|| server.global_account().id, |user| user.account.id);
         if account != self.account.id {
-            // The client will reconnect, and then join the right account.
+            // The user now belongs to another account. Close the connection, so that the client
+            // reconnects and joins that account.
             return self.close(io, ClosedState::ClientClosed);
         }
 
-        // The user from an auth callout was created at login, and the default permissions may have
-        // changed since.
+        // If an auth callout gave the user the account's default permissions, look them up again,
+        // because they may have changed since the login.
         let by_default =
             user.filter(|user| user.token.as_ref().is_some_and(|it| it.default_permissions));
         let permissions = match by_default.zip(self.account.trust()) {

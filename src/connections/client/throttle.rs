@@ -120,7 +120,8 @@ impl Client {
         if let Some((last, limiter)) = &mut throttle.stream
             && last != subject
         {
-            // For a weighted mapping, the first destination is used.
+            // Find the stream by the mapped subject. For a weighted mapping, assume the first
+            // destination.
             let mut mapped = Vec::new();
             let stored =
                 match self.account.mappings().map(|m| m.map_into(subject, || 0, &mut mapped)) {

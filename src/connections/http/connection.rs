@@ -40,9 +40,9 @@ const HEARTBEAT_MS: u64 = 15_000;
 /// How long a client that is still sending has to read an error, before the socket is closed and
 /// reset.
 const LINGER_MS: u64 = 2_000;
-/// The layer cannot wake the connection. If something must directly follow a response (a pipelined
-/// request, or closing the connection), the connection polls, at intervals that double up to this
-/// limit.
+/// The maximum interval at which the connection polls for the end of a response. The output layer
+/// writes the response but cannot wake the connection. If a pipelined request or the close must
+/// directly follow the response, the connection therefore polls at doubling intervals.
 const MAX_POLL_MS: u64 = 500;
 
 enum RequestPhase {
@@ -253,9 +253,10 @@ impl Connection {
         {
             return Err(Failure::new(403, "origin not allowed"));
         }
-        // A page that points its own host name at this server (DNS rebinding) sends no origin with
-        // a GET. Such a page has no valid credentials, and no certificate of this server contains
-        // the page's host name.
+        // Protect against DNS rebinding: a page that points its own host name at this server sends
+        // no origin with a GET. Check the `Host` header only without a login and without TLS,
+        // because such a page has no valid credentials, and this server has no certificate for the
+        // page's host name.
         let has_login = head.credentials != Credentials::default()
             && server.authenticator().needs_login(ConnectionType::Http);
         if !has_login
@@ -317,8 +318,8 @@ impl Connection {
             Action::ReadKey { bucket, key } => {
                 let inbox = self.inbox(head)?;
                 let subject = format!("$KV.{bucket}.{key}");
-                // Every bucket supports a message get, but many users are only allowed a direct
-                // get.
+                // Prefer a message get, which every bucket supports. Fall back to a direct get,
+                // which is all that many users are permitted.
                 let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
                 if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes()))
                 {
@@ -425,7 +426,8 @@ impl Connection {
             TIMER_DEADLINE if io.now < self.deadline => io.arm(kind, self.deadline - io.now),
             TIMER_DEADLINE => self.deadline_passed(io),
             TIMER_POLL if matches!(self.stage, RequestPhase::Response) => self.poll_response(io),
-            // HTTP has no PONG, and the deadlines of the stages bound the login.
+            // Ignore the client's ping and authentication timers. An HTTP client sends no PONG, and
+            // `TIMER_DEADLINE` already limits the time for the login.
             TIMER_POLL | TIMER_PING | TIMER_AUTH => {}
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
@@ -449,7 +451,8 @@ impl Connection {
             RequestPhase::Body(..) => {
                 self.refuse(io, &Failure::new(408, "request not complete in time"))
             }
-            // The wait for a reply begins when the rate limits have let the request pass.
+            // A request that a rate limit delays does not time out. The reply timeout starts only
+            // after the request has passed the rate limits.
             RequestPhase::Commands(..) => {}
             RequestPhase::Response => {
                 self.unsubscribe();
@@ -470,8 +473,8 @@ impl Connection {
     }
 }
 
-/// Makes the reactor ask the layer for output. The responder turns the PING into a heartbeat, or
-/// drops it.
+/// Flushes the responder's HTTP output by writing a PING, which makes the reactor call the output
+/// layer. The responder turns the PING into a heartbeat, or drops it.
 fn flush(io: &mut Io<'_>) {
     io.reply().extend_from_slice(PING);
 }

@@ -103,7 +103,8 @@ pub(super) fn for_delivery<'a>(
     has_queues: bool,
     split_reply: impl FnOnce(&'a [u8]) -> (&'a [u8], Option<&'a [u8]>),
 ) -> delivery::Message<'a> {
-    // A JetStream delivery is routed by its deliver subject but shows the original subject.
+    // A JetStream delivery is routed by its deliver subject, but subscribers see the message's
+    // original subject, which is appended to the reply subject.
     let (reply, shown) = match shown_subject(message.reply) {
         None => (message.reply, None),
         Some((reply, subject)) => (reply, Some(delivery::ShownSubject(subject))),
@@ -129,7 +130,8 @@ pub(super) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     if !ack.starts_with(b"$JS.ACK.") {
         return None;
     }
-    // The names of stream and consumer may contain `@` too.
+    // Search for the `@` only after the eighth dot, because the names of the stream and the
+    // consumer may contain `@` too.
     let eighth_dot = memchr::memchr_iter(b'.', ack).nth(7)?;
     let at = eighth_dot + memchr::memchr(b'@', ack.get(eighth_dot..)?)?;
     let at = reply.len() - ack.len() + at;

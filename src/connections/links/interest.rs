@@ -69,8 +69,8 @@ impl ChangedAccounts {
     fn add(&self, account: u32) {
         let first = {
             let mut accounts = self.accounts.lock();
-            // Raise the fence under the lock, so that the reader that takes this entry also lowers
-            // the fence.
+            // Raise the fence while holding the lock, so that the reactor cannot take this entry
+            // first and leave the fence raised.
             self.egress.raise_fence();
             accounts.push(account);
             accounts.len() == 1
@@ -128,7 +128,8 @@ impl InterestSender {
     /// Starts sending the interest of an account. Returns `false` if it is already followed.
     pub(crate) fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
-            // The first request must not overtake the subscription to its reply subject.
+            // Create the account's subscription for service responses now. If the first request
+            // created it, the request could reach the peer before that subscription.
             account.responses(self.changed.server.core().random_below(u64::MAX));
         }
         if self.followed.contains_key(&account.id) {
@@ -246,7 +247,8 @@ impl InterestSender {
         self.log.sent(&out);
 
         if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
-            // The connection's own output is not held back by the fence.
+            // More interest remains, so keep the fence raised. This batch still passes, because the
+            // fence does not hold back the connection's own output.
             self.held_rounds += 1;
             io.reply().append(&mut out);
             io.hand_over_now();

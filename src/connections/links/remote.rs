@@ -279,7 +279,8 @@ impl RemoteInterest {
         for (at, subscription, _) in &mut self.table {
             let Some((before, _, ended, current)) = changed.get_mut(at) else { continue };
             if before.is_some() {
-                // A closed subscription cannot be reused.
+                // The subscription is about to be closed in the old account, and cannot be reused
+                // after that. Put a fresh copy into the table.
                 let renewed = renewed(subscription);
                 ended.push(std::mem::replace(subscription, renewed));
             }
@@ -320,7 +321,8 @@ impl RemoteInterest {
         let interest = Arc::new(Mutex::new(std::mem::take(self)));
         let forget = move || {
             let mut interest = interest.lock();
-            // A leafnode that reconnects would mistake its old loop detection subject for a loop.
+            // Remove the loop detection subjects first. If the leafnode reconnects while its old
+            // subject is still subscribed, it would receive that subject and report a loop.
             interest.forget(|subject| subject.starts_with(LOOP_MARK));
             interest.forget(|_| true);
         };

@@ -184,9 +184,10 @@ impl Layer for Compression {
         chunks.push(Chunk::Owned(out));
     }
 
-    /// By default, a leafnode with a short round-trip time to its hub sends uncompressed blocks.
-    /// After the stream identifier, each such block is self-contained, so a request need not wake
-    /// the link's reactor.
+    /// Returns a stateless framer while the layer sends uncompressed blocks, which is the default
+    /// for a leafnode with a short round-trip time to its hub. After the stream identifier, each
+    /// such block is self-contained, so the thread that delivers a message can write it without
+    /// waking the link's reactor.
     fn framer(&self) -> Option<Framer> {
         let frame: Framer = |chunks, _| {
             std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));

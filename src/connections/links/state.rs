@@ -192,9 +192,9 @@ impl LinkState {
         let rules = Rules::new(syntax, link_control_line_limit(line));
         let share = server.core().random_below(1000) as f64 / 1000.0;
 
-        // An idle route is probed too, because each connection of a pool would otherwise separately
-        // lose seconds of messages. Idle leafnodes are not probed: there are many, and their
-        // traffic may be metered.
+        // The watchdog probes routes even while they are idle. Otherwise each connection of a route
+        // pool would notice a dead peer only after losing seconds of messages. Idle leafnodes are
+        // not probed: there are many, and their traffic may be metered.
         let has_defaults = (interval, max) == (PING_INTERVAL, PING_MAX);
         let watchdog = has_defaults.then(|| Watchdog::new(kind == Kind::Router));
         let interval = match kind {
@@ -406,7 +406,8 @@ impl LinkState {
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);
-        // Start after the first ping, whose round-trip time determines the compression level.
+        // Start the watchdog only after the first ping, whose round-trip time determines the
+        // compression level.
         io.arm(TIMER_WATCHDOG, millis(2 * watchdog::INTERVAL));
     }
 
@@ -696,8 +697,8 @@ impl LinkState {
                 self.log_tls_failure(&Failure::session(error, *greeted).text);
                 ClosedState::TlsHandshakeError
             }
-            // This happens when a leafnode that waits for an INFO gives up on a hub with
-            // `handshake_first`.
+            // An EOF during the TLS handshake occurs when this hub has `handshake_first`, but the
+            // leafnode waits for an INFO instead and gives up.
             Cause::Eof if matches!(self.kind, Kind::Leaf) && self.is_in_tls_handshake() => {
                 self.log_tls_failure("EOF");
                 ClosedState::ClientClosed

@@ -108,8 +108,8 @@ impl LinkTls {
         let staples = accepting.staples();
         if staples {
             log_warn!(server.core().log, "{kind} TLS: {NO_STAPLE_WHEN_DIALING}");
-            // This check replaces the peer's staple, which would cover only the peer's own
-            // certificate.
+            // Query the OCSP responder for accepted peers, as a substitute for their staples. Like
+            // a staple, the check covers only the peer's own certificate and not its issuers.
             let ocsp_peer = Some(OcspPeerOptions {
                 verify: true,
                 checks_issuers: false,

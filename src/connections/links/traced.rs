@@ -50,8 +50,8 @@ impl LinkState {
             error: &|text| self.account_error(account, text),
         };
         // A request from another account must not choose a trace destination in the system account,
-        // even if the relaying server has not removed the header. An import that allows traces uses
-        // `_R_.`.
+        // even if the relaying server has not removed the trace header. The exception is a
+        // destination below `_R_.`, which an import that allows traces uses.
         let is_relayed = server.is_system_account(account)
             && memchr::memmem::find(header, jetstream_api::headers::REQUEST_INFO.as_bytes())
                 .is_some();

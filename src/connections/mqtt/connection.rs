@@ -60,7 +60,7 @@ const CONNECT_MS: u64 = 60_000;
 const ROOM_BYTES: usize = 128 * 1024;
 /// The number of topic aliases that a client may use.
 pub(super) const TOPIC_ALIASES: u16 = 64;
-/// MQTT 3.1.1 return codes for which the parser has no error.
+/// MQTT 3.1.1 CONNACK return codes for refusals that the connection decides, not the parser.
 const NOT_AUTHORIZED: u8 = 5;
 const IDENTIFIER_REJECTED: u8 = 2;
 
@@ -195,8 +195,8 @@ pub struct Connection {
     pub(super) has_snapshots: bool,
     /// Stores the held packet ids. `None` unless the connection owns the session.
     pub(super) id_writer: Option<IdWriter>,
-    /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
-    /// is not armed.
+    /// The oldest unconfirmed JetStream request at the time when `TIMER_CONFIRMATIONS` was armed.
+    /// The request must be confirmed before the timer fires. `None` if the timer is not armed.
     awaited: Option<u32>,
     draining: Option<DrainState>,
     /// The session had earlier connections, which may have left staged messages.
@@ -262,9 +262,9 @@ impl Connection {
         let subscriptions = self.shared().subscription_count();
         act(&mut self.client, io);
 
-        // New permissions end only the live subscription of a filter, while the filter's consumers
-        // would keep delivering. When the device reconnects, its session is restored without that
-        // filter.
+        // Close the connection if new permissions have removed a subscription. They remove only the
+        // live subscription of a filter, while the filter's consumers would keep delivering. When
+        // the device reconnects, its session is restored without that filter.
         if self.has_consumers
             && self.client.login_state() == LoginState::LoggedIn
             && self.shared().subscription_count() < subscriptions
@@ -560,7 +560,8 @@ impl Connection {
 
     fn request_session(&mut self, io: &mut Io<'_>) {
         if !self.will_within_rate(io) {
-            // This function is called again when the timer ends the pause.
+            // A rate limit has paused the connection. This function is called again when the pause
+            // ends.
             return;
         }
 
@@ -830,8 +831,9 @@ impl Connection {
         }
     }
 
-    /// Fails the connection if a request was lost, even if later requests were confirmed, because a
-    /// client resends a packet only after it has reconnected.
+    /// Fails the connection if JetStream has not confirmed the awaited request in time, even if it
+    /// has confirmed later requests. Closing is necessary because a client resends a packet only
+    /// after it has reconnected.
     fn confirmations_timer(&mut self, io: &mut Io<'_>) {
         let (Some(session), Some(awaited)) = (&self.session, self.awaited.take()) else { return };
         if session.oldest_unconfirmed() == Some(awaited) {
@@ -867,7 +869,8 @@ impl Connection {
         let account = self.client.account().clone();
         let shared = self.shared().clone();
         let replaced = shared.wanted_end() == Some(ClosedState::DuplicateClientId);
-        // Held requests were never acknowledged, and the will must not queue behind them.
+        // Drop the requests that wait for a JetStream responder, so that the will does not queue
+        // behind them. They were never acknowledged to the client.
         self.held = None;
 
         self.report_snapshots();
@@ -888,8 +891,8 @@ impl Connection {
             // it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(context, io);
-                // Once this connection has left, the session engine assumes that the will was
-                // published.
+                // Hand the will over now, because the session engine assumes that it has been
+                // published when `Work::Leave` arrives.
                 io.hand_over_others();
             }
         }
@@ -900,10 +903,12 @@ impl Connection {
         self.client.closed(io, cause);
 
         if let Some(session) = session.filter(|session| session.has_deliveries()) {
-            // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them
-            // until the client reconnects, or gives them to another member of the group. A session
-            // that ends deletes its own consumers. A resumed session depends on the NAKs if a Go
-            // server leads its consumers, or if its next connection has subscribed already.
+            // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps the
+            // messages until the client reconnects, or gives them to another member of a shared
+            // subscription. If the session ends, only messages of shared subscriptions need a NAK,
+            // because the session's own consumers are deleted. A resumed session depends on the
+            // NAKs if a Go server leads its consumers, or if its next connection has subscribed
+            // already.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
                 super::publish::send(context, io, &account, &ack, b"", b"", b"-NAK");
@@ -912,7 +917,8 @@ impl Connection {
         }
 
         if let Some(peer) = peer {
-            // Do this after publishing the will, because a retained will registers the session.
+            // Unregister from `publishers` only after publishing the will, because storing a
+            // retained will adds the session to `publishers`.
             peer.names.replies.publishers.remove(shared.cid);
             let work = Work::Leave(leave);
             let command = Command { connection: shared.cid, session: peer.hash, work };

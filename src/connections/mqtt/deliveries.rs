@@ -316,9 +316,10 @@ impl Deliveries {
             .or_else(|| self.releasing.get(&id).and_then(|it| it.source))
     }
 
-    /// Returns the QoS with which to send a message. A SUBSCRIBE may have changed `granted` since
-    /// an earlier attempt. However, a QoS 2 packet needs a stored id, and only a PUBREL frees that
-    /// id.
+    /// Returns the QoS with which to send a message. This is normally `granted`, which a SUBSCRIBE
+    /// may have changed since an earlier attempt. However, a message with a held id stays at QoS 2,
+    /// because only the PUBREL exchange frees that id. In a resumable session, a message in flight
+    /// with QoS 1 stays at QoS 1, because its id is not stored.
     pub(super) fn qos_for(&self, message: DeliveryId, granted: QoS) -> QoS {
         let has_it = |id: &PacketId| self.sent.get(id).is_some_and(|it| it.source == Some(message));
         if self.held.id_of(message).is_some() {
@@ -370,8 +371,8 @@ impl Deliveries {
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
     pub fn offer(&mut self, source: DeliveryId, qos: QoS, deliveries: u64, ack: &[u8]) -> Offer {
-        // A server crash can reset the delivery count of a message that the client has already
-        // received.
+        // Check for a redelivery. A message with a held id may be a redelivery even if its count is
+        // 1, because a server crash can reset the delivery count.
         if deliveries > 1 || self.held.id_of(source).is_some() {
             let ids = self.possible_ids(source);
             for id in ids.into_iter().flatten() {
@@ -494,7 +495,8 @@ impl Deliveries {
             && let Some(id) = self.held.id_of(DeliveryId::of_retained(message))
             && self.releasing.get(&id).is_some_and(|it| it.source.is_some())
         {
-            // The server that got the PUBREC crashed before it stored its progress.
+            // The client has already received this message, so do not send it again. The server
+            // that got the PUBREC crashed before it stored that fact.
             self.retained.settle(message);
             return true;
         }
@@ -608,7 +610,8 @@ impl Deliveries {
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
             let ack = source.and_then(|source| self.waiting_acks.remove(&source));
-            // The delivery of a message with a held id has begun [MQTT-4.3.3-7].
+            // Drop an expired message, unless it has a held id. Its delivery has then already
+            // begun, and must be completed [MQTT-4.3.3-7].
             if waiting.expires_at.is_some_and(|at| at <= now) && self.held.message_of(id).is_none()
             {
                 self.expired.extend(ack);
@@ -716,8 +719,9 @@ impl Deliveries {
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let message = self.message_of(id);
         let ack = self.take_sent(id).map(|sent| sent.ack);
-        // An unknown id may come from the client's previous connection, which used at most as many
-        // ids as fit in one window.
+        // Track an unknown id too, because the PUBREC may answer a packet of the client's previous
+        // connection. Accept at most one window of such ids, which is the most that the previous
+        // connection can have used.
         if ack.is_some() || self.releasing.len() < self.limit {
             self.begin_release(id, message);
         }
@@ -734,7 +738,9 @@ impl Deliveries {
         ack: &[u8],
     ) -> bool {
         if let Some(message) = message {
-            // A retained message that is sent again has no source, and gets a PUBREL of its own.
+            // The PUBREL is outdated if its id or its message is now paired differently, or if the
+            // id belongs to a resent retained message. Such a message has no `source`, and gets a
+            // PUBREL of its own.
             let is_outdated = self.message_of(id).is_some_and(|other| other != message)
                 || self.held.id_of(message).is_some_and(|other| other != id)
                 || self.sent.get(&id).is_some_and(|sent| sent.source.is_none());
@@ -768,11 +774,13 @@ impl Deliveries {
     /// a release.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         if self.pubrels.contains(id) {
-            // The repeated PUBREL would release the next message with this id.
+            // Another PUBREL with this id is still queued, so keep the id in use. If the id were
+            // reused, that PUBREL would release the next message.
             return None;
         }
         let releasing = self.releasing.remove(&id)?;
-        // If a PUBREL names no message, it may belong to a different message than the held id does.
+        // Free the held id only if the released message is known. A PUBREL that names no message
+        // may belong to a different message than the one that holds the id.
         if releasing.source.is_some() {
             self.has_freed |= self.held.remove(id);
         }
@@ -1163,7 +1171,8 @@ mod tests {
         assert_eq!(load(&mut first, &[1, 2, 3, 9]).0, [1, 0, 102, 2, 0, 104, 3, 0, 105]);
         first.received(id(102));
 
-        // The third message has been replaced meanwhile.
+        // Before the second connection, the third retained message was replaced, so its id 105 must
+        // be released.
         let mut second = resumed(&first);
         second.retained = Tracker::resume(first.retained.progress().unwrap());
         assert_eq!(load(&mut second, &[1, 2, 9]), (vec![2, 0, 104, 9, 0, 110], vec![id(105)]));
@@ -1173,7 +1182,8 @@ mod tests {
         assert_eq!(second.retained.take_finished(), [FOO]);
         assert_eq!(second.retained.progress(), None);
 
-        // The PUBREL of the first message was never stored.
+        // The PUBREL of the first message was never stored, so its id 102 is unclaimed. The id is
+        // released only once the ack floor has passed the message.
         assert!(second.release_unclaimed(&AckFloors::new()).is_empty());
         assert_eq!(second.release_unclaimed(&AckFloors::from([(FOO, u64::MAX)])), [id(102)]);
         assert_eq!(second.last_write(), None);

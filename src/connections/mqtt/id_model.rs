@@ -226,7 +226,8 @@ impl World {
     fn store_pubrel(&mut self) -> bool {
         let Some((id, at)) = self.stored.arriving.pop_front() else { return false };
         self.stored.pubrels.insert(self.random.id().into_bytes(), (id, at));
-        // The connection acknowledges the message, if it learns that the PUBREL is stored.
+        // The connection may or may not learn that the PUBREL is stored. If it does, it
+        // acknowledges the message to JetStream.
         if self.below(2) == 0 {
             self.stored.pending.remove(&at);
         }

@@ -17,10 +17,13 @@ use eventloop::Io;
 use parser::mqtt::packet_type;
 use std::collections::BTreeSet;
 
-/// The connection sends no request while it has at most this many unclaimed ids. A server crash
-/// leaves one such id in each idle session, and thousands of those sessions resume at once.
+/// The connection does not ask JetStream about its unclaimed ids while it has at most this many. An
+/// id is unclaimed if an earlier connection stored it, and neither its message nor its PUBREL has
+/// been delivered since. A server crash leaves one such id in each idle session, and thousands of
+/// those sessions resume at once.
 const TOLERATED_UNCLAIMED: usize = 32;
-/// The time for redeliveries and stored PUBRELs to claim their ids.
+/// The delay before the first check for unclaimed ids, during which redelivered messages and stored
+/// PUBRELs can claim their ids.
 const FIRST_CHECK_MS: u64 = 2_000;
 /// The interval of further checks, while too many ids are unclaimed.
 const NEXT_CHECK_MS: u64 = 30_000;

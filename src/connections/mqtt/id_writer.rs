@@ -131,7 +131,8 @@ impl IdWriter {
             (_, Err(failure)) => return WriteStep::Failed(failure.to_string()),
         };
 
-        // A retry with the same expected sequence would be refused forever.
+        // The stream has refused the very sequence that the load has returned. Fail, because a
+        // retry with the same expected sequence would be refused forever.
         if found == Some(self.sequence) {
             return WriteStep::Failed("wrong last sequence".to_owned());
         }

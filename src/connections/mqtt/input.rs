@@ -45,8 +45,9 @@ impl MessageKind {
             };
         }
 
-        // Other servers cannot sign these subjects. Unsigned messages are safe here, because they
-        // can do no more than a CONNECT with the same client id.
+        // The remaining kinds come from other servers, which cannot sign subjects for this server.
+        // Accepting them unsigned is safe, because a forged message can do no more than a CONNECT
+        // with the same client id.
         let mut tokens = std::str::from_utf8(subject).ok()?.split('.').skip(2);
         let (server, kind, session) = (tokens.next()?, tokens.next()?, tokens.next()?);
         let session = IdHash::parse(session.as_bytes())?;

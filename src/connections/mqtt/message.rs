@@ -307,8 +307,9 @@ pub(crate) fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
 
 /// Calls `give` with each MQTT 5 property in the header, except expiry and response topic.
 pub(crate) fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
-    // A device's properties with reserved names are encoded, so only the server can have written a
-    // header with such a name.
+    // In a message from an MQTT device, only the server can have written a `Nats-` header, because
+    // the device's own properties with reserved names are encoded. Such headers are not passed on
+    // as user properties.
     let is_from_device = published(header).is_some() || super::retained::is_retained(header);
     for (name, text) in text_fields(header) {
         match name {

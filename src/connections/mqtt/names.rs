@@ -30,8 +30,9 @@ pub(crate) const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// The prefix of consumers' deliver subjects.
 pub(crate) const DELIVERY_PREFIX: &str = "$MQTT.sub.";
 
-/// The suffix after the hash in the subject of a session's held packet ids. The suffix is not a
-/// separate token, so that leafnodes store the ids in the same place as the session record.
+/// The suffix after the hash in the subject that stores the packet ids which a session's client may
+/// still hold. The suffix is not a separate token, so that leafnodes store the ids in the same
+/// place as the session record.
 pub(super) const HELD_IDS_SUFFIX: &str = "-ids";
 
 /// The longest client id that is used verbatim in subjects.

@@ -9,7 +9,8 @@
 use parser::mqtt::PacketId;
 use std::collections::BTreeMap;
 
-/// The number of ids in one generation. Two generations leave half of all ids for other messages.
+/// The number of packet ids in each of the two maps of `OwedPubacks`. Together the maps reserve at
+/// most half of all ids, and leave the rest for other messages.
 pub(super) const GENERATION: usize = 16_384;
 
 /// The number of missing PUBACKs by packet id; see the module.

@@ -63,7 +63,7 @@ mod tests {
         let mut model: BTreeSet<u16> = BTreeSet::new();
         let mut random = Random::new(1);
         for _ in 0..5_000 {
-            // Both ends of the range.
+            // Pick ids near 0 and near `u16::MAX`, so that the search has to wrap around.
             let [changed, start] = [(); 2].map(|()| (random.below(16) as u16).wrapping_sub(8));
             let Some(id) = PacketId::new(changed) else { continue };
             if random.below(3) > 0 {

@@ -83,7 +83,7 @@ pub(super) struct Tracker {
     sent: BTreeMap<PacketId, MessageId>,
     /// See [`Progress`].
     acked: BTreeSet<MessageId>,
-    /// The unfinished snapshots of which all messages have been queued.
+    /// The snapshots whose messages have all been queued, but not all acknowledged yet.
     loaded: BTreeSet<u64>,
     finished: Vec<u64>,
 }
@@ -156,7 +156,7 @@ impl Tracker {
         self.finished.push(snapshot);
     }
 
-    /// Takes the ids of the snapshots of which all messages are acknowledged.
+    /// Takes the ids of the snapshots whose messages have all been acknowledged.
     pub(super) fn take_finished(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.finished)
     }

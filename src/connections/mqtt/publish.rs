@@ -133,7 +133,7 @@ impl LazyBox<LastTopic> {
         }
     }
 
-    /// Allocates the target and loads the mappings on the first publish.
+    /// Allocates the `LastTopic` and loads the account's mappings on the client's first publish.
     fn begin(&mut self, client: &Client) {
         if self.0.is_none() {
             self.load_mappings(client);
@@ -185,7 +185,8 @@ impl LastTopic {
         self.topic.push_str(topic);
     }
 
-    /// Creates a target for an already mapped subject, such as that of a released message.
+    /// Creates the value for a subject to which the mappings were already applied, such as the
+    /// subject of a released QoS 2 message.
     fn of_subject(subject: &[u8]) -> LastTopic {
         let topic = from_subject(&String::from_utf8_lossy(subject)).into_owned();
         let mut target = LastTopic { subject: subject.to_vec(), ..LastTopic::default() };
@@ -223,7 +224,8 @@ pub(super) struct StagedMessages {
 const MAX_PUBRELS: usize = 64;
 
 impl StagedMessages {
-    /// Whether the client's packets must wait, for PUBCOMPs or for the removal of leftovers.
+    /// Whether the client's next packets must wait: either too many PUBRELs are being handled, or a
+    /// message that an earlier connection has staged is being removed.
     pub(super) fn holds_packets(&self) -> bool {
         self.pubrels.len() >= MAX_PUBRELS || self.removals.are_pending()
     }
@@ -421,8 +423,8 @@ impl Connection {
         }
     }
 
-    /// Delivers a message on the target's subject, and stores it if necessary. Returns `false` if
-    /// the client may not publish there.
+    /// Delivers a message on the subject of the current publish (`self.target`), and stores the
+    /// message if necessary. Returns `false` if the client may not publish on that subject.
     fn deliver(
         &mut self,
         context: &mut ReactorContext<'_>,
@@ -666,7 +668,7 @@ impl Connection {
         self.peer.as_ref().map_or("", |peer| &peer.names.domain)
     }
 
-    /// Hashes the target's subject with keys that the client does not know.
+    /// Hashes the subject of the current publish, with hash keys that the client does not know.
     fn subject_hash(&self) -> u64 {
         self.client.account().sublist().subject_hash(&self.target.subject).bits()
     }
@@ -700,16 +702,16 @@ impl Connection {
             return self.too_large(io, size);
         }
 
-        // The connection that owns the session at the PUBREL releases the message, so the
-        // publisher's permissions must be checked here.
+        // Check the publisher's permissions now. The message is delivered only at the PUBREL, and
+        // by then another connection may own the session.
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let reply = response.as_deref().unwrap_or_default().as_bytes();
         let body = packet.payload;
         let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !in_turn(io, || self.client.may_send(checked)) {
-            // An earlier attempt may still be staged. Only a PUBREL removes that copy, and the
-            // client sends no PUBREL after a refusal.
+            // Report success for a resent packet, because its first attempt may still be staged.
+            // Only a PUBREL removes that copy, and the client sends no PUBREL after a refusal.
             let reason = if packet.dup { 0 } else { Reason::NotAuthorized as u8 };
             return self.acknowledge(io, packet_type::PUBREC, id, reason);
         }
@@ -799,7 +801,8 @@ impl Connection {
             return self.ids_replied(context, io, id, response);
         }
         if what == RETAINED && id == 0 {
-            // With QoS 0, the client would not resend the message.
+            // The retained message had QoS 0, so only log a failure. Closing the connection would
+            // not make the client resend the message.
             if let Err(failure) = response {
                 let account = &self.client.account().name;
                 log_error!(
@@ -831,8 +834,8 @@ impl Connection {
                     self.unstage(context, io, id);
                 }
             }
-            // A copy that was not deleted would be released in place of the next message with this
-            // id.
+            // Send PUBCOMP only once the staged copy is gone. A remaining copy would be released in
+            // place of the next message with this packet id.
             (UNSTAGED, Ok(_)) => self.complete(io, id, 0),
             (UNSTAGED, Err(failure)) if failure.is_gone() => self.complete(io, id, 0),
             (RELEASING, Ok(response)) if response.seq.is_some() => {
@@ -869,8 +872,8 @@ impl Connection {
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let hash = self.session.as_ref().map(|session| session.hash.to_string());
-        // The streams of other domains get the message too, and may already have seen this client
-        // id and sequence.
+        // Add the time to the message id. The streams of other domains get the message too, and
+        // would drop it as a duplicate if they had already seen this client id and sequence.
         let time: String = staged.time.chars().filter(char::is_ascii_digit).collect();
         let publication = Publication {
             published,
@@ -1020,7 +1023,8 @@ impl Connection {
         for (id, ack) in acks {
             let reply = self.reply_subject(ACKED, 0, id.get());
             if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {
-                // The consumer must have been deleted, because during a leader election the
+                // The acknowledgement had no responder, so stop waiting for its confirmation. The
+                // consumer must have been deleted, because during a leader election the
                 // acknowledgement would have been held for a retry.
                 session.deliveries().pubrels.confirm(id);
             }

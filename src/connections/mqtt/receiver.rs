@@ -76,8 +76,8 @@ pub(super) const UNSTAGED: u8 = b'd';
 pub(super) const RELEASING: u8 = b'l';
 /// Request kind: a QoS 2 message is acknowledged before its PUBREL is sent.
 pub(super) const ACKED: u8 = b'k';
-/// Request kind: the packet ids that the client may hold are stored or loaded. The number of the
-/// request stands in place of a packet id.
+/// Request kind: the packet ids that the client may hold are stored or loaded. In the reply
+/// subject, the request's number takes the place of the packet id.
 pub(super) const IDS_STORED: u8 = b'i';
 
 /// Bits of [`Filter::options`].
@@ -279,8 +279,9 @@ fn checked_response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
     })
 }
 
-/// The subject that `allow_responses` lets the receiver of a stored message publish to. The
-/// importer of a service must not be able to choose a subject in the exporter's account.
+/// Returns the subject to which `allow_responses` lets the receiver of a stored message publish. A
+/// message that came through a service import grants nothing, because the importer must not be able
+/// to choose a subject in the exporter's account.
 fn stored_grant(session: &Session, header: &[u8]) -> Option<Box<[u8]>> {
     if !session.tracks_replies() || parser::headers::get(header, IMPORTED).is_some() {
         return None;
@@ -356,7 +357,8 @@ impl MqttReceiver for Receiver {
             Receiver::Releases(session, domain) => {
                 let header = parts(message).0;
                 if message::is_of_another_domain(header, domain) {
-                    // A session with this client id in that domain has the same deliver subject.
+                    // This PUBREL is for a session with the same client id in another JetStream
+                    // domain, which has the same deliver subject.
                     return false;
                 }
                 let Some(id) = PacketId::new(message::released(header)) else {
@@ -466,7 +468,7 @@ fn live(
         && filter.qos() > QoS::AtMostOnce
         && !(fanout.comes_from_another_account(origin) && stores_only_own_messages(account))
     {
-        // The subscription's consumer delivers the stored copy.
+        // Skip the live copy, because the subscription's consumer delivers the stored copy.
         return true;
     }
     if is_unwanted_echo {
@@ -658,7 +660,8 @@ impl ConsumerDelivery<'_> {
         let client = &session.client;
         let expires_at = message::expires_at(header, info.timestamp / 1_000_000);
         let expiry = expires_at.map(|at| message::seconds_left(at, now_millis()));
-        // The client may hold the packet id of an earlier attempt until its PUBREL [MQTT-4.3.3-7].
+        // A redelivered QoS 2 message must not expire, because the client may hold the packet id of
+        // the earlier attempt until its PUBREL [MQTT-4.3.3-7].
         let may_expire = qos != QoS::ExactlyOnce || info.deliveries == 1;
         let is_denied = client.traits().holds_denied()
             && !client.passes_filter(subject, group.unwrap_or_default());
@@ -778,7 +781,8 @@ fn respond(
     let Some((what, digits)) = last.split_first() else { return };
     let (_, payload) = parts(message);
 
-    // These two steps are needed even if the publisher has disconnected.
+    // Confirm a retained write and report a removal marker before looking up the session, because
+    // both are needed even if the publisher has disconnected.
     if matches!(*what, RETAINED | CLEARED | RELEASED_RETAINED | RELEASED_CLEARED) {
         retained_writes.confirm(message.routed_by());
     }
@@ -796,7 +800,8 @@ fn respond(
         }
         return;
     }
-    // The writer of packet ids repeats its requests, and keeps track of them itself.
+    // Accept only the first response to a request. `IDS_STORED` is exempt, because the code that
+    // stores packet ids repeats its requests and tracks them itself.
     if *what != IDS_STORED
         && !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request))
     {
@@ -805,8 +810,9 @@ fn respond(
 
     let needs_only_ack =
         matches!(*what, STORED | STORED_TWICE | RETAINED | CLEARED | STAGED | STAGED_AGAIN);
-    // A repeated packet may be staged already. If its PUBREC went through the reactor, later PUBRECs
-    // would overtake it, and the client would release the later messages first.
+    // A resent packet may be staged already. Treat that error as success and send the PUBREC from
+    // here. If the PUBREC went through the reactor, later PUBRECs would overtake it, and the client
+    // would release the later messages first.
     let was_staged = || {
         *what == STAGED_AGAIN
             && api::ApiResponse::read(payload).is_err_and(|it| it.is_subject_taken())

@@ -58,13 +58,13 @@ pub struct Record {
     /// Whether the session ends with its connection.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub clean: bool,
-    /// The origin server closes the connection when it has been cut off for a long time, so other
-    /// servers may then consider the connection lost. A Go server would not close the connection,
-    /// and drops this field.
+    /// The server in `origin` closes the client's connection after being cut off from the cluster
+    /// for a long time, so other servers may then consider the connection lost. A Go server would
+    /// not close the connection, and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub watched: bool,
-    /// The session can be resumed, and its origin answers takeover requests. A Go server would not
-    /// answer, and drops this field.
+    /// The session can be resumed, and the server in `origin` answers takeover requests. A Go
+    /// server would not answer, and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub yields: bool,
     /// Subscriptions: filter (as a subject) and QoS.
@@ -194,7 +194,8 @@ impl ConsumerSettings {
         }
     }
 
-    /// The consumer of a subscription to `filter`; the names are unique ids.
+    /// Returns the consumer configuration for a subscription to `filter`. `names` holds the unique
+    /// ids for the consumer's name and for its deliver subject.
     pub fn messages(&self, session: IdHash, names: [String; 2], filter: &str) -> ConsumerConfig {
         let [durable, delivery] = names;
         let filter = format!("{MESSAGES_PREFIX}{filter}");

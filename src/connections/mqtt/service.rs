@@ -54,8 +54,9 @@ const API_TIMEOUT: Duration = Duration::from_secs(5);
 /// between later searches.
 const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// The delay before the first search if a restart loses the consumers. The delay is short, because
-/// a leafnode may publish before any client connects.
+/// The delay before the first search for stored sessions if a restart loses the sessions'
+/// consumers. The consumers must be recreated soon, because a leafnode may publish before any
+/// client connects.
 const URGENT_SEARCH_MS: u64 = 100;
 
 /// How long the thread serves accounts before it looks for new messages, commands and timers.
@@ -294,8 +295,8 @@ fn hosting(o: &Options, account: &str) -> Hosting {
     }
 }
 
-/// Whether any server has a subscription that begins with `prefix` and matches `rest` after it. A
-/// client's wider wildcard does not count.
+/// Whether any server has a subscription whose subject begins with `prefix`, and which matches
+/// `prefix` followed by `rest`. A wider wildcard subscription, such as `>`, does not count.
 fn is_served(account: &Account, prefix: &str, rest: &str) -> bool {
     let mut matches = Matches::new();
     account.sublist().match_into(format!("{prefix}{rest}").as_bytes(), &mut matches);
@@ -391,7 +392,9 @@ impl Driver {
                     Task::Command(account, command) => {
                         let server = self.context.server().clone();
                         if let Some(entry) = self.entry(&account) {
-                            // The cluster may have grown since a search opened the account.
+                            // Recompute the replica count for the account's first client. The
+                            // cluster may have grown since `search_accounts` created the account's
+                            // entry.
                             if !std::mem::replace(&mut entry.has_had_client, true) {
                                 entry.update_replicas(&server);
                             }
@@ -459,8 +462,8 @@ impl Driver {
     }
 
     /// Starts sweeps for the accounts that have a stream of sessions, because their clients may
-    /// never reconnect to this server. The interval doubles each time, because streams become
-    /// visible only once they have a leader.
+    /// never reconnect to this server. The search is repeated at doubling intervals, because a
+    /// stream becomes visible only once it has a leader.
     fn search_accounts(&mut self, now: u64) {
         self.search_at = now + (now - self.from).min(MAX_SEARCH_INTERVAL_MS);
         let server = self.context.server().clone();
@@ -638,7 +641,8 @@ impl Driver {
                 }
                 Effect::Publish(messages) => {
                     for PreparedMessage { subject, reply, header, payload } in &messages {
-                        // The connection has applied the account's mappings.
+                        // Do not apply the account's mappings here; the connection has already
+                        // applied them.
                         let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
                         let message = OutgoingMessage { subject, reply, header, body: payload };
                         self.context.publisher.publish(&entry.client, Cause::Publish, &message);

@@ -143,8 +143,8 @@ impl Session {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
                 let before = held.packets.len();
                 put(&mut held.packets);
-                // Only the total size of the packets limits the number of subjects, and an
-                // oversized packet adds nothing to that size.
+                // Record the subject only if the packet was added. A packet that is too large for
+                // the client adds no bytes, so `MAX_HELD_BYTES` would not limit such subjects.
                 if held.packets.len() > before {
                     held.retained.extend(retained.map(Box::<[u8]>::from));
                 }

@@ -35,7 +35,8 @@ pub(super) struct SharedQueue {
     /// By stream sequence and consumer.
     entries: BTreeMap<(u64, u64), Entry>,
     bytes: QueuedBytes,
-    /// The ack subjects of ended subscriptions, which the next check returns.
+    /// The ack subjects of messages whose subscription has ended. The next check returns them, so
+    /// that they get a NAK.
     ended: Vec<Box<[u8]>>,
     /// The sum of the intervals of all checks.
     clock_ms: u64,
@@ -87,8 +88,8 @@ impl SharedQueue {
         });
     }
 
-    /// Returns `true` once for each call of [`SharedQueue::check`] that must be scheduled. Call
-    /// this function after a push and after a check.
+    /// Returns whether the caller must schedule a call of [`SharedQueue::check`], which then counts
+    /// as scheduled. Call this function after a push and after a check.
     pub(super) fn take_due_check(&mut self) -> bool {
         !self.is_empty() && !std::mem::replace(&mut self.is_check_scheduled, true)
     }
@@ -133,7 +134,7 @@ mod tests {
         DeliveryId { consumer: 0, sequence: job.into() }
     }
 
-    /// A packet that begins with the number of its job and its id.
+    /// A packet of `len` bytes, each of which is the number of its job.
     fn packet(job: u8, len: usize) -> QueuedPublish {
         let packet = vec![job; len];
         QueuedPublish {

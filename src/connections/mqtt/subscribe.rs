@@ -318,7 +318,8 @@ impl Connection {
         let parts = parsed.parts();
         let existing = parts.first().and_then(|(sid, _)| self.live(sid));
         if let Some((sub, filter)) = existing {
-            // In a forged record, a forbidden filter can have the sid of a permitted one.
+            // Compare the subjects too, because in a forged record a forbidden filter can have the
+            // sid of a permitted filter.
             if sub.subject() != parsed.subject.as_bytes() {
                 let text = format!("Invalid Subject {}", quote(&parsed.subject));
                 return Err(SubscribeError::Failed(text));
@@ -488,7 +489,8 @@ impl Connection {
         let (Some(session), Some(subscribing)) = (&self.session, &mut self.subscribing) else {
             return;
         };
-        // While the connection is paused, no acknowledgement is read that could open the window.
+        // Do not wait for room in the window while the connection is paused (`is_awaited`), because
+        // the acknowledgements that would make room are not read then.
         let waits_for_window = !subscribing.is_awaited && session.has_waiting_retained();
         if waits_for_window || io.egress().pending_bytes() > HOLD_ABOVE_BYTES {
             return io.arm(TIMER_RETAINED, RETAINED_POLL_MS);
@@ -674,7 +676,8 @@ impl Connection {
             }
         }
         if !gone.is_empty() {
-            // Otherwise their consumers would keep collecting messages that are never delivered.
+            // Remove the refused subscriptions from the session. Otherwise their consumers would
+            // keep collecting messages that are never delivered.
             self.command(Work::Unsubscribe(gone));
         }
         self.resume_retained(io, unfinished, retained.progress);
@@ -780,8 +783,8 @@ impl Connection {
 
     /// Sends UNSUBACK once the session record is updated.
     pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
-        // An unsubscribe ordered by `restore` has no packet to acknowledge, and a SUBSCRIBE may be
-        // under way by now.
+        // Send no UNSUBACK if `restore` requested the unsubscribe, because the client sent no
+        // UNSUBSCRIBE. In that case `subscribing` may belong to a SUBSCRIBE, and must be kept.
         let Some(subscribing) = self.subscribing.take_if(|s| s.requested.is_empty()) else {
             return;
         };

@@ -21,7 +21,7 @@ const MAX_HEAD_BYTES: usize = 16 * 1024;
 pub(crate) struct Request {
     /// `host:port` of the server.
     pub host: String,
-    /// The path up to `/leafnode`, or empty.
+    /// The part of the request path that precedes `/leafnode`, or empty.
     pub path: String,
     /// Messages may be compressed.
     pub compression: bool,

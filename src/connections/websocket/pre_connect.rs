@@ -50,7 +50,7 @@ pub struct PreConnect {
 }
 
 fn taken(used: usize) -> Taken {
-    // Any further byte may complete the stage.
+    // `wanted` is 0, because any further byte may complete the current phase.
     Taken { used, wanted: 0, more: false, secure: false }
 }
 

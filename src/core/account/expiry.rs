@@ -96,7 +96,8 @@ impl Expiry {
                 return None;
             }
             if !state.ended_interest.is_empty() {
-                // The caller scans all tables or schedules a scan, so no deadline is lost.
+                // Clearing the deadline is safe, because the caller either scans all tables or
+                // schedules a new scan.
                 state.next = None;
                 return Some(std::mem::take(&mut state.ended_interest));
             }

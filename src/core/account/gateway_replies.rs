@@ -1,10 +1,10 @@
-//! Routes replies to other clusters before the interest in the reply subjects has propagated.
+//! Sends replies to other clusters before the interest in the reply subjects has propagated.
 //!
 //! A request that arrives through a gateway may have a routed reply subject, whose prefix names the
 //! requesting server. The responder sees only the plain reply subject; the account remembers the
-//! routed subject for a short time. Conversely, outgoing requests get the prefix while the other
-//! cluster may not yet know the subscription for the reply. `delivery::routed_replies` decides
-//! which messages take a remembered route.
+//! routed subject and its gateway for a short time. Conversely, outgoing requests get the prefix
+//! while the other cluster may not yet know the subscription for the reply.
+//! `delivery::routed_replies` decides which messages are sent to a remembered gateway.
 
 use super::Account;
 use crate::delivery::Kind;
@@ -30,7 +30,7 @@ const MAX_REPLY_BYTES: usize = 512;
 /// subscription ends.
 const MAX_SEARCHED: usize = 1024;
 
-/// The return route of one reply.
+/// The gateway and the routed subject by which one reply returns to its requester.
 #[derive(Clone)]
 pub struct GatewayReply {
     /// The reply subject with its routing prefix.
@@ -38,10 +38,10 @@ pub struct GatewayReply {
     /// The connection to the cluster.
     pub link: Arc<Link>,
     /// The subject of the request, whose subscribers are the responders. If the subject is `None`,
-    /// a message takes this route only if there is known interest in the message.
+    /// a message is sent to `link` only if there is known interest in the message.
     pub request: Option<Arc<[u8]>>,
     until: Instant,
-    /// The requester has unsubscribed. The route is kept, because the unsubscribe arrives on
+    /// The requester has unsubscribed. The entry is kept, because the unsubscribe arrives on
     /// another connection and may be older than the request.
     has_left: bool,
 }
@@ -92,7 +92,7 @@ impl GatewayReplyMap {
         self.subscribed.store(milliseconds(), Ordering::Relaxed);
     }
 
-    /// Returns the return route for a reply with that subject.
+    /// Returns the remembered gateway and routed subject for a reply with that plain subject.
     pub fn get(&self, subject: &[u8]) -> Option<GatewayReply> {
         let now = Instant::now();
         let mut table = self.table.lock();
@@ -138,7 +138,8 @@ impl GatewayReplyMap {
             return;
         }
         let Some(way) = routed_reply(routed) else { return };
-        // A delivery is a request too, and may itself be the routed reply to a pull request.
+        // Strip a routing prefix from the request's subject too. The request may be a consumer's
+        // delivery, which is itself the routed reply to a pull request.
         let request = request
             .map(|subject| routed_reply(subject).map_or(subject, |way| way.subject))
             .filter(|subject| subject.len() <= MAX_REPLY_BYTES)
@@ -165,10 +166,10 @@ impl GatewayReplyMap {
 }
 
 impl Account {
-    /// Strips the routing prefix from a reply subject, if it has one, and remembers the route.
-    /// Returns the subject that applications see, and the full subject for other servers of this
-    /// cluster. `request` is the subject of the message, which arrived over a route or gateway.
-    /// `to_cluster` finds a gateway by cluster hash.
+    /// Strips the routing prefix from a reply subject, if it has one, and remembers which gateway
+    /// the reply must take. Returns the subject that applications see, and the full subject for
+    /// other servers of this cluster. `request` is the subject of the message, which arrived over a
+    /// route or gateway. `to_cluster` finds a gateway by cluster hash.
     pub fn take_gateway_reply<'a>(
         &self,
         to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,

@@ -210,7 +210,8 @@ impl StreamImport {
     pub(crate) fn withholds(&self, subject: &[u8], receiver: &Subscription) -> bool {
         let may_execute = match &receiver.to {
             Destination::Internal(endpoint) => !endpoint.stores(),
-            // The other side of a leafnode connection cannot tell that a message was imported.
+            // Assume that a leafnode would execute the command, because its server cannot tell that
+            // the message was imported.
             Destination::Link(_) => true,
             Destination::Client(_) | Destination::Mqtt(_) => false,
             Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => true,
@@ -255,8 +256,8 @@ pub fn shadows<'a>(
 ) -> impl Iterator<Item = (&'a Arc<Account>, Arc<Subscription>)> + 'a {
     imports.iter().filter_map(move |import| {
         let there = import.shadow_subject(subscription.subject())?;
-        // Other servers would choose this queue member for direct gets, although the member never
-        // receives them.
+        // Create no shadow for a queue member whose subject the import withholds. Other servers
+        // would choose that member for direct gets, which it never receives.
         if subscription.queue().is_some() && import.withholds(subscription.subject(), subscription)
         {
             return None;
@@ -366,7 +367,7 @@ pub(crate) fn remove_shadows(shadows: impl IntoIterator<Item = Arc<Subscription>
     for shadow in shadows {
         shadow.close();
         if let Destination::Shadow(s) = &shadow.to {
-            // A shadow lives as long as its parent, but may already have been removed.
+            // The shadow may have been removed already; removing it again is harmless.
             s.import.exporter.unsubscribe(&shadow);
         }
     }

@@ -109,7 +109,8 @@ impl InterestState {
 /// which is announced separately.
 fn part(subscription: &Subscription) -> Option<Part> {
     match &subscription.to {
-        // Not sent to routes, but still sent to leafnodes.
+        // Every server of the cluster has this subscription, so it is not sent to routes. It is
+        // still sent to leafnodes.
         Destination::Internal(endpoint) if endpoint.is_everywhere() => Some(Part::Above),
         // A leafnode's interest in an imported stream is counted like the leafnode's interest in
         // this account.
@@ -266,7 +267,8 @@ impl Account {
         count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);
         if subscription.is_of_stream() {
-            // A shard ends hundreds of these subscriptions in one turn, each in a separate call.
+            // Leave the check for awaited responses to the expiry thread. A shard ends hundreds of
+            // stream subscriptions in one turn, each in a separate call.
             self.interest_ended_later(subscription.subject());
         } else {
             self.interest_ended([subscription.subject()]);
@@ -288,8 +290,8 @@ impl Account {
     pub fn follow(&self, wake: Wake) -> Follower {
         let mut state = self.interest.state.lock();
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
-            // From now on, subscribers count their own changes, so it does not matter if the scan
-            // misses these changes.
+            // From now on, each subscribe and unsubscribe updates the tally itself, so the scan
+            // only has to find the subscriptions that exist already.
             state.scan = Some(ScanCursor::default());
             state.tally.reserve(usize::try_from(self.sublist.count()).unwrap_or(0));
         }

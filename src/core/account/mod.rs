@@ -173,7 +173,7 @@ pub struct Account {
     pub leafnodes: AtomicUsize,
     /// The account's connection counts on other servers.
     pub remote_connections: RemoteConnections,
-    /// The return routes of replies to other clusters.
+    /// The gateways by which replies to recent requests return to other clusters.
     pub gateway_replies: GatewayReplyMap,
     /// The account's first claims are in effect, but JetStream is still opening the account's
     /// streams, so logins must wait.
@@ -186,7 +186,8 @@ pub struct Account {
     pub stream_facts: StreamFacts,
     /// The meter of the account's working memory. JetStream sets the limit, if JetStream runs here.
     pub working_memory: Arc<WorkingMemory>,
-    /// The number of steps needed to look up the receivers of all owned pull requests once.
+    /// The matching work, in steps, of looking up once the receivers of every pull request that the
+    /// account's connections own.
     pub(crate) pull_lookup_steps: Meter,
     /// The subscriptions that receive the messages for consumers without a leader.
     pub fallbacks: Fallbacks,

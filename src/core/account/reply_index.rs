@@ -130,7 +130,7 @@ impl Account {
         }
     }
 
-    /// Like `interest_ended`, but leaves every match to the thread `responses`.
+    /// Like `interest_ended`, but leaves all interest checks to the expiry thread (`responses`).
     pub(super) fn interest_ended_later(&self, subject: &[u8]) {
         if self.reply_index.len() > 0 {
             self.prune_awaited(subject, Instant::now());
@@ -139,7 +139,8 @@ impl Account {
 
     #[cold]
     fn prune_awaited(&self, subject: &[u8], deadline: Instant) {
-        // Responses that are forwarded to a third account expire only by their timeout.
+        // Skip a reply subject that itself stands for a pending response. Such responses are
+        // forwarded to a third account, and expire only by their timeout.
         if subject.starts_with(REPLY_PREFIX) {
             return;
         }

@@ -306,8 +306,9 @@ fn numbered(account: &Arc<Account>) -> NumberedAccount<Arc<Account>> {
     (account.id as usize, account.clone())
 }
 
-/// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop
-/// follows `narrowed` if that is a subset of `subject`.
+/// Returns the next hop of the cycle check, which leads to `exporter`, if the import's subject `to`
+/// overlaps `subject`. The check continues with `narrowed` if that is a subset of `subject`, and
+/// otherwise with `subject`.
 fn next_hop(
     exporter: &Arc<Account>,
     subject: &[u8],

@@ -60,8 +60,8 @@ pub struct Response {
     pub reply: Arc<[u8]>,
     /// The service.
     pub export: Arc<ServiceExport>,
-    /// The subject of the request's import, in the responder's account. Traces and replies to a
-    /// response have no import subject.
+    /// The subject of the service import that carried the request, in the responder's account.
+    /// `None` if the entry is for traces, or for a reply to a response.
     pub imported: Option<Arc<[u8]>>,
     /// The service receives full details of the requestor.
     pub share: bool,
@@ -310,8 +310,8 @@ impl Account {
             return self.sublist().has_interest(subject);
         };
 
-        // A leafnode can use one response's subject as the reply subject of the next request, and
-        // so build an unbounded chain.
+        // Follow at most `MAX_HOPS` responses. A leafnode can use one response's subject as the
+        // reply subject of the next request, and so build an unbounded chain.
         let mut next = responses.destination(subject);
         for _ in 0..MAX_HOPS {
             let Some((requestor, reply)) = next else { return false };

@@ -80,7 +80,8 @@ impl DeliveryFilter {
         permissions: Arc<Permissions>,
     ) -> DeliveryFilter {
         let mut delivery_filter = DeliveryFilter::new(permissions);
-        // Other threads keep delivering while the subscriptions are rechecked.
+        // If the old filter dropped denied messages, do so from the start, because other threads
+        // keep delivering while the subscriptions are rechecked.
         if before.as_ref().is_some_and(|before| before.denied.is_some()) {
             delivery_filter.hold_denied();
         }
@@ -121,8 +122,8 @@ impl DeliveryFilter {
     pub fn delivered(&mut self, reply: &[u8], now: Instant) {
         if self.permissions.responses().is_none()
             || self.permissions.may_publish(reply)
-            // As in the Go server, a grant that is still valid is used once instead of being
-            // renewed.
+            // As in the Go server, if the subject already has a valid grant, this delivery counts
+            // as one use of that grant and does not renew it.
             || self.takes_reply(reply, now)
         {
             return;
@@ -133,7 +134,7 @@ impl DeliveryFilter {
             self.prune(now);
         }
         if self.replies.len() < MAX_REPLIES && self.reply_bytes < MAX_REPLY_BYTES {
-            // `takes_reply` has removed an earlier grant.
+            // The subject is not in the map: `takes_reply` has removed any earlier grant.
             self.reply_bytes += reply.len();
             self.replies.insert(reply.into(), AllowedReply { since: now, uses: 0 });
         }

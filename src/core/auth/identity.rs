@@ -56,7 +56,8 @@ impl Identity {
             Credential::Jwt => {
                 user.map_or(Identity::Anonymous, |user| Identity::Jwt(user.name.as_str().into()))
             }
-            // Only the service can verify a user name, but the server can verify a key's signature.
+            // Trust a user name, which only the authorization service can verify. Report a key only
+            // if it has signed the nonce, which this server can verify.
             Credential::External => {
                 let has_signed = |key: &str| verify_signature(key, nonce, &options.sig).is_ok();
                 let ConnectOptions { nkey, user, auth_token, .. } = options;

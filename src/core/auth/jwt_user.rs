@@ -267,7 +267,8 @@ pub fn user_of(
 
     let (connection_types, _) = connection_types(&claims);
     let proxy_required = claims.user.proxy_required;
-    // An authorization service signs users for accounts whose keys it does not hold.
+    // The issuer may differ from the account, because an authorization service signs users for
+    // accounts whose keys it does not hold.
     let own = claims.account() == claims.base.issuer;
     let issuer = if own { account.name.clone() } else { claims.base.issuer };
     let token = JwtUser {

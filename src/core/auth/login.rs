@@ -313,8 +313,8 @@ impl Login {
                 self.decide(client, trigger, Some(Err(missing)))
             }
             Decision::FetchKeys(keys) => {
-                // Capture only the token: a client that hangs up must not be kept alive until the
-                // fetch ends.
+                // Capture the connection's reactor token instead of the client, so that a client
+                // that hangs up is not kept in memory until the fetch ends.
                 let owner = server.clone();
                 let reactor = client.reactor;
                 let token = client.token();
@@ -430,11 +430,13 @@ impl Login {
         }
     }
 
-    /// The user that an authorization service is asked to verify. A JWT user cannot claim another
+    /// Returns the user name that an authorization service is asked to verify. If a client with a
+    /// JWT also names an nkey, the JWT's key is used, so that the client cannot claim another
     /// user's key.
     fn presents_as(&self, user: Option<&Arc<User>>) -> String {
         let o = &self.options;
-        // Many clients share one JWT, and send their own name and password for the service.
+        // A plain user name is passed on even with a JWT, because many clients may share one JWT
+        // and send their own name and password for the service.
         let claims_key = !o.nkey.is_empty() || nkey::is_public(KeyType::User, &o.user);
         if let Some(user) = user
             && !o.jwt.is_empty()
@@ -491,7 +493,8 @@ impl Login {
             && user.token.is_none()
             && user.name != self.options.nkey
         {
-            // That nkey was never verified.
+            // The client was admitted as another user, so the nkey in its CONNECT was never
+            // verified.
             self.options.nkey.clear();
         }
 

@@ -136,7 +136,7 @@ impl ListenerAuth {
         } else {
             standard.clone()
         };
-        // This flag always comes from the port's own block.
+        // Never inherit `verify_and_map`: it always comes from the port's own TLS block.
         let maps_certificates = maps(tls);
         ListenerAuth { maps_certificates, overrides, ..base }
     }
@@ -341,8 +341,8 @@ impl Authenticator {
         let no_auth_user = internal_user.unwrap_or(&o.no_auth_user).to_owned();
         if let Some(name) = internal_user {
             let entry = User {
-                // The password is the last seven characters of the name, so that this user works
-                // like any other.
+                // Give this generated user a password, so that it is handled like a configured
+                // user. The password is the last seven characters of the name.
                 password: name.get(INTERNAL_USER_PASSWORD_START..).unwrap_or_default().into(),
                 ..User::new(name.to_owned(), account(None))
             };

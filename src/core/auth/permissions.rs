@@ -79,8 +79,8 @@ impl Entries {
         if queue.is_empty() || matches.queues().is_empty() {
             return plain;
         }
-        // Entries with a queue group restrict the allowed groups, but only if such an entry
-        // matches.
+        // At least one entry with a queue group matches the subject, so the subscription's group
+        // must be one of the groups that those entries name.
         let mut groups =
             matches.queues().iter().filter(|group| queue_matches(queue, group.name())).peekable();
         groups.peek().is_some() && (plain || groups.any(|group| group.members().iter().any(covers)))
@@ -209,7 +209,8 @@ impl Permissions {
     fn compile_publish(&mut self, publish: &SubjectPermission, errors: &mut Vec<String>) {
         if let Some(allow) = &publish.allow {
             let entries = Entries::new();
-            // These entries are not split, so white space is part of their subjects.
+            // Publish allow entries are not split into subject and queue group, so white space is
+            // part of their subjects.
             let mut seen = HashSet::new();
             for text in allow.iter().filter(|&text| seen.insert(text)) {
                 if insert(&entries, text.as_bytes(), None).is_err() {
@@ -322,7 +323,9 @@ impl Permissions {
         } else {
             return true;
         };
-        // A user who may read `*.*.orders` must not also need permission for `commands`.
+        // Require subscribe permission for the topics only if the filter names MQTT's subjects
+        // explicitly. A filter such as `*.*.orders` overlaps them only by its wildcards, and must
+        // not also need permission for `orders`.
         !self.overlaps_denied(topics) && (!names_mqtt || self.may_subscribe(topics, b""))
     }
 

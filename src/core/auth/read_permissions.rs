@@ -76,7 +76,8 @@ pub fn check(
 ) -> Result<(), Refusal> {
     let PublishedMessage { subject, reply, header, body } = message;
     if checks_reads && api_call(reply).is_some() {
-        // A reply with a stored or echoed payload would become an unchecked API request.
+        // Refuse a reply subject in the JetStream API. A reply with a stored or echoed payload
+        // would become an unchecked API request.
         return Err(Refusal { text: INTO_THE_API.to_owned(), is_direct_get: false });
     }
     if checks_reads && !header.is_empty() {
@@ -168,7 +169,8 @@ impl<'a> Reads<'a> {
         match Call::parse_after_prefix(&call) {
             Some(call) => Reads::of_call(call),
             None if is_for_cluster(&format!("{PREFIX}{call}")) => Reads::Nothing,
-            // The replies to a consumer of a stream called `API` look like calls to a domain.
+            // Acknowledgements and flow control replies for a stream named `API`, such as
+            // `$JS.ACK.API.…`, look like API calls in a domain, but read nothing.
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
                 Reads::Nothing
             }
@@ -185,7 +187,8 @@ impl<'a> Reads<'a> {
             Call::Stream { call, .. } => match call {
                 StreamCall::Create | StreamCall::Update => Reads::Stream,
                 StreamCall::MessageGet => Reads::Get { is_direct: false },
-                // An archive may contain consumers and sources.
+                // A backup contains all messages, and a restored backup may define consumers and
+                // sources.
                 StreamCall::Snapshot | StreamCall::Restore => Reads::Everything,
                 StreamCall::Info
                 | StreamCall::Delete
@@ -287,8 +290,8 @@ fn check_dead_letter_subject(
         return Ok(());
     }
     check_length(body)?;
-    // Only this server implementation acts on the setting, so its own parser is authoritative, and
-    // a request that this parser cannot decode is refused later.
+    // Go servers ignore the dead-letter subject, so only this server's parser matters. A request
+    // that the parser cannot decode passes here, and is refused later.
     let request = decode::<CreateConsumerRequest>(body, &CREATE_CONSUMER_REQUEST, false);
     match request.as_ref().ok().and_then(|r| r.config.metadata.get(DEAD_LETTER_SUBJECT)) {
         Some(subject) if !may_publish(subject.as_bytes()) => {
@@ -438,7 +441,8 @@ impl StreamRequest {
             source.other.check()?;
             if let Some(external) = source.external {
                 external.other.check()?;
-                // The server appends further tokens.
+                // Treat the deliver subject as a prefix, because the server appends further tokens
+                // to it.
                 let prefix = external.deliver.unwrap_or_default() + ".";
                 if api_call(prefix.as_bytes()).is_some() || prefix.starts_with("_GR_.") {
                     return Err(INTO_THE_API.to_owned());
@@ -455,8 +459,8 @@ impl StreamRequest {
             subjects.extend(named(source.filter_subject, Some(filters)));
         }
 
-        // The first token must be literal, or else it could become `$JS`. The same applies to the
-        // token after a gateway's routing prefix.
+        // The first token of a republish destination must be literal, or else it could become
+        // `$JS`. A gateway's routing prefix (`_GR_`) is refused too, because `$JS` could follow it.
         let may_reach_api = |dest: &str| {
             let first = dest.split('.').next().unwrap_or_default();
             matches!(first, "" | "_GR_")
@@ -467,8 +471,8 @@ impl StreamRequest {
             return Err(INTO_THE_API.to_owned());
         }
 
-        // The stream's subjects do not limit what a transform sees, because consumers deliver into
-        // a stream under other subjects.
+        // Check a transform's whole source filter, not only its overlap with the stream's subjects.
+        // A consumer can deliver messages with any subject into the stream.
         for transform in self.subject_transform.into_iter().chain(self.republish) {
             transform.other.check()?;
             subjects.push(transform.src.unwrap_or_default());

@@ -45,7 +45,9 @@ pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) 
         return AckReply::On([importer.responses(random).prefix(), id.as_bytes(), reply].concat());
     }
 
-    // The reply subjects of MQTT and of dead letters have the same form in every account.
+    // Report the dropped reply subject if the importer has interest in it. Reserved reply subjects,
+    // such as those of MQTT and of dead letters, are not reported, because they have the same form
+    // in every account.
     if Sender::Client.may_use_reply(reply) && importer.sublist().has_interest(reply) {
         importer.intervene(Intervention::UnansweredImport, message.routed_by());
     }
@@ -119,8 +121,8 @@ pub fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
     let mut matches: Matches<Arc<Subscription>> = Matches::new();
     account.sublist().match_into(reply, &mut matches);
 
-    // The interest of another server may also come from a client, or from a leafnode behind a
-    // gateway.
+    // A route's or gateway's interest in the ack subject may come from a client, or from a leafnode
+    // behind a gateway. So also check that the cluster has assigned the consumer.
     let is_assigned = || {
         let is_known = |address: &[u8]| account.fallbacks.get(address).is_some();
         is_known(address) || ack_address_of_v2(reply).is_some_and(|it| is_known(it.as_bytes()))

@@ -71,8 +71,8 @@ impl Origin<'_> {
             Cause::Answer if is_inbox(without_route(message.routed_by())) => None,
             Cause::Answer => Some(ANSWER_MARK),
             Cause::Copy => Some(COPY_MARK),
-            // A delivery is recognised by its form. For the other causes, the subject has been
-            // checked.
+            // A delivery needs no mark, because the receiving server recognises it by its form. The
+            // other causes need none, because their subjects have been checked.
             Cause::Delivery
             | Cause::Publish
             | Cause::Event
@@ -103,8 +103,8 @@ pub(crate) fn is_admitted(
     message: &Message<'_>,
 ) -> bool {
     let subject = message.routed_by();
-    // Regardless of its cause, the subject of a message that has the form of a delivery has not
-    // been checked.
+    // A message that has the form of a delivery shows a subject that nothing has checked. So,
+    // whatever its cause, only receivers that expect deliveries get it.
     let is_admitted = receiver.admits(origin.cause, origin.via, subject)
         && (receiver.reads_shown_subject() || !message.is_delivery());
     if !is_admitted {
@@ -158,7 +158,8 @@ pub(super) fn check_dead_letters(
     subject: &[u8],
     message: &Message<'_>,
 ) -> Result<(), Refusal> {
-    // The request stays in its account, and was checked under the same subject.
+    // An automatic import needs no second check: the request still acts on the requester's own
+    // account, and was checked under the same subject when it was published.
     if import.automatic {
         return Ok(());
     }

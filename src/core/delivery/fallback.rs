@@ -25,7 +25,8 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let Some(address) = address(message.routed_by()) else { return false };
-        // A leader may have unsubscribed between the match and the delivery.
+        // If nothing received the message, ignore closed subscriptions, because the consumer's
+        // leader may have unsubscribed between the match and the delivery.
         let mut plain = matched.plain().iter().filter(|it| is_delivered || !it.is_closed());
         let misses_leader = match origin.kind {
             Kind::Client | Kind::Leaf => !plain.any(|it| it.subject().starts_with(address)),
@@ -38,7 +39,8 @@ impl Fanout {
             return false;
         }
 
-        // An import or a link may have taken the message to a consumer of another JetStream.
+        // Use the catch-all fallback for an unknown consumer only if nothing received the message.
+        // Otherwise an import or a link may have taken it to a consumer of another JetStream.
         let may_be_unknown = !is_delivered && matches!(origin.kind, Kind::Client | Kind::Leaf);
         let fallback = match account.fallbacks.get(address) {
             None if may_be_unknown => account.fallbacks.get(ANY_ADDRESS.as_bytes()),

@@ -66,8 +66,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // An acknowledgement takes the place of a message in a stream import, so it also does not
-        // cross any further import.
+        // A hop without an export is a stream's acknowledgement that returns through a stream
+        // import. Like any message of a stream import, it crosses no further import.
         if self.hops.last().is_some_and(|hop| hop.export.is_none()) {
             return false;
         }
@@ -156,9 +156,9 @@ impl Fanout {
                         message.with_reply(&way_back)
                     }
                 };
-                // If the trace header were stored, every delivery of the message would start a
-                // trace. A stream disables the header of a publish that is traced on this server,
-                // but a mirror or source does not.
+                // Disable the trace header before it is stored, or every delivery of the message
+                // would start a trace. A stream does that itself for a publish that is traced on
+                // this server, but a mirror or source does not.
                 let is_traced = self.tracer.is_some() && endpoint.stores();
                 confine_trace(importer, is_traced, &message, share, |message, share| {
                     let Some(owned) = with_stream_imports(shadow, message) else {
@@ -280,8 +280,8 @@ impl Fanout {
         };
 
         let mut info = self.request_info(import, origin);
-        // A stream reads a fast batch's state from the reply subject, and a consumer checks the
-        // interest in the reply subject.
+        // Pass the original reply subject on in the request info. A stream reads a fast batch's
+        // state from that subject, and a consumer checks the interest in it.
         if self.hops.is_empty() && (message.reply.ends_with(FAST_BATCH_SUFFIX) || is_pull(&subject))
         {
             info.reply = String::from_utf8_lossy(message.reply).into_owned();
@@ -495,12 +495,14 @@ impl Fanout {
         let mapped = self.mapped(requestor, reply);
         let crossing = crossing.routed_to(mapped.as_deref().unwrap_or(reply));
         let hop = Hop { export: Some(export.clone()), share: false, info: None, is_stored: false };
-        // The requestor may be connected to any server, wherever the response came from.
+        // Let the response cross one more route or gateway even if it arrived over one, because the
+        // requestor may be connected to any server.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         // The responder's permissions do not apply in this account, so use the requester's
         // permissions.
         let cause = match response.right {
-            // A stream would store a delivery under its shown subject, which the responder chooses.
+            // A delivery never gets the rights of a publish, because a stream would store it under
+            // its shown subject, which the responder chooses.
             _ if message.shown.is_some() => Cause::Answer,
             PublishRight::AnySubject => Cause::Publish,
             PublishRight::ReplySubject if crossing.routed_by() == &reply[..] => Cause::Publish,
@@ -532,7 +534,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // Subscribers can see the subject, and could use it to bypass their own permissions.
+        // Only JetStream's own acknowledgements may use this subject. Subscribers can see the
+        // subject too, and could otherwise use it to bypass their permissions.
         let is_own_answer = origin.kind == Kind::JetStream
             && origin.cause == Cause::Answer
             && origin.via == Via::Own;
@@ -660,8 +663,8 @@ pub(super) fn through_stream_import<'a, 'o>(
         return None;
     }
 
-    // A stream may record the responses on inboxes, even if the import copies them to other
-    // subjects.
+    // Streams may store responses that were sent to an inbox. Treat such a response as a copy, so
+    // that a stream may still store it after the import has changed its subject.
     let is_recorded = origin.cause == Cause::Answer
         && shadow.parent.is_of_stream()
         && is_inbox(message.routed_by());

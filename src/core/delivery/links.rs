@@ -198,7 +198,7 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         if self.tracer.is_some() {
-            // Hops are numbered with gateways last.
+            // Forward to gateways last, so that they get the highest hop numbers in the trace.
             links.sort_by_key(|target| target.link.kind == Kind::Gateway);
         }
         let mut any = false;

@@ -98,7 +98,7 @@ impl<'a> QueueLookups<'a> {
         exports: bool,
     ) -> Target<'m> {
         let denied = subscription.link().is_some_and(|link| {
-            // The subscriptions of a closed link are not removed immediately.
+            // Skip a closed link, whose subscriptions are not removed immediately.
             link.egress.is_closed()
                 || (!exports && shadow_of(subscription).is_some())
                 || (link.filter.is_active() && !self.permits(link, subscription, message))

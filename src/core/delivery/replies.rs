@@ -161,8 +161,8 @@ impl Fanout {
     /// subject has a subscriber on this or another server. Takes no lock; `false` means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.cached_matches(account, subject).is_some_and(|matches| {
-            // For the response of a service, the result depends on the requester's subscriptions in
-            // another account.
+            // Report a pending service response as unknown, because its interest depends on the
+            // requester's subscriptions in another account.
             let is_response = |sub: &Arc<Subscription>| matches!(sub.to, Destination::Responses(_));
             steps::add(matches.plain().len());
             !matches.is_empty() && !matches.plain().iter().any(is_response)

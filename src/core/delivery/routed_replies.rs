@@ -1,13 +1,13 @@
-//! Routes messages that are published on the reply subject of a recent request from another
-//! cluster.
+//! Handles messages that are published on the reply subject of a recent request from another
+//! cluster. The account remembers which gateway the request came from.
 //!
 //! The requester's server forwards a message with a routing prefix to all clusters, including this
-//! cluster. A message therefore either takes only the remembered route, or is delivered as usual.
-//! Doing both would duplicate the message.
+//! cluster. A message is therefore either sent only to the remembered gateway, with the prefix, or
+//! delivered as usual. Doing both would duplicate the message.
 //!
-//! Invariant: a requester may name any reply subject, so the route must not divert other
-//! publishers' messages from their receivers. For those messages, the route's link is only one more
-//! destination.
+//! Invariant: a requester may name any reply subject, so the remembered gateway must not divert
+//! other publishers' messages from their receivers. For those messages, that gateway is only one
+//! more destination.
 
 use super::{Fanout, Kind, Message, Origin, Share};
 use crate::account::Account;
@@ -18,7 +18,8 @@ use ::sublist::{Matches, steps};
 use eventloop::Stager;
 use std::sync::Arc;
 
-/// The route that the account remembers for the subject of a message.
+/// Returns the gateway that the account remembers for the message's subject, if the subject is the
+/// reply subject of a recent request from another cluster.
 #[inline]
 pub(super) fn way_back(
     account: &Account,
@@ -36,7 +37,9 @@ pub(super) fn way_back(
 }
 
 impl Fanout {
-    /// Whether a message takes the route instead of going to `matched`.
+    /// Whether a message goes only to the remembered gateway, instead of to `matched`. That is the
+    /// case if nothing matches, or if the publisher is a responder of the request and no server
+    /// component needs the message.
     #[cold]
     pub(super) fn takes_only_route(
         &mut self,
@@ -54,8 +57,8 @@ impl Fanout {
             && self.any_match(account, request, |sub| is_of_publisher(sub, origin, has_crossed))
     }
 
-    /// Returns whether a local receiver of `subject` could miss the message if the message only
-    /// took the route, and came back from the other cluster.
+    /// Returns whether a local receiver of `subject` could miss the message if the message were
+    /// only sent to the remembered gateway, and came back from the other cluster.
     pub fn needs_local_delivery(&mut self, account: &Account, subject: &[u8]) -> bool {
         self.any_match(account, subject, is_part_of_server)
     }
@@ -122,7 +125,7 @@ fn is_of_publisher(sub: &Subscription, origin: &Origin<'_>, has_crossed: bool) -
         // One internal client may respond to a request that another internal client received.
         Destination::Internal(_) => !origin.kind.is_connection(),
         Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => has_crossed,
-        // The responder's own server adds the routing prefix.
+        // A responder behind a link does not count, because its own server adds the routing prefix.
         Destination::Link(_) => false,
     }
 }

@@ -99,7 +99,8 @@ impl<'a> Message<'a> {
     fn conceal(&self, listener: Listener<'_>, account: &Account) -> Option<Message<'a>> {
         let shown = self.shown?;
         let is_mistaken = match listener {
-            // The subscriber may be another server's stream, which reads wildcards as a filter.
+            // Wildcards in the shown subject count too, because the subscriber may be another
+            // server's stream, which would read them as a filter.
             Listener::Filter(filter) if subject_has_wildcard(filter) => {
                 subjects_overlap(shown.0, filter)
             }

@@ -262,9 +262,9 @@ impl Endpoint {
             return true;
         }
 
-        // Other streams count too, because a consumer could deliver the stored message to them. The
-        // stream facts may be missing streams that were assigned before this server had loaded the
-        // account.
+        // Check the subjects of all streams, because a consumer could deliver the stored message to
+        // another stream. Search the sublist too, because `stream_facts` may lack streams that were
+        // assigned before this server had loaded the account.
         let account = &self.client.account;
         let mut matches = Matches::new();
         account.sublist().match_into(shown, &mut matches);
@@ -308,7 +308,8 @@ impl Endpoint {
         }
         let unanswered;
         let message = if self.stores() && message.is_delivery() {
-            // A consumer has no use for a stream's publish acknowledgement.
+            // Drop the reply subject of a delivery, because the consumer that sent it has no use
+            // for the stream's publish acknowledgement.
             unanswered = message.with_reply(b"");
             &unanswered
         } else {
@@ -317,7 +318,8 @@ impl Endpoint {
 
         let inbox = match (&client.router, receiver) {
             (Some(router), Receiver::Api) => router.inbox(&client.account, message.routed_by()),
-            // The messages of peers must always be read.
+            // Messages between servers use the priority inbox, which is read even when the shard is
+            // congested.
             (_, Receiver::Peer) => client.inbox.priority(),
             _ => &client.inbox,
         };

@@ -52,8 +52,8 @@ impl LinkShares {
         self.0.remove(&(account, link));
     }
 
-    /// Counts a message against all shares of its account. Overcounting cannot leave a link idle,
-    /// because a congested link has enough to write.
+    /// Counts a message against the account's shares of all links, whichever link it takes. This
+    /// overcounting cannot leave a link idle, because a congested link has enough to write.
     #[inline]
     pub(super) fn charge(&mut self, account: u32, bytes: usize) {
         if self.0.is_empty() {

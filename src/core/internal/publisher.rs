@@ -247,7 +247,7 @@ impl Publisher {
     fn has_used_share(&self, account: &Account, link: &Link) -> bool {
         let mut shares = self.link_shares.borrow_mut();
         let pending = link.egress.pending_bytes();
-        // A leafnode connection carries one account.
+        // A leafnode connection needs no shares, because it carries only one account.
         if pending <= SHARE_BYTES || link.kind == Kind::Leaf {
             shares.release(account.id, link.id);
             return false;
@@ -275,7 +275,8 @@ impl Publisher {
                 && bytes > HOLD_ABOVE_BYTES
                 && !heavy.iter().any(|known| Arc::ptr_eq(known, egress))
             {
-                // Only the JetStream shards ever take this list.
+                // Drop closed connections here. Only JetStream shards ever take this list, so on
+                // other threads it would keep growing.
                 heavy.retain(|known| !known.is_closed());
                 heavy.push(egress.clone());
             }

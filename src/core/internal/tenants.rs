@@ -100,7 +100,7 @@ impl<T> TenantQueues<T> {
         let Some(tenant) = self.tenants.get_mut(&account) else { return };
         let has_work = self.order.remove(&(tenant.debt_ends, account));
         let sending = Duration::from_nanos(sent_bytes.saturating_mul(NANOS_PER_BYTE));
-        // The process may have been suspended meanwhile.
+        // Cap `took`, because the process may have been suspended during the work.
         tenant.debt_ends = tenant.debt_ends.max(now) + took.min(MAX_DEBT) + sending;
         if has_work {
             self.order.insert((tenant.debt_ends, account));

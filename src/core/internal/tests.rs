@@ -347,7 +347,7 @@ fn no_work_is_lost_when_several_threads_take_turns_on_an_inbox() {
     inbox.take(&mut batches);
     assert_eq!(mail.take(), [2]);
     assert!(inbox.leave());
-    // Otherwise the next owner gets that work, along with any unfinished work.
+    // `end_turn` does not handle new or unfinished work, but leaves it to the next owner.
     mail.send(3).expect("is taken");
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.end_turn(false);

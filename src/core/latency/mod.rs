@@ -210,7 +210,7 @@ pub struct Results {
 impl Results {
     /// Starts publishing results through `system`, under this server's name.
     pub fn connect(&self, system: Weak<dyn Events>, server_name: &str) {
-        // A server starts once.
+        // This is called once, at startup, so setting the two cells cannot fail.
         let hash = jetstream_util::base62::short_hash(server_name);
         let _ = self.suffix.set(format!(".{hash}.T").into_bytes());
         let _ = self.system.set(system);

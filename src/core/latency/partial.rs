@@ -82,7 +82,7 @@ struct ReceivedMeasurement {
     service: i64,
 }
 
-/// Requests of other servers that were delivered to clients here.
+/// The measured requests that came from other servers and were delivered to local clients.
 #[derive(Default)]
 pub struct Requests {
     any: AtomicBool,

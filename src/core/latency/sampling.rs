@@ -132,7 +132,7 @@ fn canonical_name(name: &[u8]) -> Option<String> {
         return None;
     }
     if name.contains(&b' ') {
-        // A header with such a name cannot be a tracing header, regardless of letter case.
+        // Leave a name with a space unchanged. It cannot name a tracing header in any letter case.
         return Some(String::from_utf8_lossy(name).into_owned());
     }
     let mut capital = true;

@@ -147,7 +147,8 @@ struct ClosedSubscriptions {
     entries: Box<[PackedClient]>,
 }
 
-/// Lengths in `texts`, and the counters.
+/// One subscription of a closed connection: the lengths of its three strings in `texts`, and its
+/// counters.
 #[derive(Debug)]
 struct PackedClient {
     subject: u32,

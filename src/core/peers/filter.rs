@@ -59,7 +59,7 @@ impl Filter {
             }
     }
 
-    /// Whether a leafnode's permissions forbid a subject of MQTT.
+    /// Whether the subject is an MQTT subject that a leafnode's permissions forbid.
     pub(crate) fn is_stricter_than_go(&self, subject: &[u8]) -> bool {
         is_mqtt(subject)
             && matches!(&*self.rules.read(), Rules::Leaf(subjects) if subjects.needs_grant(subject))

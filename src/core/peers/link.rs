@@ -236,9 +236,10 @@ impl Link {
         self.has_extensions && (self.kind == Kind::Router || is_own_spoke)
     }
 
-    /// Returns whether the message stores QoS 2 state of an MQTT session whose record may not cross
-    /// this leafnode connection. The message's subject names no domain, so the other side would
-    /// also store the state, and would apply the state to its own client with the same client id.
+    /// Returns whether the message must not cross this leafnode connection, because it stores QoS 2
+    /// state of an MQTT session whose record may not cross. The message's subject names no domain,
+    /// so the other side would also store the state, and would apply the state to its own client
+    /// with the same client id.
     fn keeps_session_state(&self, message: &Message<'_>) -> bool {
         let prefixes = [mqtt::STAGED_PREFIX, mqtt::RELEASE_PREFIX];
         if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
@@ -330,9 +331,9 @@ impl Link {
         grants.lock().takes_reply(without_route(subject), Instant::now())
     }
 
-    /// Whether this reply subject may get a routing prefix. If a delivery has such a prefix, the
-    /// imports of a Go server do not recognize it as a delivery: they show the wrong subject, and
-    /// lose the acknowledgement.
+    /// Whether this reply subject may get a gateway routing prefix. Ack and flow control subjects
+    /// get none if the peer may be a Go server. With the prefix, a Go server's imports do not
+    /// recognize a delivery: they show the wrong subject, and lose the acknowledgement.
     fn may_prefix(&self, reply: &[u8]) -> bool {
         self.has_extensions || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
     }
@@ -397,7 +398,8 @@ impl Link {
         } else {
             queues
         };
-        // The marks are an extension of the link protocol.
+        // Only a peer that announces `link_extensions` understands the marks (see
+        // `delivery::admission`).
         let marked;
         let queues = if origin.may_need_mark() && self.has_extensions {
             marked = origin.marked(message, queues);

@@ -125,7 +125,7 @@ impl Links {
     pub fn nearest_clusters(&self) -> Vec<String> {
         let mut gateways = self.of_kind(Kind::Gateway);
         gateways.retain(|link| !link.shown.accepted);
-        // Other threads update the round trips during the sort.
+        // Read each round-trip time only once, because other threads may update it during the sort.
         gateways.sort_by_cached_key(|link| link.shown.distance());
         gateways.iter().map(|link| link.shown.cluster.clone()).collect()
     }

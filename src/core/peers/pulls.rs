@@ -211,8 +211,8 @@ impl OwnedPulls {
         let result = change(inbox, self.epoch.elapsed());
 
         let cost = inbox.cost();
-        // A deadline that has moved later keeps its entry, so deliveries do not change the
-        // schedule.
+        // Reschedule the inbox only if its deadline has moved earlier. Deliveries move the deadline
+        // later, and so cause no work here.
         if cost.requests > 0 {
             let deadline = inbox.deadline();
             if inbox.scheduled.is_none_or(|at| deadline < at) {
@@ -298,8 +298,8 @@ impl PullInbox {
 }
 
 impl Leader {
-    /// Returns `None` if the subscription may have been forwarded on behalf of a server outside
-    /// this cluster.
+    /// Returns the server that has made a consumer leader's subscription. Returns `None` if the
+    /// subscription may have been forwarded on behalf of a server outside this cluster.
     fn of(subscription: &Subscription) -> Option<Leader> {
         let Destination::Link(remote) = &subscription.to else { return Some(Leader::ThisServer) };
         if remote.link.kind != Kind::Router || !subscription.origin().is_empty() {
@@ -342,7 +342,8 @@ impl Receivers {
     }
 
     fn change_since(&self, before: &Receivers) -> Option<ReceiverChange> {
-        // Wildcards count only where no leader's subscription is visible.
+        // Compare the leaders' subscriptions if there are any, now or before. Otherwise compare the
+        // wildcard subscriptions of other servers.
         let has_leader = !self.leaders.is_empty() || !before.leaders.is_empty();
         let (now, before): (&[_], &[_]) = if has_leader {
             (&self.leaders, &before.leaders)

@@ -175,7 +175,8 @@ mod tests {
         for (state, expected) in [
             (ClosedState::ProtocolViolation, 0),
             (ClosedState::AuthenticationViolation, 0),
-            // A CONNECT with a large JWT causes this state.
+            // This state is counted even before CONNECT, because a real client causes it by sending
+            // a CONNECT with a large JWT.
             (ClosedState::MaxControlLineExceeded, 1),
         ] {
             let problems = problems_after(|failures, _| failures.count_closed(state, false));

@@ -34,7 +34,8 @@ impl Lifetime {
     /// Makes shutdown wait for a thread.
     pub fn add_thread(&self, thread: JoinHandle<()>) {
         let mut threads = self.threads.lock();
-        // A join handle keeps the stack of a finished thread allocated.
+        // Drop the handles of finished threads, because a handle keeps the thread's stack
+        // allocated.
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);
     }
@@ -90,7 +91,8 @@ impl Lifetime {
         if self.shutting_down.swap(true, Ordering::SeqCst) {
             return false;
         }
-        // A sleeping thread holds this lock from its check of the flag until it goes to sleep.
+        // Take the lock once, so that no thread misses the notification. A thread holds this lock
+        // from its check of the flag until it goes to sleep.
         drop(self.stopped.lock());
         self.stopped_signal.notify_all();
         true

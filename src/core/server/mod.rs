@@ -257,7 +257,7 @@ impl ServerCore {
         *self.settings.write() = Arc::new(Settings::from_options(&options));
         let auth_required = authenticator.required();
         *self.authenticator.write() = authenticator;
-        // The address was checked when the options were compared.
+        // An error can be ignored here, because the reload has already validated the address.
         let advertised = self.advertised(&options);
         self.change_info(|info| {
             info.auth_required = auth_required;

@@ -489,7 +489,7 @@ fn compare_tls(old: &Options, new: &Options, changes: &mut Changes) -> Result<()
 fn compare_rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     changes.push_if(old.write_deadline != new.write_deadline, Change::WriteDeadline);
     if old.write_timeout != new.write_timeout {
-        // The default has no name here.
+        // The error text shows the default policy as an empty string.
         let name = |text: String| if text == "default" { String::new() } else { text };
         let (was, is) = (old.write_timeout.to_string(), new.write_timeout.to_string());
         return Err(refused("WriteTimeout", name(was), name(is)));

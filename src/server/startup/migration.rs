@@ -202,7 +202,7 @@ fn check_configuration(options: &Options, notes: &mut Notes) {
     if options.cluster.is_login_discarded {
         notes.add(NoteKind::Unwise, "cluster.authorization", CLUSTER_LOGIN_DISCARDED);
     }
-    // The server raises its limit like this when it starts.
+    // Raise the limit of open files as startup does, and check the limit that results.
     if let Ok(files) = limits::raise_open_files() {
         let configured = notes.places.find("max_connections|max_conn").is_some();
         let wanted =

@@ -107,7 +107,8 @@ fn write_backup(
     dir: &Path,
     session: &OpenDirectory<'_>,
 ) -> Result<(), Error> {
-    // Otherwise the stream could not be restored with fewer replicas.
+    // Let these consumers inherit the stream's replica count. Otherwise the stream could not be
+    // restored with fewer replicas.
     let replicas = stream.config().num_replicas;
     for consumer in &mut consumers {
         if replicas > 1 && consumer.config.num_replicas == replicas {

@@ -71,7 +71,7 @@ fn execute(command: &Command) -> Result<ExitCode, Error> {
     };
     let closed = session.close(report.findings());
 
-    // The findings may explain why the command failed.
+    // Print the report even after a failure, because its findings may explain the failure.
     out.flush()?;
     if done.is_err() || matches!(command, Command::Dump(_)) {
         report.print(command.source().json, &mut io::stderr())?;

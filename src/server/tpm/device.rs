@@ -162,7 +162,8 @@ impl Tpm {
             tss_esapi::Error::WrapperError(tss_esapi::WrapperErrorKind::WrongValueFromTpm);
         let session = session.ok_or(missing)?;
 
-        // The command that unseals has no parameter to decrypt.
+        // Enable `decrypt` only for an HMAC session. The policy session is for the unseal command,
+        // which has no parameter to decrypt.
         let (attributes, mask) = SessionAttributesBuilder::new()
             .with_continue_session(true)
             .with_decrypt(kind == SessionType::Hmac)

@@ -283,7 +283,7 @@ pub(crate) fn place(
                 Refusal::because(format!("user JWT generated invalid permissions: {e}"))
             })?;
             scope = Some(found.clone());
-            // The scope may restrict the user, too.
+            // Repeat these checks, because the scope's template may have added restrictions.
             check_proxy(&claims.user, arrival)?;
             check_arrival(&claims, arrival, requested, now)?;
         }

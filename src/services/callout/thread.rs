@@ -198,7 +198,7 @@ impl Thread {
         let now = Instant::now();
         match ask.callout_target.policy.account(self.context.server()) {
             Some(account) => self.queues.push_uncounted(account.id, (now, Work::Ask(ask)), now),
-            // The login is rejected immediately.
+            // The service's account is gone, so `ask` rejects the login immediately.
             None => self.ask(ask),
         }
     }
@@ -238,7 +238,8 @@ impl Thread {
         match work {
             Work::Ask(ask) => self.ask(ask),
             Work::Resume(reply, pending, input) => {
-                // This may take long, and requests of other accounts must not wait for it.
+                // Hand over the staged requests first. Handling a response may take long, and the
+                // requests of other accounts must not wait for it.
                 self.context.publisher.hand_over();
                 let deadline = pending.deadline;
                 self.pending.insert(reply.clone(), *pending);

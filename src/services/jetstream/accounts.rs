@@ -50,7 +50,8 @@ impl AccountChanges {
                 false
             });
 
-            // The stores of an account that is refused are freed by the thread that opened them.
+            // Leave the stores of a refused account in `opened`, so that the thread that opened
+            // them also frees them.
             let key = (engine.engine().shard().index, position);
             let opened = if is_admitted { self.opened.lock().remove(&key) } else { None };
             engine.engine_mut().apply_opened_account(spec.clone(), is_admitted, opened, now, out);

@@ -355,7 +355,8 @@ mod tests {
     fn a_full_inbox_pauses_only_accounts_with_a_large_backlog() {
         let mut rig = Rig::new();
         let is_paused = |rig: &mut Rig, account: char, bytes: usize| {
-            // A batch from another inbox is handed over directly, to see the result.
+            // Build the batch in another inbox, and then hand it to the shard's inbox directly,
+            // because only that call tells whether the sender is paused.
             let other = Inbox::new();
             let from = rig.senders[&account].clone();
             let to = Client::new(rig.publisher.server(), Kind::JetStream, from.account(), &other);

@@ -306,7 +306,8 @@ impl<'a> Driver<'a> {
 /// pull requests and direct gets, but does not serve them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
     if !jetstream_api::subjects::is_served_by_asset(subject) {
-        // A request from another cluster can overtake the interest in its reply subject.
+        // Also count expected interest, because a request from another cluster can arrive before
+        // the subscription to its reply subject.
         return account.has_interest(subject) || account.gateway_replies.expects_interest(subject);
     }
     let mut matches = Matches::new();
@@ -325,8 +326,8 @@ impl Host for Driver<'_> {
         let Subscriptions { last_sender, budget, .. } = &mut *self.subscriptions;
         let Some((.., client)) = last_sender.as_ref() else { return false };
 
-        // A RAFT group that uses its owner's account would lose its leader if its messages queued
-        // behind deferred messages.
+        // Never defer RAFT messages. A group that replicates in a tenant's account would lose its
+        // leader if its messages queued behind that account's deferred messages.
         if from.is_group() {
             return send_now(self.publisher, client, message);
         }
@@ -447,8 +448,8 @@ impl Host for Driver<'_> {
         }
 
         let tag = subscriptions.tag(target);
-        // A request that only a stream or consumer answers must get "no responders" if that asset
-        // does not exist.
+        // `$JS.API.>` also matches pull requests and direct gets. The API refuses them, so that
+        // they get "no responders" if their stream or consumer does not exist.
         let is_service = target == Target::Api;
         let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
         let refuses = (is_service && !is_system).then_some(is_served_by_asset as fn(&[u8]) -> bool);
@@ -555,12 +556,13 @@ impl Host for Driver<'_> {
 
     fn load_account(&mut self, account: &str) -> bool {
         let server = self.publisher.server();
-        // The first claims of an account take effect before the engine learns of them.
+        // An account that is still opening counts as not loaded: its first claims are in effect,
+        // but the engine has not learned of them yet.
         let is_awaited = |found: Arc<Account>| {
             found.trust().is_none() || found.is_opening.load(Ordering::Relaxed)
         };
-        // The account loader passes the claims' limits to the engine, and logs if there are no
-        // claims.
+        // The callback has nothing to do: the account loader passes the claims' limits to the
+        // engine, and logs if there are no claims.
         nkey::is_public(KeyType::Account, account)
             && server.account(account).is_none_or(is_awaited)
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))

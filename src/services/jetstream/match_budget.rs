@@ -287,8 +287,8 @@ impl DeferredOutput {
 pub(super) fn send_now(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
     let bytes = message.header.len() + message.payload.len();
     let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
-    // Such replies have no flow control. Dropping a reply is better than losing the link and its
-    // queue.
+    // Large replies have no flow control. Dropping one is better than overrunning the link, which
+    // would lose the link and its queue.
     if is_large_reply && publisher.would_overrun_link(from.account(), message.to, bytes) {
         return false;
     }
@@ -306,8 +306,8 @@ fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> b
         header: untraced.as_deref().unwrap_or(message.header),
         body: message.payload,
     };
-    // A stream that stores the deliveries applies backpressure to the consumer, as it does to a
-    // client.
+    // Count large deliveries against the publish window of a stream that stores them, so that the
+    // stream slows the consumer down as it would a client.
     let bytes = sent.header.len() + sent.body.len();
     if message.cause == Cause::Delivery
         && bytes >= MIN_CREDITED_BYTES

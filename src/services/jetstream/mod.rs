@@ -402,7 +402,8 @@ pub(crate) fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
 pub(crate) fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
     let found = subdirectories(&RealDisk, &handle.settings().store_dir)
         .map_err(|error| format!("JetStream cannot list its store directory: {error}"))?;
-    // A broken symbolic link may also stand for an account with streams.
+    // Include broken symbolic links, because such a link may be the directory of an account with
+    // streams.
     let names = found.into_iter().map(|it| it.unwrap_or_else(|link| link.name));
     Ok(names.filter(|name| may_be_account(name)).collect())
 }

@@ -94,12 +94,14 @@ fn merge_consumer_logs(
     report: &mut Vec<String>,
 ) -> io::Result<Vec<String>> {
     let mut errors = Vec::new();
-    // The verification reports these findings, and the streams that cannot be listed.
+    // Discard the findings here, and skip streams that cannot be listed. The verification that
+    // follows reports both.
     let inspector = inspect(dir, options, Entries::All, &mut Findings::default())?;
     for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
         let Ok(files) = inspector.files(place) else { continue };
         let Ok(names) = files.consumer_names() else { continue };
-        // No server opens a consumer whose creation or deletion was interrupted.
+        // Skip consumers without readable metadata. No server opens a consumer whose creation or
+        // deletion was interrupted.
         for name in names.iter().filter(|name| matches!(files.consumer_meta(name), Ok(Some(_)))) {
             match files.merge_consumer_log(Arc::new(RealDisk), name) {
                 Ok(true) => {}

@@ -178,7 +178,7 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),
         version: VERSION.to_owned(),
-        // A single leafnode is a cluster of its own.
+        // A leafnode without a cluster name uses its server name as the cluster name.
         cluster: if info.cluster.is_empty() { &info.server_name } else { &info.cluster }.clone(),
         domain: options.jetstream.domain.clone(),
         is_observer: options.may_extend_domain(),
@@ -402,7 +402,8 @@ pub(crate) fn account_spec(
 /// Returns all accounts, with or without JetStream. The system account is listed without JetStream.
 pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpec> {
     let system = server.system_account_name();
-    // The global account does not count as configured just because it has mappings.
+    // The global account may be listed in the options only because it has mappings, so it does not
+    // count as a configured account.
     let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;
     let configured: Vec<_> = options.accounts.iter().filter(|a| is_configured(&a.name)).collect();
     let everybody = |limits| Tiers::from([(usage::UNTIERED.to_owned(), limits)]);

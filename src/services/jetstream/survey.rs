@@ -94,7 +94,8 @@ impl Survey {
                     config: config(),
                     consumers: BTreeMap::new(),
                 });
-            // A replica writes its configuration with its next sync.
+            // Prefer the assignment's configuration. The stored one may be outdated or incomplete,
+            // because a replica writes its configuration only with its next sync.
             if matches!(stream.config, Ok(_) | Err(DirectoryError::Incomplete(_))) {
                 stream.config = config();
             }

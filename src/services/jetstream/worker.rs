@@ -530,7 +530,8 @@ impl WorkerPool {
                     return;
                 }
             } else if more || !self.inbox.leave() {
-                // A thread that has just finished a disk job has acknowledgements to send.
+                // Before the next pass, yield the lock to waiting threads. A thread that has just
+                // finished a disk job has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
                 locked = worker.steps().start();
             } else {
@@ -689,7 +690,8 @@ impl Worker {
         self.send_shard_messages();
         self.send_commands();
 
-        // Draining the inbox may have consumed the wake-up for a query that arrived just before.
+        // Check for queries again, because draining the inbox may have consumed the wake-up of a
+        // query that arrived just before.
         let is_requested = !self.handle.shards[self.shard].questions.is_empty();
         let has_subscriptions_to_end = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
@@ -745,7 +747,8 @@ impl Worker {
         } else {
             self.backlog.refill();
         }
-        // Check this after the main inbox, whose wake-up covers both inboxes.
+        // Check the priority inbox after the main inbox. Reading the main inbox consumes the
+        // wake-up for both, so the other order could miss a priority message.
         if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
             self.priority.refill();
         }
@@ -790,8 +793,9 @@ impl Worker {
                     && out.subscriptions.budget.throttle(out.publisher, account)
                 {
                     cost = COST_BETWEEN_CHECKS;
-                    // The round may now take a long time. The requests that other accounts send in
-                    // the meantime must not accumulate until they reach the queue limits.
+                    // Throttling can make the round long, so restart the engine's backlog.
+                    // Otherwise all requests that other accounts send during the round would count
+                    // together against the queue limits.
                     engine.engine_mut().set_backlog(Some(time));
                 }
                 cost + receive(engine, message, traces, time, &mut out)
@@ -911,11 +915,12 @@ fn receive(
         header: message.header_bytes(),
         payload: message.body_bytes(),
     };
-    // A get with wildcards may use up the budget of a whole turn. In JSON, the wildcards may be
-    // escaped.
+    // A direct get with wildcards may use up the budget of a whole turn. A backslash counts as a
+    // wildcard, because JSON may escape the wildcard characters.
     let has_wildcard = |text: &[u8]| memchr::memchr3(b'*', b'>', b'\\', text).is_some();
     let cost = match target {
-        // One such message can create files or apply many entries.
+        // One such message can create files or apply many RAFT entries, so it has the cost that
+        // makes the backlog check the clock.
         Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
         Target::DirectGet(_) if has_wildcard(&incoming.payload) => COST_BETWEEN_CHECKS,
         Target::DirectGetLast(_) if has_wildcard(&incoming.subject) => COST_BETWEEN_CHECKS,

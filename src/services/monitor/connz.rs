@@ -513,7 +513,8 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, C
                 Ok(json) => *room -= json.len(),
                 Err(_) if page.is_empty() => *room = 0,
                 Err(_) => {
-                    // Clients find the next page at `offset + limit`.
+                    // Report the shortened page as the limit, because clients request the next page
+                    // at `offset + limit`.
                     document.limit = page.len();
                     break;
                 }

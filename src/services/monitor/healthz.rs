@@ -145,7 +145,8 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
         Ok(names) => names,
         Err(error) => return vec![HealthError::new(ErrorType::JetStream, error)],
     };
-    // An account name with slashes is stored as nested directories.
+    // An account name with slashes is stored as nested directories, so the directory with the first
+    // part of such a name is not an unknown account.
     let is_parent =
         |dir: &str| server.accounts().iter().any(|it| it.name.split('/').next() == Some(dir));
     names.retain(|name| server.account(name).is_none() && !is_parent(name));
@@ -214,7 +215,8 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
         return Err(unavailable(jetstream_error("JetStream has lost its store directory")));
     }
     if options.js_enabled_only {
-        // The other checks name the asset.
+        // Report a disk error here only for `js_enabled_only`. The full checks report it later,
+        // with the name of the affected stream or consumer.
         if handle.needs_restart() {
             return Err(unavailable(jetstream_error(
                 "JetStream needs a restart after a disk error",
@@ -243,7 +245,8 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
         return Ok(());
     }
 
-    // The meta group needs only the system account's route to its leader.
+    // A healthy meta group does not prove that all routes are up, because it needs only the system
+    // account's route to its leader.
     if let Some(cluster) = server.connections().cluster()
         && cluster.with(server.connections(), |routes, now| routes.is_joining(now))
     {
@@ -294,7 +297,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
 
     if handle.shard_count() > 1 {
         unhealthy.sort_by(|a, b| (&a.account, &a.stream).cmp(&(&b.account, &b.stream)));
-        // Every shard reports an account that is missing.
+        // Remove duplicates, because every shard reports the same missing account.
         unhealthy.dedup();
     }
     // An account that has expired must not keep the whole server from being ready.

@@ -183,7 +183,8 @@ impl HttpConnection {
         self.inbox.drain(..used);
         match read {
             Ok(true) => ParseStep::Deliver(request),
-            // The framing of chunks counts too.
+            // The chunk headers count towards the size limit too, so subtract all bytes that were
+            // consumed.
             Ok(false) => ParseStep::Wait(ParsePhase::Body {
                 request,
                 body,

@@ -90,8 +90,8 @@ pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
         },
         sync_always: settings.guarantees.commit.interval().is_none(),
         domain: o.domain.clone(),
-        // The Go server omits this flag if a limit is derived from the machine, and tools display
-        // it.
+        // Tools display `compress_ok`, so set it as the Go server does: only if both limits are
+        // configured, and not derived from the machine.
         compress_ok: o.max_memory.number() > 0 && o.max_store.number() > 0,
         unique_tag: o.unique_tag.clone(),
         strict: settings.strict,

@@ -193,7 +193,7 @@ pub fn account_details(
     let mut details = Vec::new();
     for name in accounts {
         let mut whole: Option<AccountDetail> = None;
-        // Every shard knows the account's own numbers.
+        // Without streams, one shard is enough, because every shard knows the account's totals.
         let shards = if wanted.streams { handle.shard_count() } else { 1 };
         for shard in 0..shards {
             let part = detail_of_shard(handle, shard, &name, wanted, streams_left)

@@ -174,7 +174,8 @@ pub(crate) fn metrics(
 
 fn general(figures: &mut Scrape, server: &ServerServices) {
     let mut fields = fields(&varz(server));
-    // The metrics of JetStream have these figures, with a label for each use.
+    // Omit `cache_memory` here. The JetStream metrics report it, with a label for each use of the
+    // cache.
     fields.remove("cache_memory");
     // One family with a `reason` label is easier to use in alerts than one family for each reason.
     fields.remove("interventions");

@@ -29,7 +29,7 @@ pub(crate) fn queues(
 ) -> BTreeMap<String, Queue> {
     let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
     if let Some(system) = server.system() {
-        // Events are the thread's send queue.
+        // The events that wait for the `system` thread correspond to the Go server's send queue.
         let events = Queue { pending: system.waiting(), in_progress: None };
         queues.insert("System sendQ".to_owned(), events);
         let requests = Queue { pending: 0, in_progress: asked_by_message.then_some(1) };

@@ -192,7 +192,8 @@ pub(crate) struct MonitorConnection {
     address: SocketAddr,
     http: HttpConnection,
     phase: ConnectionPhase,
-    /// Bytes received since the engine last had no complete request.
+    /// The bytes of pipelined requests that have arrived since the connection last had no complete
+    /// request to answer.
     waiting_bytes: usize,
     /// The connection's key in [`EvictionOrder`].
     eviction_key: u64,

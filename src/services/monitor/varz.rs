@@ -77,7 +77,8 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         git_commit: &'static str = info.git_commit,
         go: &'static str = info.go,
-        // The Go server lacks this field, and both implementations report the same `version`.
+        // Only this server has this field. It tells the two implementations apart, because both
+        // report the same `version`.
         implementation_version: String = nats_base::info::own_version(),
         host: String = info.host.clone(),
         port: i64 = info.port,
@@ -154,7 +155,8 @@ document! {
         trusted_operators_claim: Vec<OperatorClaims> = o
             .operators
             .iter()
-            // They were already decoded when the configuration was loaded.
+            // Decoding cannot fail here: the JWTs were already decoded when the configuration was
+            // loaded.
             .filter_map(|operator| decode_operator(&operator.jwt).ok())
             .collect(),
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -344,7 +346,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         reject_unknown: bool = g.reject_unknown,
         #[serde(skip_serializing_if = "is_default")]
-        // The Go server shows the cluster's write settings here.
+        // As in the Go server, these two fields show the write settings of the `cluster` block.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
@@ -386,7 +388,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         tls_ocsp_peer_verify: bool = verifies_ocsp(l.tls.as_ref()),
         #[serde(skip_serializing_if = "is_default")]
-        // The Go server shows the cluster's write settings here.
+        // As in the Go server, these two fields show the write settings of the `cluster` block.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),

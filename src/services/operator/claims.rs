@@ -230,7 +230,8 @@ fn service_export(
         has_system_account
             && response_type == ResponseType::Singleton
             && is_valid_publish_subject(latency.results.as_bytes())
-            // Otherwise each measurement would itself be a request to a service.
+            // The results subject must not match an exported service, or each published measurement
+            // would itself be a request to that service.
             && !services.has_interest(latency.results.as_bytes())
     });
 
@@ -248,7 +249,7 @@ fn service_export(
 }
 
 fn stream_import(import: &Import) -> RequestedImport<StreamImport> {
-    // In the old format, `to` is a prefix.
+    // An import without `local_subject` is in the old format, where `to` is a subject prefix.
     let prefix = if import.local_subject.is_empty() { import.to.clone() } else { String::new() };
     let wanted = StreamImport {
         account: import.account.clone(),

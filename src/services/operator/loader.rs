@@ -60,7 +60,7 @@ pub enum Command {
     },
     /// The URL resolver's result for an account.
     Fetched(String, Result<String, String>),
-    /// JetStream has applied the accounts of that load.
+    /// JetStream has applied the accounts of the load with this number.
     Settled(u64),
     /// A link has opened to a server that may have newer claims.
     Synchronise,
@@ -619,7 +619,7 @@ impl ServerServices {
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
         if let Some(commands) = self.account_loader() {
             let (done, wait) = mpsc::channel();
-            // Closed only when the server ends.
+            // Sending fails only at shutdown.
             let _ = commands.send(Command::Reload { preloaded: preloaded.clone(), resolver, done });
             // The loader drops the sender when it is done. If it is stopping, it may never take the
             // command.

@@ -94,7 +94,8 @@ impl Sampler {
     }
 
     fn take(&self) -> Option<Box<Record>> {
-        // Both calls succeeded at the start. A late signal finds no record.
+        // Errors are ignored, because the same two calls succeeded when sampling started. A signal
+        // that arrives late is harmless, because its handler finds `RECORD` null.
         let _ = set_timer(0);
         let _ = handle(SigHandler::SigIgn, SaFlags::empty());
         let record = RECORD.swap(null_mut(), Ordering::SeqCst);
@@ -171,8 +172,8 @@ impl Record {
             });
         }
 
-        // The other frames are return addresses; add 1 so that this address can be treated in the
-        // same way.
+        // The other frames are return addresses, which point past their instruction. Add 1 to the
+        // interrupted address, so that all frames can be resolved in the same way.
         frames[0] = at.wrapping_add(1);
         let count = count.max(1);
 

@@ -59,7 +59,8 @@ impl ProfilePort {
     /// Closes the port. Profiles that are being made end early.
     pub fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
-        // Wake the accepting thread. If connecting fails, accepting fails too.
+        // Connect to the port, so that the accepting thread wakes up and sees `closing`. If
+        // connecting fails, accepting fails too, which also wakes the thread.
         let _ = TcpStream::connect_timeout(&self.address, PEER_TIMEOUT);
     }
 }
@@ -103,7 +104,8 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
             return;
         }
         let Ok(stream) = stream else {
-            // There are too many open files, which may be temporary.
+            // Accepting fails if too many files are open. That may be temporary, so retry after a
+            // pause.
             std::thread::sleep(TICK);
             continue;
         };

@@ -136,7 +136,7 @@ impl Options {
     }
 }
 
-/// Options of `VARZ`. The Go server has no such options, and ignores this option.
+/// Options of `VARZ`. The Go server does not know `status_page`, and ignores it.
 pub(crate) const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
 
 /// Options of `CONNZ`.

@@ -428,8 +428,8 @@ impl ServiceRequest<'_> {
 
     fn account_statz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
-            // This is an option of an existing service because every account imports that service,
-            // even on a Go server.
+            // An account requests its problems through an option of `STATZ`, not through a new
+            // service, because every account already imports `STATZ`, even on a Go server.
             if let Some(account) = account.as_deref()
                 && o.switch("problems")
             {
@@ -576,7 +576,8 @@ impl ServiceRequest<'_> {
                     None => Err(format!("Account {name} does not exist")),
                 })
             }),
-            // The wildcard also matches the subject of the ping, which has a reply of its own.
+            // The wildcard for the account name also matches `PING`. The ping has its own
+            // subscription, so do not reply a second time here.
             Service::AccountStatz if self.account() == "PING" => ServiceOutcome::Silent,
             Service::AccountStatz => self.account_statz(Some(self.account())),
             Service::PingStatz => self.account_statz(None),
@@ -649,7 +650,8 @@ pub(super) fn tenant_of(
     let name = match service {
         // Another server asks on behalf of its client.
         Service::Nsubs => subscribers::nsubs_options(message)?.text("acc"),
-        // An import replaces the reply subject, on whichever server it is applied.
+        // A request from another account has passed a service import, here or on another server,
+        // and the import has replaced its reply subject with one that has `REPLY_PREFIX`.
         _ if !message.reply.starts_with(REPLY_PREFIX) => return None,
         Service::DebugSubscribers => subscribers::requestor(message.request_info()?)?,
         _ if names_account => {

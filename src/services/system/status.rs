@@ -1,5 +1,5 @@
-//! `STATUSZ`: the document of the status page. Gathering the document needs the thread `system`, so
-//! another thread must wait for the document.
+//! `STATUSZ`: the document of the status page. The thread `system` takes part in gathering the
+//! document, so it cannot wait for the result itself. Another thread waits instead.
 //!
 //! Invariant: at most [`MAX_UNANSWERED`] requests and replies are queued.
 

@@ -265,7 +265,8 @@ impl SystemThread<'_> {
                 let bytes = ended.client.text_bytes();
                 let work = TenantWork::AuthError(ended, account.clone());
                 if self.server.core().is_system_account(&account) {
-                    // This keeps the event in order with the account's other events.
+                    // Publish now instead of deferring, so that the event stays in order with the
+                    // system account's other events.
                     self.serve_tenant(work);
                 } else {
                     self.defer(&account, work, bytes);

@@ -152,7 +152,8 @@ impl SubjectMapping {
         if let [(WHOLE, transform)] = &shares[..] {
             return Some(transform);
         }
-        // Multiply instead of dividing: the upper half of `random * 100` is below 100.
+        // Scale the 32-bit random number to 0..100 without a division: multiply by 100 and take the
+        // upper 32 bits.
         let drawn = (u64::from(random()) * u64::from(WHOLE)) >> 32;
         shares.iter().find(|&&(end, _)| drawn < u64::from(end)).map(|(_, transform)| transform)
     }

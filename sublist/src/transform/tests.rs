@@ -148,7 +148,8 @@ fn strict_transforms_use_all_wildcards_and_no_other_function() {
 
 #[test]
 fn a_destination_may_omit_or_repeat_wildcards_of_the_source() {
-    // Functions of the whole subject need no wildcard, and no wildcard has to be used.
+    // `partition` and `random` need no wildcard in the source, and a destination may leave the
+    // source's wildcards unused.
     for source in ["log", "log.*", "*.log.*"] {
         make(source, "archive");
         for function in ["partition", "random"] {

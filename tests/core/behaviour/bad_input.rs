@@ -97,7 +97,8 @@ fn ignored_bytes_of_very_long_lines_are_not_buffered() {
     let before = server.resident_bytes();
     let block = vec![b'x'; 1024 * 1024];
     for start in ["PING", "+OK "] {
-        // These lines have no length limit, and the server stores nothing of them.
+        // The rest of a `PING` or `+OK` line has no length limit, and the server does not buffer
+        // it.
         let mut client = server.client("");
         client.send(start);
         for _ in 0..64 {

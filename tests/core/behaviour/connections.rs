@@ -38,8 +38,8 @@ fn accept_failures_back_off_up_to_one_second() {
     let began = Instant::now();
     let mut held: Vec<TcpStream> = (0..60).map(|_| connect()).collect();
     server.wait_for_log("sleeping 1000ms");
-    // New connections do not end a pause. They arrive separately, so that each one wakes the
-    // server.
+    // A new connection does not end the pause after a failed accept. Connect one at a time, so that
+    // each connection wakes the server.
     for _ in 0..20 {
         held.push(connect());
         std::thread::sleep(Duration::from_millis(1));
@@ -59,7 +59,8 @@ fn accept_failures_back_off_up_to_one_second() {
     for pauses in &series {
         assert!(pauses.iter().zip(doubling).all(|(pause, due)| pause == due), "{series:?}");
     }
-    // At the longest pause there is one more attempt each second, however long all this took.
+    // Once the pause has grown to one second, the server tries to accept only once a second, so the
+    // elapsed time bounds the number of these pauses.
     let seconds = began.elapsed().as_secs() as usize;
     let longest = pauses.iter().filter(|pause| *pause == "1000ms").count();
     assert!(series.len() <= 4 && longest <= seconds + 2, "{series:?} in {seconds} s");

@@ -78,8 +78,8 @@ fn pong_follows_the_deliveries_of_earlier_publishes() {
 fn after_a_pong_all_earlier_deliveries_are_readable() {
     let server = Server::start("");
     const MESSAGE: &[u8] = b"MSG foo 1 2\r\nok\r\n";
-    // The most destinations that are written to directly; further destinations wait for their own
-    // thread.
+    // Use as many subscribers as the publisher's reactor writes to directly. Any further subscriber
+    // would be written to later, by its own reactor.
     let mut subs: Vec<Wire> = (0..30).map(|_| server.client("")).collect();
     for sub in &mut subs {
         sub.send("SUB foo 1\r\n");

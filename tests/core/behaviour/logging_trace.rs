@@ -251,7 +251,7 @@ fn connz_keeps_closed_connections_with_their_close_reasons() {
     assert_eq!(c["reason"], "Maximum Message Payload Exceeded");
     assert_eq!(c["name"], "greedy");
     assert_eq!(c["subscriptions_list"][0], "foo");
-    // Close many more connections: the ring keeps them, and no connection remains open.
+    // Open and close 20 more connections. All are listed as closed, and none remains open.
     for _ in 0..20 {
         server.client("");
     }

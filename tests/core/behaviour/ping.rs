@@ -74,7 +74,8 @@ fn the_first_ping_comes_soon_after_connect_whatever_the_interval() {
     let server = Server::start("");
     let accepted = Instant::now();
     let mut client = connected(&server);
-    // Activity does not delay the first PING, because it measures the round-trip time.
+    // Client activity does not delay the server's first PING, because that PING measures the
+    // round-trip time.
     client.expect_nothing();
     client.expect("PING\r\n");
     assert!(accepted.elapsed() >= Duration::from_secs(2));
@@ -91,7 +92,8 @@ fn pings_are_postponed_while_the_client_is_active() {
         for command in ["PING\r\n", "PUB bar 0\r\n\r\nPING\r\n", "SUB foo 1\r\nPING\r\n"] {
             client.send(command);
             for line in client.until_pong() {
-                // This happens only if the machine stalled for a whole interval.
+                // The server pings this active client only if the machine stalled for a whole ping
+                // interval.
                 assert_eq!(line, "PING");
                 client.send("PONG\r\n");
             }
@@ -163,14 +165,15 @@ fn a_request_triggers_a_ping_if_the_round_trip_time_is_unknown() {
     service.send("SUB svc 1\r\n");
     service.expect("+OK\r\n");
     let mut client = server.client("\"user\":\"a\",\"pass\":\"b\"");
-    // A client that has not sent a PING itself may not be ready for a PING yet.
+    // The server does not ping the service yet: a client that has never sent a PING itself may not
+    // be ready to receive one.
     client.send("PUB svc a.reply.that.is.long 0\r\n\r\n");
     client.expect_nothing();
     service.expect("MSG svc 1 a.reply.that.is.long 0\r\n\r\n");
     service.send("PING\r\n");
     service.expect("PONG\r\n");
-    // The PING precedes the request. It is not sent if the reply subject is short, like one that a
-    // person would type.
+    // Now the server pings the service before it delivers the request. A short reply subject, like
+    // one that a person would type, does not trigger the PING.
     client.send("PUB svc of.fifteen.byte 0\r\n\r\nPUB svc of.sixteen.bytes 0\r\n\r\n");
     service
         .expect("MSG svc 1 of.fifteen.byte 0\r\n\r\nPING\r\nMSG svc 1 of.sixteen.bytes 0\r\n\r\n");

@@ -80,7 +80,8 @@ fn a_member_without_echo_is_passed_over_for_its_own_messages() {
     silent.expect_nothing();
     assert_eq!(tally(&mut other)["2"], 100);
     drop(other);
-    // As the only member of its group, it receives nothing.
+    // The client without echo does not receive its own messages even as the only member of the
+    // group.
     silent.send("PUB foo 2\r\nok\r\n".repeat(10));
     silent.expect_nothing();
 }

@@ -263,7 +263,7 @@ fn a_reader_that_resumes_while_the_publisher_is_stalled_loses_nothing() {
             }
         });
         server.wait_for_monitor("/varz", |v| v["stalled_clients"].as_i64() > Some(0));
-        // The stall is counted on the slow connection (this count used to be missing).
+        // `/connz` counts the stall on the connection of the slow subscriber.
         server.wait_for_monitor("/connz", |c| {
             let connections = c["connections"].as_array().expect("a list");
             connections.iter().any(|c| c["stalls"].as_i64() > Some(0))

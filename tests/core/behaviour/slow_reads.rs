@@ -25,7 +25,7 @@ fn reads_that_take_seconds_are_logged() {
         server.signal("STOP");
         std::thread::sleep(Duration::from_millis(2_050));
         server.signal("CONT");
-        // The line comes as soon as the read is over.
+        // The server logs the warning as soon as it has finished processing the read.
         std::thread::sleep(Duration::from_millis(50));
     }
     wire.stream.shutdown(Shutdown::Both).expect("closed");

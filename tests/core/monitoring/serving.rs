@@ -245,7 +245,8 @@ fn a_slow_reader_gets_a_large_document_whole() {
     }
     let single = raw_request(m.http(), last.as_bytes()).len();
     assert!(single > 3_000_000, "{single}");
-    // The other two replies lack `Connection: close`; times have up to nine digits.
+    // Allow 100 bytes of difference per reply: two of the three replies lack `Connection: close`,
+    // and timestamps vary in length.
     let least = 3 * (single - 100);
     assert!(total > least && total < 3 * (single + 100), "{total} of 3 times {single}");
 }

@@ -301,7 +301,7 @@ fn route_gateway_and_leafnode_urls_are_shown_without_credentials() {
                 "urls": ["127.0.0.1:1234"], "tls_timeout": 2.0, "pool_size": 3,
             })
         );
-        // The server's own name in the list is shown like the others.
+        // A gateway entry with the name of the server's own cluster is listed like any other entry.
         assert_eq!(
             v["gateway"],
             json!({

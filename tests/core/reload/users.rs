@@ -356,7 +356,7 @@ fn proxies_that_are_no_longer_trusted_lose_their_connections() {
     );
     refused(&mut one);
     two.expect_nothing();
-    // The Go server crashes when the block is removed.
+    // Remove the whole `proxies` block. The Go server crashes on this reload.
     assert_eq!(server.reload(MONITOR), Ok(()));
     refused(&mut two);
     direct.expect_nothing();

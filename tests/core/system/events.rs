@@ -63,8 +63,8 @@ fn refused_logins_are_published() {
     assert_eq!(error["client"]["user"], "a");
     assert_eq!(error["client"]["acc"], "$G");
     assert_eq!(error["client"]["name"], "w");
-    // A connection is in the global account until it logs in, so other connections have ended there
-    // too.
+    // Skip the disconnect events of other clients. Every connection is in the global account until
+    // it logs in, so other connections cause events there too.
     loop {
         let (_, gone) = event(&mut global);
         if gone["client"]["name"] == "w" {

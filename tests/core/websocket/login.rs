@@ -63,7 +63,7 @@ fn the_websocket_block_may_have_its_own_no_auth_user() {
         let connz = server.monitor("/connz?auth=true");
         assert_eq!(connz["connections"][0]["account"], account, "{connz}");
         client.close(1000, "");
-        // Without a CONNECT as well.
+        // A client that sends no CONNECT is admitted too.
         let mut client = Client::connect(&server, "");
         client.send("PING\r\n");
         assert_eq!(client.line(), "PONG");

@@ -59,7 +59,8 @@ fn certificates_are_mapped_to_users_if_the_block_enables_it() {
     let server = Server::start(&format!("{}{users}", block(&tls(true))));
     let mut client = Client::secure(&server, &setup);
     client.greet("");
-    // Only a certificate can authenticate this user, even on a port that requests none.
+    // Only a certificate can authenticate this user, so naming the user on the plain client port
+    // fails.
     let mut plain = server.connect();
     plain.send(crate::websocket::connect_line("\"user\":\"O=Sawmill,CN=jim\""));
     plain.expect_error("Authorization Violation");

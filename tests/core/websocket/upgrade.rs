@@ -97,7 +97,7 @@ fn the_log_names_the_client_behind_a_proxy() {
         let mut client = Client::greeted(&server, &format!("X-Forwarded-For: {value}\r\n"), "");
         let line = server.wait_for_log(label);
         assert!(line.contains(" - wid:"), "{line}");
-        // Any client can send this header, so it is used only in the log.
+        // Any client can forge `X-Forwarded-For`, so the server uses the header only in the log.
         assert_eq!(client.info["client_ip"], "127.0.0.1");
         let connz = server.monitor("/connz?state=open");
         assert_eq!(connz["connections"][0]["ip"], "127.0.0.1", "{connz}");

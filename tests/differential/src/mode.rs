@@ -51,7 +51,7 @@ impl Mode {
         match self {
             Mode::Go | Mode::GoCluster => &[],
             Mode::Replicas => &["num_replicas", "cluster", "reserved_memory", "reserved_storage"],
-            // A record has another overhead in memory than in a file.
+            // `bytes` differs because a message has a different overhead in memory than in a file.
             Mode::Storage => &["storage", "memory", "bytes"],
         }
     }
@@ -60,8 +60,8 @@ impl Mode {
     pub fn restrict(self, mut step: Step) -> Option<Step> {
         let (calls, fields): (&[&str], &[&str]) = match self {
             Mode::Go => (&[], &[]),
-            // Only single Go servers are a reference for this header. The `Replicas` mode extends
-            // that comparison to clusters.
+            // Omit this header, because only a single Go server is a valid reference for it. The
+            // `Replicas` mode covers the header in clusters.
             Mode::GoCluster => (&[], &["Nats-Expected-Last-Msg-Id"]),
             Mode::Replicas => (&["STEPDOWN", "PEER", "MOVE"], &["num_replicas", "persist_mode"]),
             Mode::Storage => (&["restart"], &["storage", "max_bytes", "persist_mode"]),

@@ -56,7 +56,8 @@ impl Job<'_> {
         program: &Program,
     ) -> io::Result<Vec<Difference>> {
         let mut run = self.pair.run(program, Pace::QUICK)?;
-        // Repetitions would bias the counts, because only our server's stale reads cause them.
+        // Count the stale reads of the first run only. Only our server's stale reads cause a rerun,
+        // so counting reruns would bias the totals.
         self.report.lock().add_stale_reads(&run);
         let mut suspected = Vec::new();
         for pace in [Pace::CAREFUL, Pace::SLOW] {

@@ -55,7 +55,8 @@ fn devices_cannot_use_the_servers_internal_subjects() {
             assert_eq!(device.subscribe(&[(filter, 1)]), [0x80], "{user} {filter}");
         }
     }
-    // The server would have no subject for the consumer's deliveries.
+    // This user's QoS 1 subscription fails, because its permissions allow no deliver subject for
+    // the consumer.
     assert_eq!(connect(&server, "without", "without").subscribe(&[("foo", 1)]), [0x80]);
     // A client cannot end another client's session by forging a takeover notice.
     let mut victim = connect(&server, "victim", "some");

@@ -203,7 +203,8 @@ fn account_mappings_can_redirect_mqtt_to_the_streams_of_the_hub() {
     wait_for_hub(&edge);
     let mut publisher = Device::connect(&hub.0, &Hello::clean("publisher").user("h", "x"));
     publisher.publish("foo", 0, true, "of the hub");
-    // Sessions of the edge have a subject that the hub's stream does not have.
+    // The connection fails without a mapping for sessions, because the edge stores sessions under a
+    // subject that the hub's stream does not listen on.
     let mut refused = Device::open(&edge);
     refused.send(Hello::clean("reader").user("h", "x").packet());
     refused.expect_end();
@@ -235,7 +236,8 @@ fn a_topic_too_long_for_the_link_does_not_break_it() {
     edge.wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == 1);
 }
 
-/// The streams of both servers store such a message, and both confirm it.
+/// The streams of both servers store the published message, and both send a JetStream
+/// acknowledgement.
 #[test]
 fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
     let hub = hub("", HUB);
@@ -391,7 +393,8 @@ fn qos_2_works_when_sessions_are_stored_in_the_domain_of_the_hub() {
     }
 }
 
-/// Regression test: the groups had the same deliver subject and the same ack subjects.
+/// Regression test: the consumers of both domains had the same deliver subject and the same ack
+/// subjects.
 #[test]
 fn same_named_shared_subscriptions_in_two_domains_use_different_consumers() {
     let hub = hub("", HUB);

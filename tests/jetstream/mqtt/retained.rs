@@ -106,7 +106,8 @@ fn retained_messages_beyond_the_window_keep_their_qos_and_precede_live_ones() {
         device.subscribe(&[("t/+", 1)]);
         let mut got: Vec<Message> = vec![device.message(), device.message()];
         if subscribes_again {
-            // The acknowledgements arrive after this packet, so handling it must not wait for them.
+            // The client acknowledges the retained messages only after this SUBSCRIBE, so the
+            // server must answer the SUBSCRIBE without waiting for those acknowledgements.
             device.send(packet(0x82, &[&[0, 9][..], &text("other"), &[0]].concat()));
             device.expect(0x90);
         }
@@ -136,7 +137,8 @@ fn a_resumed_session_gets_the_retained_messages_that_it_has_not_acknowledged() {
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     (0..3).for_each(|n| publisher.publish(&format!("t/{n}"), 2, true, "kept"));
     for (qos, acked) in [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)] {
-        // MQTT 5 with a session of 256 s, in which a packet counts until its PUBCOMP.
+        // Use MQTT 5 with a session expiry of 256 s. In MQTT 5, a QoS 2 message counts as in flight
+        // until its PUBCOMP.
         let hello = Hello::v5(&format!("d{qos}{acked}"), &[0x11, 0, 0, 1, 0]);
         let mut device = Device::connect(&server, &hello);
         device.subscribe(&[("t/+", qos)]);

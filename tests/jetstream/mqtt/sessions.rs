@@ -81,8 +81,9 @@ fn sessions_survive_restarts_and_kills() {
     device.expect_nothing();
 }
 
-/// With this many messages, some prefer the same packet id. Regression test: a resumed session gave
-/// that id to whichever message came first, and the client discarded that message as a duplicate.
+/// With this many messages, several map to the same preferred packet id. Regression test: a resumed
+/// session gave that id to whichever message came first, and the client discarded that message as a
+/// duplicate.
 #[test]
 #[ignore = "long"]
 fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
@@ -168,8 +169,8 @@ fn ending_a_session_removes_the_messages_that_its_connections_staged() {
     assert_eq!(reader.message().payload, "new");
 }
 
-/// Regression test: the message was confirmed and dropped, and the leftover was delivered in its
-/// place.
+/// Regression test: the server confirmed a new QoS 2 message but dropped it, and instead delivered
+/// a leftover stored message with the same packet id.
 #[test]
 fn a_leftover_qos_2_message_does_not_replace_a_new_one_with_the_same_packet_id() {
     const FIRST_ATTEMPT: u8 = 4;

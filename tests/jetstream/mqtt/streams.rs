@@ -210,7 +210,7 @@ fn no_publish_is_acknowledged_if_one_of_its_writes_fails() {
         "{}".to_owned(),
         String::new(),
     ];
-    // The flags are twice the QoS, and 1 to retain.
+    // The PUBLISH flags are twice the QoS, plus 1 for a retained message.
     let cases: [(&str, &str, &[u8]); 3] =
         [("msgs", "msgs", &[2, 3, 4, 5]), ("rmsgs", "rmsgs", &[3, 5]), ("qos2in", "qos2.in", &[4])];
     for (stream, subjects, all_flags) in cases {
@@ -300,7 +300,8 @@ fn publishes_are_retried_in_order_until_their_stream_is_available_again() {
         nats.sync();
         device.send(device.publish_packet("a", flags, 1, &[], b"x"));
         device.send(device.publish_packet("b", flags, 2, &[], b"x"));
-        // Subscribers get a message in the turn that tries to store it.
+        // The server delivers a message to NATS subscribers in the same turn in which it tries to
+        // store it. So once the message arrives, the first attempt to store it has been made.
         nats.message();
 
         nats.send(format!("SUB $MQTT.{stream}.> 2\r\n"));
@@ -442,7 +443,7 @@ fn new_consumers_use_the_configured_mqtt_options() {
     assert_eq!(config["inactive_threshold"], 22_000_000_000_i64, "{config}");
     assert_eq!(config["mem_storage"], true, "{config}");
     drop(device);
-    // Tools want every stream to have subjects.
+    // Some tools expect every stream to have subjects.
     for name in ["$MQTT_msgs", "$MQTT_rmsgs"] {
         let info = ask(&mut nats, &format!("$JS.API.STREAM.INFO.{name}"), &Value::Null);
         assert_eq!(info["config"]["subjects"].as_array().map(Vec::len), Some(1), "{info}");
@@ -569,7 +570,7 @@ fn retained_messages_can_be_copied_from_another_account() {
     a.publish("foo/x", 0, true, "");
     is("a", &[]);
     is("b", &[]);
-    // The stream keeps nothing of the retained message either.
+    // The marker of the deleted retained message is removed from the stream too.
     wait_until("the marker is gone", || {
         let info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_rmsgs", &Value::Null);
         (info["state"]["messages"] == 0).then_some(())

@@ -218,14 +218,15 @@ fn options_of_subscriptions_are_honoured() {
     let mut device = Device::connect(&server, &Hello::v5("device", &expiry(100)));
     let mut other = Device::connect(&server, &Hello::v5("other", &[]));
     other.publish("t", 1, true, "old");
-    // No Local, Retain As Published, retained messages never.
+    // The subscription options are No Local, Retain As Published, and "never send retained
+    // messages".
     assert_eq!(device.subscribe(&[("t", 0b10_1101)]), [1]);
     device.publish("t", 0, false, "own");
     device.publish("t", 1, false, "own");
     other.publish("t", 1, true, "new");
     let message = device.receive();
     assert_eq!((message.brief(), message.retain), (("t", "new", 1), true));
-    // Retained messages only with a new subscription.
+    // The option asks for retained messages only if the subscription is new, and this one is not.
     assert_eq!(device.subscribe(&[("t", 0b01_0001)]), [1]);
     device.expect_nothing();
     assert_eq!(device.unsubscribe(&["t", "u"]), [0, 0x11]);

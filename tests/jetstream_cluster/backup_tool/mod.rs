@@ -222,7 +222,7 @@ fn reused_sequence_numbers_start_a_new_backup_chain() {
         };
         copy(&store, &work.path("older"));
 
-        // A restart continues the chain.
+        // After a server restart, the next backup is still incremental: it starts no new chain.
         server.launch(0);
         server.client(0).publish("S.a", "lost");
         assert_contains(&work.save(&server, "")[0], json!({"messages": 2, "new_chain": false}));
@@ -264,7 +264,8 @@ fn fill(client: &mut Client, random: &mut Random, megabytes: u64) {
     }
 }
 
-/// Every server relays the header to the stream's leader, and every leader confirms the position.
+/// A backup stays incremental whichever server the tool connects to, and whichever server leads the
+/// stream.
 #[test]
 #[ignore = "long"]
 fn only_new_messages_are_transferred_after_a_leader_change() {

@@ -13,7 +13,8 @@ use support::harness::{Client, Cluster, Layout, Workload, error_code, eventually
 
 /// One more than the number of replicas of a stream, so that replicas can move.
 const SERVERS: usize = 4;
-/// On a busy machine, the first fault can take all the time of a short run.
+/// The minimum number of faults in a run. On a busy machine, the first fault alone can use up the
+/// time of a short run.
 const MIN_FAULTS: usize = 2;
 
 type Fault = fn(&mut Round);

@@ -74,8 +74,8 @@ fn ways(cause: Cause) -> &'static [&'static str] {
         Cause::Delivery => &["push"],
         Cause::Copy => &["republish", "letter"],
         Cause::Event => &["trace"],
-        // A user chooses at most the prefix of a request, which has its own test. The paths cover
-        // relayed messages.
+        // These causes need no attack here. Of a server's request, a user chooses at most the API
+        // prefix, which has its own test. Running on every path covers relayed messages.
         Cause::Request | Cause::Peer | Cause::Relayed => &[],
     }
 }
@@ -187,7 +187,8 @@ impl Attacker {
             }
             _ => panic!("no such way: {way}"),
         }
-        // The stream's shard has sent its earlier answers before this one.
+        // Wait for a publish to be acknowledged. By then the stream's shard has sent everything
+        // that the attack caused.
         self.store_empty_message();
     }
 }
@@ -248,7 +249,7 @@ fn run(
             attacker.attack(way, &subject_of(receiver, way), &format!("{way}{receiver:?}"));
         }
     }
-    // This publish takes the same path, after the attacks.
+    // This publish takes the same path as the attacks, so once it is stored, they have all arrived.
     store(victim, "after");
 
     let mut findings = stored(victim);

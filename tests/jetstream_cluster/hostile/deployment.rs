@@ -44,7 +44,8 @@ no_auth_user: a"#;
 
 /// The subject and payload of the victim's messages.
 const SECRET: &str = "confidential";
-/// Several times what a debug build needs, with the tenant's memory streams full.
+/// The memory limit of each server: several times what a debug build needs when the tenant's memory
+/// streams are full.
 const MAX_RESIDENT_BYTES: u64 = 600 << 20;
 
 /// What the tenant knows of the deployment.
@@ -150,7 +151,8 @@ impl Deployment {
             // that the tenant chose.
             self.forbid(n, "sys", &["*", "hostile.>", "*.hostile"], |_| true);
         }
-        // Servers that dial each other at the same time close the duplicates.
+        // Skip the log so far: servers that dialed each other at the same time have closed their
+        // duplicate links, which is not a finding.
         self.checked_lines = std::array::from_fn(|n| self.server(n).log_lines().len());
     }
 

@@ -106,8 +106,8 @@ fn run(hub: &Cluster, (servers, n): (&Cluster, usize), path: &str, tags: [Option
             create_mirror(victim, stream(copy, tags[0]), "A", name);
         }
 
-        // A get prefers the mirror on the client's server, so another reply shows that the mirror's
-        // server has learnt of the namesake.
+        // A get prefers the mirror on the client's server. So a reply from another stream proves
+        // that the mirror's server has learnt of the namesake.
         if tags[0] != tags[1] {
             wait_for_value(victim, name, expected);
         }

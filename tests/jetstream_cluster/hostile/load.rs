@@ -106,8 +106,9 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
     }
 }
 
-/// Regression test: the owners of pull requests looked up their receivers twice a second regardless
-/// of the cost, and the reactor served no other connection.
+/// Regression test: for each pull request that it tracked, a client connection matched the
+/// request's subject twice a second regardless of the cost, and its reactor served no other
+/// connection.
 #[test]
 fn a_pull_request_is_not_tracked_if_its_subject_is_expensive_to_match() {
     let server = Server::start(

@@ -175,7 +175,8 @@ fn pull_requests_tracked_by_the_clients_server_stay_within_max_working_memory() 
     const SUBJECT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
     let padding = "p".repeat(400);
     for (subscriptions, requests) in [(1_000, 1), (10, 100)] {
-        // Only a server that can have links owns pull requests.
+        // Open a leafnode port, because a server tracks its clients' pull requests only if it can
+        // have links.
         let port = Port::reserve();
         let extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
         let server =
@@ -238,9 +239,9 @@ fn stored_message_ids_stay_within_max_working_memory() {
     assert_eq!(error_code(&tenant.request("S", "no id").json()), 0);
 }
 
-/// Regression test: servers exceeded 700 MB, and did so again after a restart. The account has the
-/// default limit, which is far higher: the consumers must wait for the stream, and no delivery is
-/// refused.
+/// Regression test: servers exceeded 700 MB, and did so again after a restart. The account's memory
+/// limit is the default, which is far higher, so it refuses no delivery. Memory stays bounded only
+/// if the consumers wait for the target stream.
 #[test]
 #[ignore = "long"]
 fn consumers_that_deliver_into_a_replicated_stream_use_bounded_memory() {
@@ -296,7 +297,7 @@ fn queued_proposals_stay_within_max_working_memory() {
     tenant.subscribe("out");
     tenant.publish("S", "first");
 
-    // These messages are too small to need credit.
+    // The messages below are so small that flow control does not hold them back.
     let followers = (0..3).filter(|n| *n != leader);
     followers.clone().for_each(|n| cluster.pause(n));
     (0..500).for_each(|_| tenant.send("S", "out", &[], &[b'x'; 8_000]));

@@ -28,8 +28,8 @@ const DELETE: &str = "$JS.hub.API.STREAM.DELETE.S";
 enum May {
     All,
     Nobody,
-    /// The permissions of a leafnode name the subject before the account's mappings, and its
-    /// JetStream has reply subjects that no client has.
+    /// Only leafnodes may publish. Their permissions apply to the subject before the account's
+    /// mappings, and their JetStream uses reply subjects that no client may use.
     Leafnodes,
     LeafnodesWithoutReadPermissions,
 }
@@ -161,7 +161,7 @@ fn receives(server: &Server, role: Role, user: &str, interest: &str, subject: &s
     execute(&mut login(server, Role::Client, "owner"), &messages);
     let lines = lines_until(&mut wire, "end");
 
-    // A member that is left in a queue group could take the next message.
+    // Unsubscribe, because a leftover member of a queue group could take a later message.
     execute(&mut wire, &unsubscribe);
     lines.iter().any(|line| line == "probe")
 }
@@ -282,7 +282,7 @@ fn the_deny_list_of_a_leafnode_does_not_block_a_reactor() {
         }
     }
 
-    // A subject would take every branch of this list's index.
+    // This list is refused, because a single subject could take every branch of its index.
     let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
     let list: Vec<String> = (0..1_024).map(mixed).collect();
     denying(&list).expect_error("leafnode permissions have wildcards in too many different places");

@@ -569,7 +569,7 @@ impl Tenant {
         let header = header_block(&merged(valid, headers));
         self.enter(self.entry % 3);
         self.client.publish("t", "", &header, b"x");
-        // No client may stage a message.
+        // Use a leafnode, because no client may publish to the stream of incoming QoS 2 messages.
         let mut leaf = self.leaf();
         leaf.publish(&format!("$MQTT.qos2.in.{id}.2"), "", &header, b"x");
         leaf.flush();

@@ -53,7 +53,8 @@ fn every_pull_on_a_new_inbox_is_served(s: &mut Session<'_>) {
     s.wait_for_consumer("c", json!({ "ack_floor": { "consumer_seq": 30 } }));
 }
 
-/// The heartbeats outlast the two seconds in which a new pull needs no known interest.
+/// For its first two seconds, a pull request is kept even without known interest in its inbox. The
+/// test waits for three heartbeats, so that this grace period is over.
 fn a_waiting_pull_gets_heartbeats_and_later_messages(s: &mut Session<'_>) {
     s.create_stream(json!({}));
     s.create_pull_consumer("c", json!({}));

@@ -219,7 +219,8 @@ impl Deployment {
         let with_login = |hello: Hello| {
             hello.user("a", self.cluster.layout.tokens.get("a").map_or("p", String::as_str))
         };
-        // The first device of a domain decides where its streams are.
+        // The first device of a domain decides where the MQTT streams are placed, so connect on the
+        // far side first.
         self.mqtt_streams.call_once(|| {
             for side in [Side::Far, Side::Near] {
                 let (cluster, n) = self.server(side);

@@ -21,10 +21,11 @@ type Case = (&'static str, fn(&mut Session<'_>));
 
 /// The number of rounds that together run every case in every topology.
 const ROUNDS: usize = 3;
-/// Cases mostly wait for links and timers.
+/// The number of cases that run at once. Cases mostly wait for links and timers.
 const PARALLEL: usize = 4;
 
-/// The round that `MATRIX` names, or else the commit (0 without git); `None` for all rounds.
+/// Returns the round that `MATRIX` names, or else a round derived from the commit id (0 without
+/// git). `None` means all rounds.
 fn round() -> Option<usize> {
     match std::env::var("MATRIX").as_deref() {
         Ok("all") => None,

@@ -15,8 +15,8 @@ const WANTED: u64 = 5;
 const BEFORE_FAULT: u64 = 2;
 /// No request expires or misses a heartbeat during a test.
 const HOUR: u64 = 3_600_000_000_000;
-/// An owner looks for a new receiver twice a second. No event shows that it has correctly sent
-/// nothing, so the test waits this long.
+/// Twice a second, the owner of a pull request checks whether it must send the request again. No
+/// event shows that it has correctly decided not to, so the test waits this long.
 const TIME_FOR_A_REPETITION: Duration = Duration::from_millis(1_200);
 /// A leader shares new requests with its followers every 50 ms. No event shows that it has done so.
 const TIME_FOR_SHARING: Duration = Duration::from_millis(300);
@@ -130,7 +130,8 @@ impl Worker {
             let message = self.receive();
             if message.status().is_some() {
                 assert!(!self.has_owner() && message.status() == Some(409), "{message:?}");
-                // Without an owner, the client hears from a deposed leader and from its successor.
+                // If the request has no owner, both the deposed leader and its successor may send a
+                // 409 status. Pull again only once.
                 if !std::mem::replace(&mut has_pulled, true) {
                     self.pull(WANTED - self.received);
                 }

@@ -202,7 +202,7 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
 
     // The replacement of a server that is removed comes from the same cluster.
     let gone = *peers.iter().rfind(|n| **n != cluster.meta_leader()).expect("a peer");
-    // An ephemeral consumer is lost with its only server, which may be the server that is removed.
+    // Delete the ephemeral consumer first. It would be lost if its only server is the one removed.
     client.api_ok("CONSUMER.DELETE.S.e", Value::Null);
     cluster.stop(gone);
     cluster.wait_until_ready();

@@ -65,7 +65,7 @@ fn consumers_survive_disk_loss_and_are_listed_as_missing_while_their_cluster_is_
     }
     client.api_ok("STREAM.DELETE.memory", Value::Null);
 
-    // No server of that cluster announces a shutdown.
+    // Kill the whole cluster, so that none of its servers announces a shutdown.
     (6..9).for_each(|n| cluster.kill(n));
     for n in 0..6 {
         eventually("three servers that are offline", || {

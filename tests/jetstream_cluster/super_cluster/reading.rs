@@ -137,7 +137,8 @@ fn copies_leave_no_consumers_behind(cluster: &Cluster) {
             if found.len() == count { Ok(found) } else { Err(origin.to_string()) }
         })
     };
-    // Local interest that comes and goes must not end the watch on the gateways' interest.
+    // Subscribe and unsubscribe locally. Each consumer must still track the interest behind the
+    // gateways afterwards.
     for consumer in wait_for_consumers(3) {
         assert_eq!(consumer["push_bound"], true);
         client.subscribe(consumer["config"]["deliver_subject"].as_str().expect("a subject"));
@@ -153,7 +154,7 @@ fn pauses_have_one_advisory_each(cluster: &Cluster) {
     let mut client = cluster.client(7);
     client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.PAUSE.P.c");
     client.create_stream(in_region("P", 3, "C0"));
-    // A pause must not end before a busy cluster has applied it.
+    // The pauses are long, so that none ends before a busy cluster has applied it.
     for (round, seconds) in [8, 8, 3_600].into_iter().enumerate() {
         let until = jiff::Timestamp::from_second(support::realm::now() + seconds).expect("a time");
         let pause = json!({ "pause_until": until.to_string() });

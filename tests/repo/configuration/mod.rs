@@ -144,7 +144,8 @@ fn setting_a_key_to_its_documented_default_changes_nothing() {
 fn a_reload_accepts_exactly_the_changes_documented_as_reloadable() {
     check_rows(|row, samples| {
         if row.reload.is_empty() {
-            // A block's own section covers its keys. `no_tls` only confirms that there is no `tls`.
+            // Some rows need no entry here. A block's keys are covered in the block's own section,
+            // and `no_tls` only confirms that there is no `tls`.
             let is_excused = ["block", "refused"].contains(&&*row.kind) || row.key() == "no_tls";
             return require(is_excused, "it does not say");
         }
@@ -182,8 +183,8 @@ fn every_block_accepts_exactly_its_documented_keys() {
     let mut differing = Vec::new();
     for block in &BLOCKS {
         let reaction = |word: &str| {
-            // Few keys take a time. Some blocks call a key unknown unless its value has the right
-            // type.
+            // Try values of three types, because some blocks report a key as unknown unless its
+            // value has the right type. One value is a time, which few keys accept.
             ["2020-01-01T00:00:00Z", "a", "true"].map(|value| {
                 let text = samples.fill(block.template, &format!("{word}: {value}"));
                 let errors = load(&text).err().unwrap_or_default();

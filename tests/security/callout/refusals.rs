@@ -116,7 +116,7 @@ fn each_invalid_response_is_refused_with_its_reason() {
     user.expect_error("maximum account active connections exceeded");
 }
 
-/// Otherwise no user could log in, and nothing would say why.
+/// With an invalid callout account or user, no user can log in, so the log must say why.
 #[test]
 fn an_invalid_callout_account_or_user_is_logged_at_startup() {
     let server = Server::start(&format!(
@@ -206,7 +206,7 @@ fn callout_responses_signed_by_unknown_or_invalid_keys_are_refused() {
             server.wait_for_log(reason);
         }
     }
-    // The reply itself must come from the account, too.
+    // The response that wraps the user's JWT must also be signed by a key of the account.
     let mut user = login(&server, &members);
     let requested = service.next();
     let jwt = unlimited(&requested).encode(&service.issuer, now()).expect("claims");

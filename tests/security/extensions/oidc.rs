@@ -208,7 +208,8 @@ fn a_connection_closes_when_its_token_expires_and_obeys_reloaded_rules() {
         provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
     };
     let server = Server::start(&rule("a"));
-    // A login that coincides with the end of the first fetch would cause a second fetch.
+    // Wait for the first fetch of the keys, because a login just as it ends would cause a second
+    // one.
     server.wait_for_log("Fetched 1 OIDC keys");
     let mut lasting = accepted(&server, &provider.token(1, &json!({})));
     lasting.send("SUB a 1\r\n");

@@ -89,7 +89,8 @@ fn pulling_from_another_users_consumer_delivers_only_permitted_subjects() {
         &consumer(r#""durable_name":"all""#),
     );
     send(&mut ann, "CONSUMER.MSG.NEXT.S.all", "2");
-    // This response follows any messages delivered for the pull request.
+    // Use an info request as a barrier: any delivery for the pull request would arrive before its
+    // response.
     allowed(&mut ann, "CONSUMER.INFO.S.all", "");
     admin.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.all _INBOX.admin 1\r\n1\r\n");
     assert_eq!(admin.message().1, b"secret");
@@ -100,8 +101,8 @@ fn pulling_from_another_users_consumer_delivers_only_permitted_subjects() {
 fn the_server_cannot_be_made_to_send_a_request_for_the_user() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) = start(&store, true);
-    // The user stores a request where she may read, and fetches it with the API as the reply
-    // subject.
+    // Ann stores the body of an API request on a subject that she may read. She then gets that
+    // message with an API subject as the reply subject, to make the server send the request.
     let copy =
         r#"{"name":"M","sources":[{"name":"S","subject_transforms":[{"src":">","dest":"x.>"}]}]}"#;
     ann.send(format!("PUB s.ann _INBOX.ann {}\r\n{copy}\r\n", copy.len()));
@@ -264,7 +265,8 @@ fn a_consumer_delivers_to_a_leafnode_only_what_its_user_may_read() {
     let store = tempfile::tempdir().expect("a directory");
     let (hub, mut admin, _ann) = start_denying(&store);
     let (_edge, mut client) = edge_of(&hub);
-    // With a second receiver the consumer goes on after the first message.
+    // Add a second subscriber to the inbox, so that the consumer continues past the first message,
+    // which ann may not read.
     admin.send("SUB _INBOX.edge 2\r\n");
     admin.expect_nothing();
     assert_eq!(call_service(&mut client, "CONSUMER.MSG.NEXT.S.all", "2"), "own");

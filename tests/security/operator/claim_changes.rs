@@ -58,7 +58,7 @@ fn connections_close_when_their_users_time_ranges_end() {
         .iter()
         .map(|place| at_times(place, vec![range(place, -1, 3)], later).accepted(&server))
         .collect();
-    // The token itself may end earlier.
+    // This user's JWT expires before its time range ends.
     wires.push(at_times("UTC", vec![range("UTC", -1, 3600)], now() + 3).accepted(&server));
     let twice = at_times("UTC", vec![range("UTC", -1, 3), range("UTC", 5, 3600)], later);
     wires.push(twice.accepted(&server));
@@ -530,7 +530,8 @@ fn imports_work_for_all_concurrent_logins_after_startup() {
     let publisher = main.user();
     let mut tenants: Vec<&Tenant> = all.iter().collect();
     tenants.push(&main);
-    // All of these claims are verified before the first user is admitted.
+    // Use a long login timeout, because the server verifies the claims of all these accounts before
+    // it admits the first user.
     let config = format!("authorization {{ timeout: 30 }}\n{}", realm.memory(&tenants));
     for _ in 0..2 {
         let server = Server::start(&config);

@@ -215,7 +215,8 @@ fn a_hanging_fetch_for_one_account_does_not_delay_other_accounts() {
     let source = Source::start(&realm, &[]);
     let server =
         Server::start(&format!("{}authorization {{ timeout: 30 }}\n", source.config(&realm)));
-    // The server times out after a while, which a slow machine may reach first.
+    // Retry, because on a slow machine the hanging fetches may time out before the other users have
+    // logged in.
     wait_until("others come in meanwhile", || {
         let (hung, also_hung, fast, faster) =
             (Tenant::new("H"), Tenant::new("I"), Tenant::new("F"), Tenant::new("G"));

@@ -156,7 +156,8 @@ fn a_sentinel_must_be_a_bearer_token() {
     let bearer = a.user_with(|claims| claims.user.bearer_token = true);
     let wire = crate::accepted(&Server::start(&with(&bearer.jwt)), r#""protocol":1"#);
     assert_eq!(wire.info["remote_account"], a.id());
-    // The scope of its signing key can also make it a bearer token.
+    // A sentinel JWT also counts as a bearer token if the scope of its signing key sets
+    // `bearer_token`.
     let mut claims = UserClaims::default();
     claims.base.subject = KeyPair::new_user().public_key();
     claims.issuer_account = a.id();

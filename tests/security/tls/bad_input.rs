@@ -69,7 +69,7 @@ fn non_tls_input_counts_as_a_probe_and_not_as_an_error() {
     let lines = wait_for_lines(&server, 3, |l| l.contains(text) && l.contains("[DBG]"));
     assert!(!lines.iter().any(|l| l.contains("[ERR]")), "{lines:?}");
     witness.sync();
-    // Their idle time does not exceed their lifetime.
+    // These connections were never active, so their idle time equals their uptime.
     let closed = server.monitor("/connz?state=closed");
     for connection in closed["connections"].as_array().unwrap() {
         let text = |key: &str| connection[key].as_str().unwrap().to_owned();

@@ -303,7 +303,7 @@ fn verify_and_map_maps_a_certificate_to_a_user() {
         params.distinguished_name.push(rcgen::DnType::OrganizationName, "Sawmill");
         params.subject_alt_names = vec![unknown()];
     });
-    // The user's permissions come with the name.
+    // The client gets the permissions of the user that its certificate maps to.
     let setup = Setup::new(&authority).with_certificate(&subject);
     let mut jim = Secure::client(server.address(), &setup);
     jim.send("PUB foo 0\r\n\r\nPUB bar 0\r\n\r\n");

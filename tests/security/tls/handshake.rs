@@ -148,7 +148,8 @@ fn connection_rate_limit_caps_the_handshakes_per_second() {
             refused.push(String::from_utf8_lossy(&bytes[..n]).into_owned());
         }
     }
-    // The connects may straddle windows, each of which admits three.
+    // The rate limit admits three connections per time window, and the test may span several
+    // windows.
     assert!(refused.len() >= 25, "{} refused", refused.len());
     for text in refused {
         let want = "-ERR 'Connection throttling is active. Please try again later.'\r\n";

@@ -51,7 +51,7 @@ fn a_server_certificate_must_match_the_dialed_host_name_or_address() {
         ("localhost", "", ONLY_CLIENT),
         ("localhost", "dns:localhost dns:é", BAD),
         ("localhost", "dns:localhost uri:spiffe://shop.test:pay.test/a", BAD),
-        // The form of the Helm chart's `*.nats-headless`.
+        // A wildcard above a single label, like the Helm chart's `*.nats-headless`.
         ("nats-0.invalid", "dns:*.invalid", GOOD),
         ("nats-0.invalid.", "dns:*.invalid", GOOD),
         ("nats_0.invalid", "dns:nats_0.invalid", GOOD),
@@ -381,7 +381,8 @@ fn check_at(host: &str, what: &str, chain: &[&Made], trusted: &[&Made], verdict:
     std::fs::write(ours.dir.path().join("ca.pem"), ca + &ours.pem()).unwrap();
     let tls = format!("{}, {}, timeout: 60", ours.server_config(), ours.ca_config());
 
-    // A server verifies an IP address against a host name of the same list, which need not resolve.
+    // When a server dials an IP address, it verifies the certificate against a host name from the
+    // same URL list. So add `host` to each list; the name need not resolve.
     let dialed = [listen(), listen(), listen()];
     let [routes, gateways, hubs] =
         dialed.each_ref().map(|(_, at)| format!("[\"nats://{at}\", \"nats://{host}:1\"]"));
@@ -565,7 +566,8 @@ impl Made {
         let mut fields = elements(&elements(&self.der)[0]);
         fields[2] = ECDSA_WITH_SHA1.to_vec();
         let signed = der(0x30, &fields.concat());
-        // The library does not sign with SHA-1, but ECDSA reads a digest as a number.
+        // The library cannot sign with SHA-1. ECDSA treats a digest as a number, so a SHA-1 digest
+        // padded with leading zeros can be signed as if it were SHA-256.
         let padded = [&[0; 12], digest(&SHA1_FOR_LEGACY_USE_ONLY, &signed).as_ref()].concat();
         let padded = Digest::import_less_safe(&padded, &SHA256).unwrap();
         let key =

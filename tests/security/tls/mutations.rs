@@ -26,7 +26,8 @@ fn fuzz_seed_certificates_are_accepted_or_refused_as_intended() {
 #[ignore = "long"]
 fn a_mutated_certificate_neither_panics_nor_yields_a_shorter_subject() {
     let seed = seed("constrained_chain");
-    // Another identifier makes an attribute unknown, and a user's name omits unknown attributes.
+    // Exempt the bytes of attribute identifiers. Changing one makes the attribute unknown, and
+    // unknown attributes are left out of the user's name.
     let is_attribute_id = |at: usize| {
         (2..=4).any(|back| seed[at.saturating_sub(back)..].starts_with(&[6, 3, 0x55, 4]))
     };

@@ -160,7 +160,7 @@ fn allow_when_ca_unreachable_admits_clients_without_a_cached_revocation() {
         "Failed to obtain OCSP CA response for [CN=new,O=Tugboats] but AllowWhenCAUnreachable set; \
          no cached revocation so allowing",
     );
-    // The cached response has expired, but it was a revocation.
+    // A cached revocation still rejects the client after the cached response has expired.
     let refusal = "AllowWhenCAUnreachable set; cached revocation exists so rejecting";
     support::wait_until("the revocation to be out of date", || {
         assert!(is_refused(realm.outcome(&server, &revoked)));

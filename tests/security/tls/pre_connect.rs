@@ -174,7 +174,7 @@ fn allow_non_tls_detects_tls_from_the_bytes_after_the_proxy_header() {
         plain.send("CONNECT {\"verbose\":false}\r\nPING\r\n");
         plain.until_pong();
     }
-    // Without a header the first bytes decide as well.
+    // Without a PROXY header too, the client's first bytes decide between TLS and plaintext.
     Secure::client(server.address(), &Setup::new(&authority)).sync();
     server.client("").sync();
 }

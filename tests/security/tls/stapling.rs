@@ -200,7 +200,8 @@ fn a_revoked_certificate_fails_startup_if_the_mode_requires_it() {
                     Known::Revoked => Status::Revoked,
                     _ => Status::Unknown,
                 };
-                // The decision is left to the client.
+                // The server starts anyway, and the client decides whether to accept the
+                // certificate.
                 let stapled_at_all = must_staple && options != "ocsp: false";
                 assert_eq!(stapled.status(&server), stapled_at_all.then_some(want));
                 continue;
@@ -395,8 +396,8 @@ fn a_rotated_certificate_gets_its_own_staple() {
     assert_eq!(stapled.status(&server), Some(Status::Good));
     rotate(&mut stapled, false, true);
     assert_eq!(stapled.status(&server), None);
-    // A certificate without a responder is used nevertheless, because the rotation cannot be
-    // undone.
+    // A new certificate that names no responder is still used, although without a staple, because
+    // the rotation cannot be undone.
     rotate(&mut stapled, true, false);
     server.wait_for_log("Can't restart OCSP features: bad OCSP status update for certificate at '");
     assert_eq!(stapled.status(&server), None);

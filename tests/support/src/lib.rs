@@ -36,7 +36,8 @@ pub fn is_fault(line: &str) -> bool {
     const LINKS: [&str; 4] = ["rid:", "gid:", "lid:", "lid_ws:"];
     const PARSE_ERRORS: [&str; 7] = [
         "parser ERROR",
-        // Without the colon, this text is the close reason after any `-ERR` from the peer.
+        // Keep the colon: `Parse Error` alone is also the close reason after any `-ERR` from the
+        // peer.
         "Parse Error:",
         "parse error:",
         "Bad or Missing",
@@ -75,7 +76,7 @@ impl Server {
 
     fn listening(mut self) -> Server {
         let line = self.wait_for_log("Listening for client connections on ");
-        // A line in JSON ends with more than the address.
+        // The address is the last word. In a JSON log line, a quote and a brace follow it.
         let address = line.rsplit(' ').next().map(|word| word.trim_end_matches(['"', '}']));
         self.address = address.and_then(|a| a.parse().ok());
         self.wait_for_log("Server is ready");
@@ -314,7 +315,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Dropping the process reports a failure to kill it.
+        // Ignore a failure here, because dropping the `ServerProcess` reports it.
         let _ = self.process.kill();
         if !std::thread::panicking() {
             self.assert_no_fault_in(&self.log_lines());

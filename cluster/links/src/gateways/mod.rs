@@ -85,8 +85,8 @@ struct Remote {
     lost_at: Option<Time>,
     /// The number of inbound connections from the cluster.
     inbound: u32,
-    /// Whether the cluster was announced during this round, in which case the round's failures may
-    /// predate the cluster's return.
+    /// Whether the cluster was announced during this round of dial attempts. If so, the cluster may
+    /// have come back after the earlier attempts of the round failed.
     is_announced: bool,
 }
 

@@ -52,7 +52,9 @@ impl LeafInterestEncoder {
     fn count(&self, what: &InterestKey<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
         if same && what.subject.starts_with(LOOP_MARK) && !self.isolated {
-            // A cluster that is both hub and spoke of this server would get every message twice.
+            // Send the peer cluster's own loop detection subject back to it if the subject arrived
+            // in the other role. This exposes a cluster that is both hub and spoke of this server,
+            // which would get every message twice.
             return if self.hub { counts.above } else { counts.leafs };
         }
         if same || !self.rules.allow_interest(what.subject, what.queue) {

@@ -25,8 +25,9 @@ const MQTT_SESSIONS: [&str; 6] = [
     "$MQTT.deliver.>",
     "$MQTT.sub.>",
 ];
-/// The acknowledgements of MQTT sessions, in both formats. The consumers of a shared subscription,
-/// and of a client id's PUBRELs, have the same names on both sides.
+/// The acknowledgement subjects of MQTT sessions, in both formats. These subjects can collide
+/// between the two sides of a connection, because both sides use the same consumer names for a
+/// shared subscription and for a client id's PUBRELs.
 const MQTT_ACKS: [&str; 4] = [
     "$JS.ACK.$MQTT_msgs.>",
     "$JS.ACK.$MQTT_out.>",
@@ -34,8 +35,8 @@ const MQTT_ACKS: [&str; 4] = [
     "$JS.ACK._.*.$MQTT_out.>",
 ];
 
-/// The maximum number of an incoming message's queue groups that are checked. A peer lists only
-/// allowed groups.
+/// The maximum number of an incoming message's queue groups that are checked. The limit does no
+/// harm, because a well-behaved peer lists only allowed groups.
 const MAX_CHECKED_QUEUES: usize = 64;
 
 /// Subjects that are allowed.
@@ -337,8 +338,9 @@ impl Rules {
         out.deny(unwanted.iter().map(String::as_str));
         let told = Subjects::new(publish);
         let mut rules = Rules { out, taken: told.clone(), told };
-        // A leafnode that may read the sessions on this server also stores the sessions of its own
-        // devices on this server.
+        // A leafnode that may read the MQTT sessions on this server also stores its own devices'
+        // sessions here, and so needs MQTT's internal subjects. Restrict those subjects for all
+        // other leafnodes.
         let may_get = |prefix: &str| {
             let get = format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess");
             rules.taken.allow_within(get.as_bytes(), None, usize::MAX)
@@ -373,10 +375,10 @@ impl Rules {
         Rules { out, taken: told.clone(), told }
     }
 
-    /// Separates the MQTT sessions of a side that stores its sessions itself from the other side's
-    /// streams, which listen on the same subjects and would also reply. A side that has a domain,
-    /// or that accepted the connection, may also store the other side's sessions. Such a side
-    /// therefore only prevents its own records from crossing the connection.
+    /// For a server that stores its MQTT sessions itself, keeps their traffic away from the peer's
+    /// MQTT streams, which listen on the same subjects and would also reply. If this server has a
+    /// domain or accepted the connection, it may also store the peer's sessions. In that case, only
+    /// this server's own session records are kept from crossing the connection.
     pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
         if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);

@@ -363,7 +363,8 @@ impl Routes {
     /// servers, so the name is retried with backoff; an IP address is dropped.
     pub(super) fn reached_itself(&mut self, dial: &Dial, now: Time) {
         let Goal::Target(number) = dial.goal else {
-            // The address has led to another server before, so it may belong to a load balancer.
+            // The dial was for a known server. The address has led to that server before and now
+            // leads to this server, so it may belong to a load balancer. Retry the address.
             return self.attempt_failed(dial, now);
         };
         let Some(target) = self.targets.get_mut(&number) else { return };

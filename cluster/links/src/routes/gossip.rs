@@ -127,7 +127,8 @@ impl Routes {
         let known = self.remotes.get(&info.server_id);
         let known = match info.route_account.as_str() {
             "" => known.is_some_and(|remote| !remote.pool.is_empty()),
-            // The side that can dial the server also creates the routes for pinned accounts.
+            // If this server can already dial the announced server, it needs no new target, because
+            // it will dial the routes for pinned accounts anyway.
             account => {
                 !self.pools()
                     || known.is_some_and(|remote| {

@@ -262,7 +262,8 @@ impl Routes {
         self.command(id, Command::Register(Box::new(registration)));
 
         if let RouteSlot::Account(account) = &slot {
-            // Interest on two connections would deliver every message twice.
+            // Take the account off the pooled connections, because interest on two connections
+            // would deliver every message twice.
             self.command_pool(&info.server_id, &Command::ForgetAccount(account.clone()));
             self.follow_dedicated(&info.server_id);
         }

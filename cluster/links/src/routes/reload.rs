@@ -133,7 +133,8 @@ impl Routes {
             if self.peer(&server_id).is_some_and(|peer| peer.proto < ASYNC_INFO_SINCE) {
                 self.close(id, Reason::RouteRemoved, now);
             } else {
-                // The peer answers with the interest that this server has refused before.
+                // The peer answers the new INFO by resending its interest, including the interest
+                // that this server refused under the old permissions.
                 self.command(id, Command::ApplyPermissions);
                 self.command(id, Command::Send(line.clone()));
             }

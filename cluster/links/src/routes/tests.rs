@@ -282,8 +282,8 @@ fn pool_dial_is_retried_after_a_pause_if_the_reached_server_has_a_full_pool() {
     assert_redials_after_a_pause(&["B", "C", "C", "C", "C"]);
 }
 
-/// Regression test: a wrong route came back although the other cluster had been stopped and
-/// corrected.
+/// Regression test: a mistaken route to another cluster was redialed, even though that cluster had
+/// been stopped and its configuration corrected.
 #[test]
 fn a_lost_server_of_another_cluster_is_redialed_only_if_it_is_configured() {
     for (explicit, foreign, redials) in [(false, "X", true), (false, "B", false), (true, "B", true)]

@@ -338,7 +338,7 @@ impl World {
     fn dialed(&mut self, server: usize, dial: Dial, to: &Endpoint) {
         let host = to.address.split(':').next().unwrap_or_default();
         let found = match host {
-            // A server's own addresses are left out.
+            // The name `all` resolves to a random server other than the dialing server.
             "all" => {
                 let others = self.plan.servers as u64 - 1;
                 (server + 1 + self.random.below(others) as usize) % self.plan.servers

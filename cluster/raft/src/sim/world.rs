@@ -158,7 +158,8 @@ impl World {
         let size = [1, 2, 3, 3, 3, 4, 5, 5][random.below(8) as usize].max(2 - managed as usize);
         let has_successions = options.seed % 4 == 3 && !options.is_mixed;
         let size = if options.is_mixed { size.max(3) } else { size };
-        // In a group of three, every member matters.
+        // The succession scenarios use a group of three, in which every member matters for the
+        // quorum.
         let size = if has_successions { 3 } else { size };
 
         let servers: Vec<Server> = (0..SERVERS).map(server).collect();
@@ -402,7 +403,8 @@ impl World {
         config.parameters = parameters();
         config.managed = self.managed;
         config.assigned = assigned;
-        // Every eighth seed has the elections of a group with a Go member.
+        // Every eighth seed disables the extensions, so that elections work as in a group with a Go
+        // member.
         config.has_extensions = !self.options.is_mixed && self.options.seed % 8 != 5;
         config.without = self.options.without;
         let fresh = !server.was_member;
@@ -772,7 +774,8 @@ impl World {
 
     /// A client sends operations to any server that claims to lead.
     fn ask(&mut self, client: u64) -> Result<(), String> {
-        // Otherwise a leader that is cut off would soon have too many uncommitted entries.
+        // Clients pause longer in the succession scenarios. Otherwise a leader that is cut off
+        // would soon have too many uncommitted entries.
         let longest = if self.has_successions { 50_000 } else { 8000 };
         let pause = Duration::from_micros(500 + self.random.below(longest));
         self.after(pause, SimEvent::Client(client));

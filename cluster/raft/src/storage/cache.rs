@@ -30,7 +30,8 @@ pub(super) fn record(location: &LogLocation) {
 /// Removes the record, because after an I/O error the page cache can return bytes that it will
 /// never write to the disk.
 pub(super) fn forget(location: &LogLocation) {
-    // If the removal fails too, the disk has to be remounted, which gives its page cache a new id.
+    // Ignore the error. If the removal fails too, the disk has to be remounted, which gives its
+    // page cache a new id and so invalidates the record.
     let _ = location.disk.remove_file(&location.dir.join(FILE));
 }
 

@@ -107,7 +107,7 @@ impl Entries {
 
     /// The store, opened again if it was closed.
     fn store(&mut self, now: Timestamp) -> StoreResult<&mut EntryStore> {
-        // The labels are written only when the store is created, so none are passed here.
+        // Pass empty metadata, because metadata is written only when the store is created.
         if let Some(suspended) = self.suspended.take() {
             let config = store_config(&self.location, Metadata::default());
             let store =

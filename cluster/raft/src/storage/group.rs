@@ -135,7 +135,8 @@ impl GroupFiles {
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
         let condition = promised.condition;
         let mut files = GroupFiles { location, entries, snapshots, votes, promised, mark, end };
-        // A new log has promised nothing, and becomes durable with its first vote.
+        // Skip the syncs for a new log, which has promised nothing yet. Such a log becomes durable
+        // with its first vote.
         if was_used || has_voted || condition != Condition::Sound {
             // Record the damage before truncation removes the evidence.
             files.sync(now)?;
@@ -180,7 +181,8 @@ impl GroupFiles {
         is_refill: bool,
         now: Timestamp,
     ) -> StoreResult<PendingSync> {
-        // A new log gets the same members again if it is opened after a crash.
+        // Skip the sync if the writes only repeat the known members. This is safe even for a new
+        // log that was never synced, because after a crash it is opened with the same members.
         let known = self.promised.peers.as_ref();
         let is_redundant =
             |write: &LogWrite| matches!(write, LogWrite::Peers(peers) if Some(peers) == known);
@@ -200,7 +202,8 @@ impl GroupFiles {
                 LogWrite::HardState(state) => self.promised.hard_state = Some(*state),
                 LogWrite::Peers(peers) => self.promised.peers = Some(peers.clone()),
                 LogWrite::Condition(condition) => self.promised.condition = *condition,
-                // The log must never have a term that is later than the term in `tav.idx`.
+                // Stop until the changed term, vote and members are durable, because the log must
+                // never have a term that is later than the term in `tav.idx`.
                 _ if self.promised != *self.votes.content() => break,
                 LogWrite::Append(record) => {
                     self.append(record, now)?;
@@ -250,7 +253,8 @@ impl GroupFiles {
 
     /// See [`GroupLog::mark_erased`](super::GroupLog::mark_erased).
     pub(super) fn mark_erased(&mut self) {
-        // The entry may still be among the writes of this job.
+        // Include the next index, because the entry with the erased message may still be among the
+        // pending writes of this job.
         self.entries.mark_erased(self.end.index.next());
     }
 
@@ -269,7 +273,8 @@ impl GroupFiles {
         if last == snapshot.index {
             self.end = snapshot;
         } else if last == Index(0) {
-            // The group is being reset. A snapshot left behind without its log does no harm.
+            // The group is being reset. Clear the entries first: if a crash then leaves the
+            // snapshot behind without its log, no harm is done.
             self.entries.begin_after(last, now)?;
             self.end = Position::START;
             return self.snapshots.clear();
@@ -351,8 +356,8 @@ impl GroupFiles {
             Rest::Unsettled => {}
             Rest::Open | Rest::Closed => return self.entries.close(now),
         }
-        // Without a mark, a later loss goes unnoticed. A failure to write the mark is no reason to
-        // stop the group.
+        // Ignore a failure to write the mark. Without the mark a later loss of entries would go
+        // unnoticed, but that is no reason to stop the group.
         let _ = self.mark.write(self.end);
         self.entries.rest();
         Ok(())

@@ -473,7 +473,8 @@ impl LogJob {
         let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
         let room = if self.is_refill { self.files.room_for_refill() } else { MAX_JOB_BYTES };
-        // The other half of the room is reserved for the headers of entries and records.
+        // Entry data may fill only half of the size limit. The other half is reserved for the
+        // headers of entries and records.
         total.is_some_and(|total| total <= room / 2) && !is_slow && !only_reads
     }
 

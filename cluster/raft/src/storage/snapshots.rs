@@ -140,7 +140,8 @@ impl SnapshotFiles {
             disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
             job.creates(dir.clone());
         }
-        // A failed attempt at the first snapshot may have left the directory unsynced.
+        // For the first snapshot, sync the parent even if the snapshot directory already exists,
+        // because a failed attempt may have created the directory without syncing it.
         if is_new || self.last == Position::START {
             job.sync_dir(disk.clone(), self.location.dir.clone());
         }

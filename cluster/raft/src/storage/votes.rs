@@ -68,7 +68,7 @@ impl VoteFiles {
 
         let condition = match &copy {
             Some(copy) => copy.condition,
-            // The unreadable copy may have recorded damage.
+            // A corrupt `checked.idx` may have recorded damage, so assume that the log is damaged.
             None if is_copied => Condition::Damaged(Damage::default()),
             None => Condition::Sound,
         };
@@ -82,7 +82,8 @@ impl VoteFiles {
 
         let differs_from_copy = is_copied && term_and_vote != copy.hard_state;
         files.content = Content {
-            // If the two differ, both are written again.
+            // If `tav.idx` and `checked.idx` differ, record no term and vote here, so that the
+            // write below replaces both files.
             hard_state: if differs_from_copy { None } else { term_and_vote },
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             ..settled

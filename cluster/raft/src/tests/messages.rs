@@ -257,8 +257,8 @@ fn follower_replaces_conflicting_entries_from_the_last_matching_index() {
     }
     hear(&mut group, heartbeat(B, 1, (1, 1), 1), None);
     responses(&mut group);
-    // Entries 3 and 4 of the new leader follow entry 2, which is on a quorum of members although no
-    // member knows that.
+    // The new leader's entries 3 and 4 follow entry 2. A quorum has entry 2, but no member knows
+    // that it is committed.
     hear(&mut group, entry(C, 2, (2, 3), normal()), None);
     let (request, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     assert_eq!(request.position, Position::new(1, 1));
@@ -370,7 +370,8 @@ fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
 }
 
-/// When a single replica moves to a Go server, that Go server campaigns like any other member.
+/// This happens when a single replica moves to a Go server, because the Go server campaigns even
+/// though its log is empty.
 #[test]
 fn member_with_the_only_state_is_elected_although_an_empty_peer_campaigns_first() {
     let mut group = Group::of(true);
@@ -631,7 +632,7 @@ fn a_follower_that_is_far_behind_in_applying_accepts_no_more_entries() {
     assert_eq!(next(&mut group, 6), 0);
     group.step(0, Input::Applied(Index(4)));
     assert_eq!(next(&mut group, 6), 1);
-    // A member that campaigns has applied everything.
+    // Apply all entries, because a member campaigns only after it has applied everything committed.
     group.step(0, Input::Applied(Index(7)));
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
 }

@@ -507,8 +507,9 @@ fn any_server_that_responds_joins_the_meta_group() {
     }
 }
 
-/// A new server is meant to replace a dead server. The new server cannot know that it is new, and
-/// the dead server cannot tell it. Found by seeds 40021 and 88829 of the simulator.
+/// A new server is meant to replace a dead server. The new server cannot tell whether it is new or
+/// has lost its disk, and the dead server cannot answer its inquiry. Found by seeds 40021 and 88829
+/// of the simulator.
 #[test]
 fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
     let mut group = Group::of(false);
@@ -577,8 +578,9 @@ fn wiped_member_does_not_help_elect_a_leader_that_lacks_committed_entries() {
     assert!(group.members[wiped].notices.contains(&Notice::Sound));
 }
 
-/// Regression test for seed 95292 of the simulator, in which the member then won an election
-/// although it lacked a committed entry.
+/// Regression test for seed 95292 of the simulator. A damaged member counted itself as sound after
+/// hearing only from its restarted leader, and then won an election although it lacked a committed
+/// entry.
 #[test]
 fn restarted_leader_alone_cannot_end_the_recovery_of_a_damaged_member() {
     let mut group = Group::new(3);
@@ -663,8 +665,9 @@ fn damaged_member_stops_waiting_for_the_entries_of_a_removed_member() {
     assert_eq!(group.wait_for_leader(), other);
 }
 
-/// Eviction is refused here, because the four remaining members are a majority. However, two of
-/// them cast empty votes.
+/// The dropped member cannot be evicted, because the four remaining members are a majority. Those
+/// four still cannot elect a leader by majority, because two of them are damaged and cast empty
+/// votes.
 #[test]
 fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
     let mut group = Group::new(5);
@@ -686,8 +689,8 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
             });
         }
     };
-    // The member is dropped and assigned again, and after that is merely missing from the
-    // assignment.
+    // Assigning the dropped member again cancels the drop. After that, merely leaving the member
+    // out of the assignment does not drop it, so the election still waits for its vote.
     drop_it(&mut group);
     assign(&mut group, &[0, 1, 2, 3, 4]);
     assign(&mut group, &rest);
@@ -712,7 +715,8 @@ fn a_reopened_log_is_damaged_only_if_it_lacks_data_that_was_durable() {
     group.propose(group.leader().unwrap(), "a");
     group.run(SECOND);
 
-    // A later term that never reaches the disk was not promised to any member.
+    // Losing a term that was never synced is not damage, because the member has promised nothing in
+    // that term.
     let mut raft = group.members[member].raft.take().unwrap();
     let response = VoteResponse { term: Term(9), voter: id(5), granted: false, empty: false };
     raft.step(Input::Message(Incoming::VoteResponse(response)), group.now, &mut Effects::default());
@@ -871,7 +875,8 @@ fn eviction_preserves_a_committed_entry_held_by_only_one_remaining_member() {
     assert_eq!(group.applied(first), "a");
 }
 
-/// The first server leads alone, and is removed when it has reached only some of its new peers.
+/// Server 0 starts as the only member, and is removed when only some of its new peers have received
+/// its entries.
 #[test]
 fn new_peers_without_a_leader_elect_the_most_complete_log_once_all_have_voted() {
     for (reached, added) in [(0, None), (1, None), (3, None), (3, Some(1)), (3, Some(3))] {
@@ -975,7 +980,7 @@ fn a_group_of_one_member_commits_by_itself() {
     assert_eq!(group.raft(leader).last(), Position::new(1, 2));
 }
 
-/// The simulator does not find this case.
+/// Tests `LostVotesConfirmNoReads`, whose absence the simulator's random runs do not detect.
 #[test]
 fn deposed_leader_cannot_confirm_a_read_through_a_wiped_member() {
     for without in [None, Some(Safeguard::LostVotesConfirmNoReads)] {

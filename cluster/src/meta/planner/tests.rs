@@ -58,8 +58,9 @@ fn desired(group: &Group) -> &DesiredState {
     group.desired.as_ref().expect("a change")
 }
 
-/// Regression test: if the stream kept the consumer's last peer, the consumer was mistaken for a
-/// move in progress, and the stream waited for it forever.
+/// Regression test: if the stream scaled down to the peer that the consumer listed last, the
+/// consumer was mistaken for one that was already moving there, and the stream waited for the
+/// consumer forever.
 #[test]
 fn consumer_is_remapped_to_the_remaining_peer_of_a_scaled_down_stream() {
     for stays in peers("abc") {
@@ -116,8 +117,8 @@ fn old_placement_and_retention_stay_in_effect_until_the_peer_change_completes() 
         [(in_cluster("C1"), Limits), (in_cluster("C1"), Limits)]
     );
     assert_eq!(running(&stricter.with_group(group("def"))), (in_cluster("C2"), Interest));
-    // With limits retention, a peer need not have any consumer. A single replica always has all
-    // consumers.
+    // In two cases a new retention policy takes effect at once. Limits retention does not require a
+    // peer to have any consumer, and a single replica always has all consumers.
     let relaxed =
         updated(&stricter.with_group(group("def")), |config| config.retention = Limits, None);
     let taken_back = updated(&stricter, |config| config.retention = Limits, None);

@@ -40,8 +40,9 @@ pub(super) enum ReplyCondition {
     PauseApplied(PauseQuery),
 }
 
-/// Asks a consumer's leader for its info, in the same way as a list request. The leader cannot
-/// confirm a pause itself, because a Go server answers every assignment as if it were an update.
+/// Asks a consumer's leader for its info, in the same way as a list request. The consumer's leader
+/// cannot be left to answer the pause request itself, because a Go server would answer it as if it
+/// were an update.
 pub(super) struct PauseQuery {
     consumer: Asset,
     inbox: String,
@@ -88,7 +89,8 @@ impl PauseQuery {
     /// the pause, the consumer is deleted, or too few of the consumer's servers are running to
     /// elect a leader.
     fn is_in_effect(&self, cx: &ClusterContext<'_>) -> bool {
-        // A server in lame duck mode counts as offline, but may still deliver.
+        // Also count a server in lame duck mode as running. It counts as offline, but may still
+        // deliver.
         let runs = |peer: &&PeerId| cx.nodes.is_online(**peer) || cx.has_extensions(**peer);
         self.is_applied
             || cx.meta.assigned_group(&self.consumer, cx.nodes).is_none_or(|(group, _)| {

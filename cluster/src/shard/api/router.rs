@@ -596,7 +596,8 @@ impl Router {
         }
         let Some(call) = call else { return };
         if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
-            // The other servers already expect this server to reply.
+            // This server was elected meta leader but is not ready to serve yet. Hold the request,
+            // because the other servers already expect this server to reply.
             return self.wait(request, WaitCondition::MetaLead, cx);
         }
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
@@ -604,8 +605,8 @@ impl Router {
             && cx.meta.leads()
             && cx.meta.planned().is_choosing_peers(account, stream)
         {
-            // If the consumer were placed on a departing peer, it would have to move while it
-            // delivers.
+            // Wait until the stream has chosen which peers stay. A consumer that is placed on a
+            // departing peer would have to move while it delivers.
             let awaited = WaitCondition::Peers(crate::shard::control::asset(account, stream, None));
             return self.wait(request, awaited, cx);
         }
@@ -691,7 +692,8 @@ impl Router {
         }
 
         if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {
-            // No server would reply during the election.
+            // Hold the request until the asset has a leader, because no server would reply during
+            // the election.
             return self.wait(request, WaitCondition::Election(asset), cx);
         }
         if may_wait
@@ -713,8 +715,8 @@ impl Router {
             && is_repeatable(&call)
             && let Some(stream) = deferring_stream(&asset, cx)
         {
-            // Without the deferred removals, the reply would include messages that have already
-            // been acknowledged.
+            // Apply the deferred removals first. Otherwise the reply would include messages that
+            // have already been acknowledged.
             cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
             return self.wait(request, WaitCondition::Removals(asset), cx);
         }
@@ -846,8 +848,8 @@ impl Router {
         let mut wanted: Vec<_> =
             assigned.iter().flat_map(|it| it.consumers.values()).map(|it| &**it).collect();
         wanted.retain(|consumer| {
-            // A consumer replica that is moving to another server may be deleted before the engine
-            // has copied its state.
+            // Also request the state of a local consumer that is moving to another server, because
+            // its replica may be deleted before the engine has copied its state.
             let stays = consumer.group.has(cx.own) && consumer.group.desired.is_none();
             !(stays && cx.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
         });
@@ -966,7 +968,7 @@ impl Router {
         if cx.shards.view().is_led_here {
             cx.forward(META_SHARD, request);
         } else if cx.shards.view().is_leaderless {
-            // The asset may still have a leader, whose reply must arrive first.
+            // Delay the error. The asset may still have a leader, whose reply must arrive first.
             let error = ErrorKind::ClusterNotAvail.into();
             let json = command::error_response(call, call.response_type(), error);
             cx.engine_context().reply_later(&request.message.reply, json);
@@ -1138,7 +1140,8 @@ mod tests {
         }
     }
 
-    /// Regression test: such a leader served reads until it stepped down, up to 20 s later.
+    /// Regression test: a leader that was cut off from its followers served reads until it stepped
+    /// down, up to 20 s later.
     #[test]
     #[ignore = "long"]
     fn a_leader_that_is_cut_off_stops_serving_reads_before_the_election_timeout() {
@@ -1246,7 +1249,8 @@ mod tests {
         }
     }
 
-    /// Regression test: these requests got no reply, after which nats.js slept for half a minute.
+    /// Regression test: requests during cluster startup got no reply, after which nats.js slept for
+    /// half a minute.
     #[test]
     #[ignore = "long"]
     fn api_requests_sent_during_cluster_startup_get_at_most_one_reply_each() {

@@ -187,7 +187,8 @@ impl<'a> StreamApi<'a> {
             ..self.assign_new_stream(planned, cx)?
         };
 
-        // The preferred peer unpacks the archive, and version 2.14 cannot read the format of 2.15.
+        // Prefer an online peer that is newer than version 2.14, because the preferred peer unpacks
+        // the archive, and version 2.14 cannot read the archive format of 2.15.
         let group = &mut assignment.group;
         let candidates = group.preferred.iter().chain(&group.peers).copied();
         let mut readers =

@@ -229,7 +229,8 @@ impl Hosting {
             && !cx.engine.accounts().is_enabled(&stream.account)
             && !self.missing_accounts.contains_key(&stream.account)
             && cx.time < since + ACCOUNT_WAIT
-            // An account's claims take effect shortly before the engine learns about the account.
+            // Request the account's claims only on the first check. On later checks keep waiting,
+            // because the claims take effect shortly before the engine learns about the account.
             && (since < cx.time || cx.out.load_account(&stream.account))
     }
 
@@ -243,7 +244,8 @@ impl Hosting {
         if cx.changes.is_blocked(account, name) {
             self.unblock(asset(account, name, None), cx);
         } else if !cx.changes.has_queued() {
-            // The change that opened the stream was dropped by a reset of the meta state.
+            // No change is waiting for the stream, so close it if a job has just opened it. This
+            // happens when a reset of the meta state has dropped the change that opened the stream.
             cx.engine.close_opened(account, name, cx.now, cx.out);
         }
     }
@@ -369,7 +371,8 @@ impl Hosting {
                 } else if cx.engine.hosted(account, name).is_some()
                     && self.failures.get(&stream).is_none()
                 {
-                    // The stream's consumers were skipped while the stream was not running.
+                    // Queue the stream's consumers again, because they were skipped while the
+                    // stream was not running.
                     cx.requeue(account, Some(name));
                 }
                 followed
@@ -403,8 +406,9 @@ impl Hosting {
         if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
         }
-        // The last peer is removed like any other peer, so that its clients follow their consumers
-        // to the new server.
+        // If the stream starts over elsewhere because this server, its last peer, was removed, do
+        // not set the local copy aside as a different stream. Remove the copy as on any other
+        // removed peer, so that its clients follow their consumers to the new server.
         let is_removed = !new.group.has(cx.own)
             && old.is_some_and(|old| old.group.has(cx.own) && new.has_started_over_since(old));
         if attempt.origin != Origin::Unconfirmed && !is_removed {
@@ -552,7 +556,8 @@ impl Hosting {
                     emptied.set_emptied();
                 }
 
-                // If the group has other peers, its next leader reports the loss.
+                // Report the loss here only if no other copy exists. If the group has other peers,
+                // its next leader reports the loss.
                 let has_no_copy =
                     || !is_replica || (group.peers.len() == 1 && has_log(group, cx) == Ok(false));
                 if is_new && is_restart && has_no_copy() {
@@ -599,7 +604,8 @@ impl Hosting {
             cx.out.log(Level::Warn, &format!("JetStream cluster {stream}: {error}"));
         }
         if assets.replicas().group_id(id).is_none() {
-            // This server may have been the leader of the group that it has just left.
+            // Stop acting as the stream's leader, in case this server led the group that it has
+            // just left.
             if cx.engine.stream(id).is_some_and(Stream::is_replicated) {
                 cx.with_stream(id, |it, cx| it.lead_stream(false, cx));
             }
@@ -739,8 +745,8 @@ impl Hosting {
                 Ok(Some(stored)) if stored.created.to_timestamp() > new.created.to_timestamp() => {
                     return Poll::Ready(());
                 }
-                // The files may belong to a newer consumer. The confirmed assignment is carried out
-                // later.
+                // Keep the consumer offline for now, because the unreadable files may belong to a
+                // newer consumer. The confirmed assignment is carried out later.
                 Err(error @ DirectoryError::Unreadable(_)) => {
                     cx.with_stream(stream, |it, cx| {
                         it.set_consumer_offline(&new.name, Some(error), cx)
@@ -814,8 +820,9 @@ impl Hosting {
         });
         let is_restart = attempt.is_starting && cx.started_after(new.created.to_timestamp());
         let start = if is_restart && config.mem_storage {
-            // A consumer in memory loses its state at every restart, and would otherwise redeliver
-            // all messages each time.
+            // A consumer in memory loses its state at every restart. Pass it the last sequence that
+            // the stream had when it was opened, so that it does not redeliver all messages each
+            // time.
             (initial, cx.engine.entry(stream).map(StreamEntry::last_at_open))
         } else {
             (initial, (is_restart || !is_creation).then_some(StreamSequence::ZERO))
@@ -877,8 +884,9 @@ fn is_stored_as_assigned(
     let (account, name) = (assignment.account(), assignment.name());
     let stored = cx.engine.stored_stream(account, name)?;
 
-    // A stream that is opened without one of its consumers would remove the messages that only the
-    // missing consumer needs.
+    // With interest or work-queue retention, every stored consumer must be assigned too. A stream
+    // that is opened without one of its consumers would remove the messages that only the missing
+    // consumer needs.
     let is_assigned =
         |consumer: &String| cx.meta.assignments().consumer(account, name, consumer).is_some();
     Ok(has_log(group, cx)?
@@ -1072,7 +1080,9 @@ fn unreplayed_log(
     if assigned.peers.len() > 1 || running.is_some_and(|group| group.leads.is_some()) {
         return Ok(None);
     }
-    // A scale-up with a new log may have begun since the marker was written.
+    // Ignore the marker only if the assigned group is replicated and still uses the marked log. The
+    // names can differ, because a scale-up with a new log may have begun since the marker was
+    // written.
     let is_given_up = |name: &String| !assigned.is_replicated() || *name != assigned.name;
     let Some(name) = ScaleDownMarker::of(asset, cx.engine).read()?.filter(is_given_up) else {
         return Ok(None);

@@ -313,7 +313,8 @@ mod tests {
         cluster.hand_over("S", server);
         cluster.drop_messages("$JSC.KNOWS.", None);
         let inbox = cluster.subscribe(server, "created");
-        // A consumer needs no confirmation if its leader also leads the stream.
+        // Create consumers until one elects a leader on another server, because a consumer needs no
+        // confirmation if its leader also leads the stream.
         let held = (0..20).find(|n| {
             let config = json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit" });
             let request = json!({ "stream_name": "S", "config": config }).to_string();
@@ -368,7 +369,8 @@ mod tests {
         assert_eq!(cluster.consume("c", 1), ["first"]);
     }
 
-    /// Regression test: only the leader was asked. Its successor purged the backlog, and dropped
+    /// Regression test: only the stream's current leader was asked whether it knew the new
+    /// consumer. The next stream leader did not know the consumer, purged its backlog, and dropped
     /// the next message.
     #[test]
     #[ignore = "long"]
@@ -390,13 +392,14 @@ mod tests {
         cluster.seconds(3);
         assert_eq!(cluster.consume("c", 2), ["first", "second"]);
 
-        // The successor removes messages again.
+        // The stream's new leader has resumed removing acknowledged messages.
         cluster.seconds(2);
         assert_eq!(cluster.content("S"), [""; 0]);
     }
 
-    /// Regression test: the reply came after three seconds. The leader then resumed, read the
-    /// publishes before the meta log, and acknowledged and dropped them.
+    /// Regression test: the consumer's creation was confirmed after a timeout of three seconds. The
+    /// stream's leader then resumed, handled new publishes before it had learned of the consumer,
+    /// and acknowledged and dropped them.
     #[test]
     #[ignore = "long"]
     fn messages_for_a_consumer_created_while_the_streams_leader_is_paused_are_kept() {

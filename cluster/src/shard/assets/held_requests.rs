@@ -313,7 +313,8 @@ fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure>
         return if is_led { Ok(()) } else { Err(Failure::NoLeader) };
     }
 
-    // The meta shard holds requests for consumers that may never have existed.
+    // On the meta shard, report an unassigned consumer as unavailable and not as deleted, because
+    // that shard holds requests for consumers that may never have existed.
     let absent = if cx.shards.is_meta_shard() { Failure::Unavailable } else { Failure::Deleted };
     let assigned = cx.meta.assignments().consumer(&consumer.account, &consumer.stream, name);
     let assigned = assigned.ok_or(absent)?;
@@ -384,7 +385,8 @@ mod tests {
     #[ignore = "long"]
     fn held_requests_are_limited_per_account_and_their_space_is_released() {
         let mut cluster = leaderless();
-        // A pull request has no pull owner if their replies go to another server.
+        // Subscribe to the replies on another server than the one that gets the pull requests, so
+        // that the requests have no pull owner.
         let inbox = cluster.subscribe(1, "many");
         let refused = [(); 2].map(|()| {
             for _ in 0..2_000 {
@@ -421,8 +423,8 @@ mod tests {
         }
     }
 
-    /// Regression test: the requests found no responder, after which nats.go waits for missed
-    /// heartbeats.
+    /// Regression test: requests during cluster startup got "no responders", after which nats.go
+    /// waits until it has missed heartbeats.
     #[test]
     #[ignore = "long"]
     fn requests_wait_while_a_whole_cluster_starts() {

@@ -321,7 +321,8 @@ impl Leadership {
         let Some(balancing) = self.balancing.as_mut().filter(|it| it.count_due <= now) else {
             return;
         };
-        // A new leader would restart a catch-up, and its election would wait behind the queued bytes.
+        // Postpone balancing while a catch-up window is full. A new leader would restart the
+        // catch-up, and its election would wait behind the queued bytes.
         if cx.groups.windows().is_any_full() {
             balancing.from = now + BALANCE_AFTER;
             balancing.until = balancing.from + BALANCE_FOR;

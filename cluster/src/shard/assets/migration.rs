@@ -541,8 +541,8 @@ impl Migrations {
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let applied = raft.log_start().index.0;
         let check = json!(Check { account, stream, details: true, applied }).to_string();
-        // A Go server reports every stream configured with one replica as healthy, even while the
-        // stream is catching up.
+        // For a stream with one replica, ask Go servers for `RAFTZ` instead of `HEALTHZ`. A Go
+        // server reports every such stream as healthy, even while the stream is catching up.
         let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
@@ -565,9 +565,10 @@ impl Migrations {
     }
 }
 
-/// Returns whether a step assigns the asset to a Go server. A Go server does not tell a corrupt
-/// replica which messages it still has to fetch. If the corruption were found only during the copy,
-/// both servers would wait for each other.
+/// Returns whether a step assigns the asset to a Go server, in which case the leader must verify
+/// its copy first. A Go server does not tell a corrupt replica which messages it still has to
+/// fetch. If the corruption were found only during the copy, both servers would wait for each
+/// other.
 fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
     let MigrationAction::Ask(ReconcileRequest { meta_peers: Some(peers), .. }) = step else {
         return false;
@@ -582,8 +583,8 @@ fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
         object.as_object()?.values().next()
     }
     let Some(data) = response.get("data") else { return false };
-    // The Go server also checks the consumers of a healthy stream, including consumers on other
-    // servers, which it then fails to find.
+    // Ignore errors about consumers. The Go server also checks the consumers of a healthy stream,
+    // including consumers on other servers, which it then fails to find.
     if let Some(errors) = data.get("errors").and_then(Value::as_array).filter(|it| !it.is_empty()) {
         return errors.iter().all(|error| error.get("type").is_some_and(|it| it == "CONSUMER"));
     }
@@ -639,8 +640,8 @@ fn evict(
         return true;
     }
 
-    // An empty peer must not campaign unless the peer that had the data is removed, because that
-    // peer's log may be empty too.
+    // Let a joining peer with an empty log campaign only if the peer that had the data is removed.
+    // Otherwise it could win against that peer, which has the data but may have an empty log too.
     if let Some(source) = group.source.filter(|peer| removed.contains(peer))
         && cx.with_raft(id, |raft, time, _| raft.stop_joining(time)) == Some(true)
         && let Some(replica) = replicas.stream_mut(id)

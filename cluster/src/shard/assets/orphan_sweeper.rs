@@ -79,7 +79,8 @@ impl OrphanSweeper {
     ) {
         let checked = &mut self.checked;
         checked.insert(shard, running);
-        // The meta state may have been reset meanwhile.
+        // Continue only when all stream shards have reported and the meta group is still open. The
+        // meta state may have been reset since the check began.
         if checked.len() < cx.shard.stream_shards().len() || cx.groups.raft(cx.meta.id()).is_none()
         {
             return;

@@ -258,7 +258,7 @@ fn check_stream(
     } else if cx.changes.is_blocked(account, name)
         || cx.engine.hosted(account, name).is_some_and(|id| !cx.engine.can_apply(id))
     {
-        // The stream's deletion may be in progress.
+        // Check the stream again later, because its deletion may be in progress.
         Ok(true)
     } else if is_adopting && assigned.is_none() {
         adopt_stream(account, name, assets, cx)
@@ -293,7 +293,8 @@ fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<Str
             let created = stored?.created.to_timestamp();
             others.iter().find(|it| it.created.to_timestamp() == created)?
         }
-        // The key of an encrypted stream depends on the name of its account.
+        // If the metadata cannot be read, assume the first candidate. An encrypted stream is
+        // unreadable under another account, because its key depends on the name of its account.
         Err(_) => first,
     };
     Some(owner.account().to_owned())
@@ -458,7 +459,8 @@ pub(crate) fn set_aside_missing(
         }
         None => match cx.engine.stored_stream(account, name) {
             Ok(stored) => stored.is_some_and(|stored| is_removed_by(stored.created, gone)),
-            // Files whose owner is unknown may belong to a newer stream with this name.
+            // If the metadata cannot be read, set the files aside only if no stream of this name is
+            // assigned. Otherwise they may belong to that newer stream.
             Err(_) => cx.meta.assignments().stream(account, name).is_none(),
         },
     };
@@ -685,7 +687,8 @@ mod tests {
         );
     }
 
-    /// Regression test: the job that removed the old files found the new stream in their place.
+    /// Regression test: the job that was to remove the old stream's files found the new stream's
+    /// files at the same path.
     #[test]
     fn stream_that_replaces_an_unloaded_stream_of_the_same_name_keeps_its_files() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));

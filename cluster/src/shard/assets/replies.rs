@@ -106,7 +106,8 @@ impl Reply {
 
 /// Returns whether the new filters may leave out a subject that the old filters match.
 fn narrows_filters(old: &ConsumerConfig, new: &ConsumerConfig) -> bool {
-    // Comparing all pairs would stall the shard for a consumer with thousands of filters.
+    // Compare each old filter with only this many new filters, because comparing all pairs would
+    // stall the shard for a consumer with thousands of filters.
     const MAX_COMPARED: usize = 16;
     let kept: BTreeSet<&str> = filters(new).collect();
     filters(old).any(|old| {
@@ -269,8 +270,8 @@ impl Assets {
 
             if waits {
                 self.replies.due.insert(id);
-                // A new consumer's confirmations are requested before its start position is
-                // committed.
+                // Request a new consumer's confirmations now, because its start position is not
+                // proposed until they have arrived.
                 if let Some(replies) = self.replies.waiting.get_mut(&id)
                     && lacks_start
                 {

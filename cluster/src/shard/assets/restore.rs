@@ -254,7 +254,8 @@ fn end_restore(
     let assigned = cx.meta.assignments().stream(account, name);
     let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
     let Some(id) = cx.engine.hosted(account, name) else {
-        // The client already received the error at the end of its archive.
+        // The restore has failed. The client already received the error at the end of its archive,
+        // but `report` notifies the meta leader only if it is given a reply.
         let reply = if is_assigned { Reply::of_stream(stream, None) } else { None };
         failures.report(&asset(account, name, None), not_restored(), reply, cx);
         return Vec::new();
@@ -298,7 +299,8 @@ fn end_restore(
             }
         };
 
-        // Only this server has the consumer's state.
+        // Make this server a peer and the first leader of the consumer, because only this server
+        // has the consumer's state.
         if let Some(first) = group.peers.first().copied()
             && !group.has(cx.own)
         {
@@ -517,8 +519,8 @@ mod tests {
         }
     }
 
-    /// A member with a damaged log waits for an answer from all peers, which Go servers do not
-    /// give.
+    /// The empty logs of the new peers must not count as damaged, because a member with a damaged
+    /// log waits for an answer from all peers, which Go servers do not give.
     #[test]
     #[ignore = "long"]
     fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {

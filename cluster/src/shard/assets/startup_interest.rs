@@ -134,7 +134,8 @@ impl Query {
         self.interval = (self.interval * 2).clamp(FIRST_INTERVAL, MAX_INTERVAL);
         self.ask_at = cx.time + self.interval;
 
-        // An asset may have been deleted since it was opened.
+        // Drop the subjects without local interest, because an asset may have been deleted since it
+        // was opened.
         self.subjects.retain(|subject| cx.out.has_interest(&self.account, subject.as_bytes()));
         let unconfirmed = peers.iter().filter(|peer| !self.confirmed.contains(peer));
         interest_barrier::ask(unconfirmed, &self.account, &self.subjects, inbox, cx);

@@ -154,8 +154,8 @@ impl Watcher {
             return false;
         }
 
-        // A new Go leader drops proposals until its first commit. After that commit, the outcome of
-        // earlier requests is also known.
+        // With a Go meta leader, wait for its first commit, because it drops proposals until then.
+        // After that commit, the outcome of earlier requests is also known.
         let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go());
         let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
         let is_due = is_ready && self.request_due <= cx.time;
@@ -179,8 +179,8 @@ impl Watcher {
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
         if is_go {
             propose_move(assigned, peers, delivered, stream_end, cx);
-            // The meta leader does not check a forwarded assignment, so a second proposal would
-            // rewind the watcher.
+            // Never repeat the proposal. The meta leader does not check a forwarded assignment, so
+            // a second proposal would rewind the watcher.
             self.request_due = Time::MAX;
         } else {
             cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());

@@ -638,7 +638,8 @@ impl Groups {
         dir: PathBuf,
         out: &mut dyn Host,
     ) {
-        // The last held message may be a leadership transfer.
+        // Send the held messages before leaving, because the last of them may be a leadership
+        // transfer.
         self.send_held(id, out);
 
         let was_postponed = self.work.cancel_opening(id);
@@ -847,7 +848,8 @@ impl Groups {
             {
                 self.senders.restart(id, response.peer);
             }
-            // A member that has lost its votes sends a rejection instead of a confirmation.
+            // Count a rejection as an acknowledgement too, because a member that has lost its votes
+            // sends rejections instead of confirmations.
             Incoming::AppendEntryResponse { response, .. } => {
                 self.senders.acknowledge((id, response.peer), response.position.index, true, now);
             }
@@ -1100,8 +1102,9 @@ impl Groups {
             let start = group.raft.log_start().index;
             let covered = records.iter().take_while(|it| it.entry.position().index <= start);
             let entries = covered.flat_map(|record| &record.entry.entries);
-            // A Go server that replays its own removal from the meta group disables its JetStream,
-            // even if the server has been added again.
+            // Send the snapshot instead of entries that contain the member's own removal from the
+            // meta group. A Go server that replays its removal disables its JetStream, even if the
+            // server has been added again.
             let peer = outcome.read.peer;
             let disables_peer = !group.origin.0.managed
                 && !self.our_servers.contains(&peer)

@@ -47,7 +47,8 @@ impl BrokenRoutes {
         let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
         let members = members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream));
         let mut unreached: BTreeSet<PeerId> = members.chain(missed_without_jetstream(cx)).collect();
-        // The route to a restarted server connects before that server's statistics arrive.
+        // A server with a responsive route is not missing even if it still counts as offline,
+        // because the route to a restarted server connects before that server's statistics arrive.
         for route in routes.iter().filter(|route| route.is_responsive) {
             unreached.remove(&peer_id(&route.server_name));
         }
@@ -86,7 +87,8 @@ impl BrokenRoutes {
         }
 
         keep_first_times(&mut self.doubted_since, &doubted, cx.time);
-        // A server sends its statistics once a second at most, however often it is asked.
+        // Ask the doubted servers for their statistics on every tick. This is cheap, because a
+        // server sends its statistics once a second at most, however often it is asked.
         for node in doubted.iter().filter_map(|peer| cx.nodes.get(*peer)) {
             cx.out.send_system(&node.statsz_subject(), b"");
         }

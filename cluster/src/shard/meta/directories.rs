@@ -109,7 +109,8 @@ impl DirectoryCheck {
         }
 
         let raft = cx.groups.raft(cx.meta.id());
-        // No leader has the term 0, so a report counts only once the log is open.
+        // Report the term 0 until the log is open. No leader has that term, so no leader counts
+        // such a report.
         let term = raft.map_or(0, |raft| raft.hard_state().term.0);
         let report = IdReport { term, id: cx.groups.cluster_id() };
         let leader = raft.and_then(|raft| raft.leader_inbox());
@@ -264,7 +265,8 @@ mod tests {
         running.map(|server| cluster.meta_of(server).groups.cluster_id()).collect()
     }
 
-    /// A Go server that repopulates an empty disk does not record the cluster id.
+    /// A member can have the log without the cluster id, because a Go server that repopulates an
+    /// empty disk does not record the id.
     #[test]
     #[ignore = "long"]
     fn no_new_cluster_id_is_created_while_the_only_member_with_the_id_is_down() {

@@ -108,7 +108,8 @@ fn claimant(message: &Incoming) -> Option<Claimant> {
 pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
     let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
     let peers = &raft.members().peers;
-    // The cluster of a member that has been down since this server's start is unknown.
+    // Judge only by the members whose cluster is known, provided that they are a majority. The
+    // cluster of a member that has been down since this server's start is unknown.
     let known: Vec<bool> = peers.iter().filter_map(|peer| is_local_peer(*peer, cx)).collect();
     raft.last().index > Index(0)
         && peers.len() > 1
@@ -180,8 +181,8 @@ impl ForeignPeers {
 
         let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
         let Some(Claimant { peer, leads, term, last }) = claimant(message) else {
-            // A member that has joined the hub a moment earlier must not receive the old group's
-            // log.
+            // Ignore inquiries while this group is about to be given up, because a member that has
+            // joined the hub a moment earlier must not receive the old group's log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
             let ignores = is_foreign || (is_leaving && is_inquiry && is_local_group(cx));
@@ -194,8 +195,9 @@ impl ForeignPeers {
             if !leads {
                 return Verdict::Take;
             }
-            // The real leader of this group keeps its id for the whole term, and has all committed
-            // entries.
+            // Ignore a leader without a cluster id if this term's leader has already sent the id,
+            // or if the sender lacks committed entries. The real leader of this group keeps its id
+            // for the whole term, and has all committed entries.
             let (commit, _) = raft.progress();
             let is_outdated = term <= self.term_with_id || last < commit;
             match (cx.groups.cluster_id(), claimed) {
@@ -217,7 +219,9 @@ impl ForeignPeers {
             self.since = None;
         }
         if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
-            // A hub's group looks local to a leafnode that has missed the replacement of its servers.
+            // If the sender has this server's cluster id, this server is already in the hub's
+            // group. That group can still look local, if this leafnode has missed the replacement
+            // of its servers.
             let has_joined = claimed.is_some() && claimed == cx.groups.cluster_id();
             let awaits_hub = extends_hub && !has_joined && is_local_group(cx);
             let is_local = is_local_peer(peer, cx);
@@ -458,7 +462,8 @@ mod tests {
         };
         let has_reset = |cluster: &TestCluster| cluster.log().contains("this server is reset");
 
-        // The leafnode connection makes this check before there is a leader.
+        // Check right after a restart, because the leafnode connection calls `needs_own_meta_group`
+        // before there is a meta leader.
         cluster.stop(0);
         cluster.start(0);
         cluster.run_for(std::time::Duration::ZERO);

@@ -99,7 +99,8 @@ impl Names {
     /// counts as losing data, because a rolling restart renames the replica's peers next.
     pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), JoinError> {
         let (old, new) = (&self.own, &cx.settings.server_name);
-        // Without meta state, the streams are offered to the cluster under the new name.
+        // A new name is safe without meta state, because the streams are then offered to the
+        // cluster under the new name.
         if old.is_empty()
             || old == new
             || cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false)

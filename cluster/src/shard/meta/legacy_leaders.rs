@@ -79,7 +79,8 @@ impl LegacyLeaders {
 
         for (index, (asset, group)) in groups.iter().enumerate() {
             match group.peers[..] {
-                // Version 2.14 runs no RAFT group for a single peer.
+                // A single peer need not be asked whether it leads, because version 2.14 runs no
+                // RAFT group for a single peer.
                 [only] => rewrite_for_legacy_leader(asset, only, reconciler, cx),
                 _ => query_legacy_peers(index, &asset.account, group, inbox, cx),
             }
@@ -179,7 +180,8 @@ fn rewrite_for_legacy_leader(
     } else {
         let mut group = stream.group.clone();
         let Some(desired) = &mut group.desired else { return };
-        // The leader may have reduced its RAFT group to the last peers already.
+        // In a scale-down, keep the peers that are listed last if possible, because the 2.14 leader
+        // may already have reduced its RAFT group to those peers.
         let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
         let can_stay = |peer: &PeerId| desired.peers.contains(peer) && cx.nodes.is_online(*peer);
         if desired.scale_down && last.clone().all(can_stay) {

@@ -144,8 +144,8 @@ impl Servers {
 
     pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
-        // Without the file, the next startup waits for the leafnode connection, as the first
-        // startup did.
+        // Losing this file is harmless: the next startup then waits for the leafnode connection, as
+        // the first startup did.
         self.not_extended_file.set(path, (!extends).then(String::new), cx);
     }
 
@@ -191,7 +191,8 @@ impl Servers {
         let system = &cx.settings.system_account;
         let routes = if has_new_link { cx.out.routes(system) } else { Vec::new() };
         if has_started {
-            // The server may have restarted since the last tick.
+            // Check the link to the old process first, because the server may have restarted since
+            // the last tick without its loss being noticed.
             check_link(peer, &routes, cx);
         }
         if !cx.nodes.update(node) {
@@ -261,8 +262,8 @@ impl Servers {
         if cx.meta.leader().is_some() && names != self.saved_names {
             let path = Names::path(cx);
             let content = json!(names).to_string();
-            // Without the file, the next startup shows peer ids instead of names, and accepts any
-            // server name.
+            // This file is not essential. If it is lost, the next startup shows peer ids instead of
+            // names, and accepts any server name.
             self.names_file.set(path, Some(content), cx);
             self.saved_names = names;
         }
@@ -392,7 +393,8 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
         return;
     };
     let expected = raft.members().cluster_size;
-    // A server may publish its first statistics before its JetStream has started.
+    // Count a server as having no JetStream only after its third report, because a server may
+    // publish its first statistics before its JetStream has started.
     let settled =
         || cx.nodes.iter().filter(|(_, node)| node.online && (node.jetstream || node.reports > 2));
     let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count())
@@ -411,8 +413,8 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
 
 /// Returns whether the previous run found that this server does not extend its hub's domain.
 pub(super) fn was_not_extended(cx: &ClusterContext<'_>) -> bool {
-    // Without the file, the server waits until the hub's connection shows whether the domain is
-    // extended.
+    // A read error counts as a missing file. The server then waits until the hub's connection shows
+    // whether the domain is extended.
     cx.engine.files().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
 }
 

@@ -146,11 +146,15 @@ impl Merge {
         let server_id = node.server_id.clone();
         cx.nodes.mark_foreign(sender, cx.time);
 
-        // A member with a different id has changed its volume, and the other members may be about
-        // to do the same. If the other members joined that member's group as empty servers, their
-        // own volumes would later be refused as old copies.
+        // Never dissolve the group for a sender that is one of its own members. Such a member has a
+        // different id because it has changed its volume, and the other members may be about to do
+        // the same. If the other members joined that member's group as empty servers, their own
+        // volumes would later be refused as old copies.
         if cx.meta_members().contains(&sender) {
-            // Without a leader this server would go on to serve the other cluster's streams.
+            // If this server is starting without a leader, and the routed group with the streams
+            // lists it as a member, this server has the wrong directory. Without this check, the
+            // server would go on to serve the streams in that directory, which belong to another
+            // cluster.
             let is_starting = cx.meta.assignments().is_recovering() && cx.meta.leader().is_none();
             let is_expected = report.leads && report.has_streams && report.has_member(cx.own);
             return (is_starting && is_routed && is_expected).then_some(Outcome::WrongDirectory);

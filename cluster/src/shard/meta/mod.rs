@@ -103,7 +103,8 @@ impl ClusterState {
             metadata: Metadata::default(),
             secrets: cx.engine.files().secrets().clone(),
             bootstrap: Some(self.foreign_peers.merge.first_members(cx)),
-            // An empty directory may mean a new server or a lost disk.
+            // Assume an earlier membership, because an empty directory may mean a lost disk as well
+            // as a new server.
             was_member: true,
             memory: cx.engine.settings().memory_budget.clone(),
         };
@@ -129,7 +130,8 @@ impl ClusterState {
             GroupEvent::Restore(snapshot) => {
                 self.restore(&snapshot, cx);
                 cx.groups.applied(id, cx.time, cx.out);
-                // The snapshot may have replaced the entry that removed this server.
+                // Check for this server's removal here too, because the snapshot may have replaced
+                // the entry that removed this server.
                 if cx.meta.is_member() && !snapshot.peers.peers.contains(&cx.own) {
                     self.removed_from_cluster(cx);
                 }
@@ -148,7 +150,8 @@ impl ClusterState {
             GroupEvent::Leader(leader) => {
                 cx.meta.set_leader(leader);
                 if leader.is_some() && cx.meta.assignments().is_recovering() {
-                    // Until the leader has this server's statistics, this server counts as offline.
+                    // Publish statistics now, because the leader counts this server as offline
+                    // until it has them.
                     membership::publish_statistics(cx);
                 }
                 let text = match leader.map(|leader| (leader, cx.nodes.get(leader))) {
@@ -292,7 +295,8 @@ impl ClusterState {
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx)?;
         } else if !self.former_system_accounts.is_empty() {
-            // The meta log of the former system account may be the newer log.
+            // Offer the stored streams to the cluster, because this meta log may not know them: the
+            // meta log of the former system account may be newer.
             orphans::begin_adoption(cx)?;
         }
         Ok(())
@@ -301,7 +305,7 @@ impl ClusterState {
     /// Runs the periodic membership checks. `is_full` means that the disk is full and the disk
     /// reserve has been released.
     pub(super) fn tick_membership(&mut self, is_full: bool, cx: &mut ClusterContext<'_>) {
-        // The old log is deleted by another thread.
+        // Restart the meta group only after another thread has deleted the old log.
         if self.restarts_meta && cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false) {
             self.restarts_meta = false;
             self.start_meta(cx);
@@ -424,8 +428,8 @@ impl ClusterState {
         } else if foreign_cluster::is_local_group(cx)
             || !foreign_cluster::are_adoptable(cx.meta.assignments())
         {
-            // The members give up their group together, when the group has no leader and no stream
-            // would be lost.
+            // Only stop leading for now. The members give up their group together later, when the
+            // group has no leader and no stream would be lost.
             self.assets.withdraw(cx.meta.id(), cx);
         } else {
             self.join_hub(cx);

@@ -149,7 +149,8 @@ pub(crate) fn evacuate(
     let mut queue = old.group.queued_moves.clone();
     queue.retain(|queued| queued.is_evacuation && queued.from != peer);
 
-    // The change in progress may be stuck on the server that is being evacuated.
+    // Do not queue the evacuation behind a change in progress that may be stuck on the server that
+    // is being evacuated.
     let cannot_wait =
         old.is_joining(peer) || (old.is_changing() && old.group.paced_move().is_none());
     if old.group.involves(peer) && (cannot_wait || go_server(cx).is_some()) {
@@ -257,7 +258,8 @@ impl Round<'_> {
             return MoveDecision::Wait;
         }
 
-        // The stream or the server may have changed since the plan was made.
+        // Check the placement again, because the stream or the destination may have changed since
+        // the plan was made.
         let old = &*stream.assignment;
         let loads = self.loads(cx);
         let demand = Demand::default().with(stream, next.bytes);
@@ -290,8 +292,8 @@ impl Round<'_> {
         from: PeerId,
         cx: &mut ClusterContext<'_>,
     ) -> MoveDecision {
-        // The evacuated server may be down if the other peers form a quorum. A move without a
-        // quorum would block all later moves.
+        // Wait until the peers are online, because a move without a quorum would block all later
+        // moves. The evacuated server itself may be down if the other peers form a quorum.
         let peers = &old.group.peers;
         let is_needed = |peer: &&PeerId| **peer != from || peers.len() <= 2;
         if !peers.iter().filter(is_needed).all(|peer| cx.nodes.is_online(*peer)) {
@@ -316,7 +318,8 @@ impl Round<'_> {
             return MoveDecision::Drop;
         }
 
-        // Only a server's next statistics show whether the latest moves have left enough space.
+        // Wait if recent moves may have used up the destination's space. Only the destination's
+        // next statistics show whether enough space is left.
         let is_ready = |peer: &PeerId| {
             !self.busy.contains(peer)
                 && cx.nodes.is_online(*peer)

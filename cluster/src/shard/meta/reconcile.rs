@@ -224,9 +224,9 @@ impl Reconciler {
             !current.is_some_and(|current| cx.meta.follows_in_the_old_way(current, old, cx.nodes))
         });
 
-        // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for
-        // the consumers. Its successor then asks to unassign those peers, which would delete the
-        // consumers' replicas on them.
+        // Do not unassign peers that still host consumers, because that would delete the consumers'
+        // replicas on them. Such a request can come after a leader of version 2.14 has taken the
+        // old peers out of the RAFT group without waiting for the consumers.
         let hosts_consumer = |peer: PeerId| {
             stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
         };
@@ -452,7 +452,8 @@ mod tests {
         assert!((1..CONSUMERS / 2).contains(&moving(&cluster)), "{}", moving(&cluster));
         cluster.kill((host + 1) % 3, false);
         cluster.start((host + 1) % 3);
-        // The host may learn of the commit only from the next meta leader.
+        // Wait for the next meta leader, because the stream's server may learn of the commit only
+        // from that leader.
         cluster.leading("");
         assert_eq!(cluster.settled("S"), [0, 1, 2]);
         assert_eq!((moving(&cluster), cluster.settled("S.c69")), (CONSUMERS, vec![0, 1, 2]));

@@ -98,8 +98,8 @@ impl Report {
         };
         let (reply, removal) = if self.consumer.is_empty() {
             let failed = &stream.assignment.clone();
-            // Each failed peer sends a report, even if the stream has been placed elsewhere in the
-            // meantime.
+            // Ignore a report about an earlier group of the stream. Each failed peer sends a
+            // report, even if the stream has been placed elsewhere in the meantime.
             let committed = cx.meta.assignments().stream(&self.account, &self.stream);
             let group = match committed {
                 Some(committed) if self.group.is_empty() => &committed.assignment.group.name,
@@ -108,10 +108,11 @@ impl Report {
             if !self.is_update && !group.is_empty() && *group != failed.group.name {
                 return;
             }
-            // A stream that has started over also has a new creation time, but no client is waiting
-            // for that stream.
+            // A recent creation time alone does not indicate a creation. A stream that has started
+            // over also has a new creation time, but no client is waiting for that stream.
             let is_creation = is_new(failed.created) && !failed.reply.is_empty();
-            // The group's leader replies to the client, and the failed peer retries.
+            // If a quorum is left, do nothing: the group's leader replies to the client, and the
+            // failed peer retries.
             if is_creation
                 && !self.is_about_restore(failed)
                 && creations.leaves_quorum(&failed.group, self.peer, cx.time)
@@ -122,8 +123,8 @@ impl Report {
                 return;
             }
 
-            // A restore can take arbitrarily long, and clients cannot use its stream before it
-            // ends.
+            // Remove a stream whose restore has failed regardless of its age, because a restore can
+            // take arbitrarily long, and clients cannot use the stream before the restore ends.
             let removes = is_creation || self.is_about_restore(failed);
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))

@@ -168,7 +168,8 @@ mod tests {
     fn problem_check_reports_an_offline_server_and_wakes_no_quiescent_group() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
-        // In the simulation only the meta leader notices that a server has gone.
+        // In the simulation, only the meta leader notices that a server has gone, so move the meta
+        // leadership to this server.
         cluster.make_meta_leader(leader);
         cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
         assert_eq!(cluster.findings(leader), []);
@@ -219,8 +220,8 @@ mod tests {
         }
     }
 
-    /// Regression test: a leader reported the peer that had left as lagging, once the stream had
-    /// further messages.
+    /// Regression test: a leader reported a peer that had left the group as lagging, as soon as the
+    /// stream received more messages.
     #[test]
     #[ignore = "long"]
     fn no_stream_is_reported_as_degraded_after_balancing() {

@@ -111,7 +111,7 @@ pub struct GroupReport {
     pub overrun: bool,
     /// Whether the member is fetching entries, or its stream is fetching messages.
     pub catching_up: bool,
-    /// Whether the log may lack entries that the member has confirmed.
+    /// Whether the log may have lost entries that the member has acknowledged to a leader.
     pub damaged: bool,
     /// The last committed index.
     pub committed: u64,
@@ -307,7 +307,8 @@ impl ClusterView<'_> {
 
         let Some(assigned) = self.meta.assignments().stream(account, name) else { return };
         if let Some(config) = &mut stream.config {
-            // A stream that moves still runs with its old configuration.
+            // A stream keeps running with its old configuration during a move, so report the
+            // placement and retention from the assignment.
             let requested = &assigned.assignment.stream.config;
             config.placement.clone_from(&requested.placement);
             config.retention = requested.retention;
@@ -371,7 +372,8 @@ impl ClusterView<'_> {
                 .and_then(|group| group.leads)
                 .map(|(_, since)| since)
                 .or(leads_meta),
-            // The assignments stop recovering only after the meta group has had a leader.
+            // The meta group has no `has_had_leader` flag. It has had a leader if recovery of the
+            // assignments has ended, because that recovery needs a leader.
             ever_had_leader: raft.leader().is_some()
                 || running
                     .map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
@@ -450,7 +452,8 @@ mod tests {
     fn reports_wake_no_group_and_name_the_offline_peer_of_a_stream() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
-        // In the simulation only the meta leader notices that a server has gone.
+        // In the simulation, only the meta leader notices that a server has gone, so move the meta
+        // leadership to this server.
         cluster.make_meta_leader(leader);
         cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
         let shard = cluster.running(leader);

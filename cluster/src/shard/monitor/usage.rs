@@ -81,8 +81,9 @@ impl Usage {
             self.expire(cx);
         }
 
-        // A Go server keeps counting the usage that this server published before a restart, until
-        // this server publishes a usage of zero.
+        // Also publish a usage of zero for accounts that other servers may still be charging. A Go
+        // server keeps counting the usage that this server published before a restart, until this
+        // server publishes a new value.
         let is_recovering = cx.meta.assignments().is_recovering();
         let may_be_charged = |account: &str| {
             self.published.contains_key(account)

@@ -75,8 +75,8 @@ struct CatchupSender {
     /// The offset in the peer's window at which the last sent message ends.
     sent_through: Offset,
     last_seen: Time,
-    /// The replica's [applied bytes](StreamReplica::applied_bytes) that the sender has already
-    /// added to its share of the rate.
+    /// The value of [`StreamReplica::applied_bytes`] up to which the stream's growth has already
+    /// been added to the sender's rate allowance.
     matched_bytes: u64,
     /// The time up to which the sender has used up its share of the rate.
     spent_until: Time,
@@ -221,8 +221,9 @@ impl CatchupSenders {
         if request.state_only {
             return replica.send_state(&request, &message.reply, cx);
         }
-        // The replica will soon know whether the absent messages were removed, unless the replica
-        // is itself waiting for a peer.
+        // Ignore the request while this replica does not know whether messages in the range were
+        // removed or lost, because it will soon find out. Do not wait for that if this replica is
+        // itself waiting for a peer.
         if !replica.is_catching_up()
             && replica.next_absent(request.first_seq).is_some_and(|it| it <= request.last_seq)
         {
@@ -242,11 +243,12 @@ impl CatchupSenders {
             let is_fit = stream.is_some_and(|stream| replica.is_fit_to_copy(stream));
             last = if is_fit { last.or_else(|| replica.fetched_part(&request, cx)) } else { None };
         } else if kind == RequestKind::Repair && replica.recovers_from_loss() {
-            // The corrupt peer may be unfit as a source for this server's own catch-up, so the
-            // peer's repair cannot wait for that catch-up.
+            // Send the messages that this replica already has. The repair cannot wait for this
+            // replica's own catch-up, because the damaged peer may be unfit as a source for that
+            // catch-up.
             last = last.or_else(|| replica.fetched_part(&request, cx));
         }
-        // The requesting replica will retry.
+        // This replica cannot serve the request yet. The requesting replica will retry.
         let Some(last) = last else {
             if kind.is_direct() {
                 replica.decline(&request, &message.reply, cx);
@@ -257,7 +259,8 @@ impl CatchupSenders {
         // Requests without a valid id share a window.
         let peer = peer_of(&request.peer).unwrap_or(PeerId([0; 8]));
         let is_earlier = |served: &CatchupSender| served.group == group && served.peer == peer;
-        // A request that is repeated in a long queue must not lose its turn.
+        // A repeated request inherits the queue position of the earlier request, so that it does
+        // not go to the back of a long queue for the peer's window.
         let earlier = self.senders.values_mut().find(|served| is_earlier(served));
         let place = earlier.and_then(|served| served.phase.take_place());
         self.stop(is_earlier, cx);
@@ -509,8 +512,8 @@ impl CatchupSenders {
                 && cx.time < it.last_seen + ABSENT_AFTER
                 && self.lag(served.group, it.peer).is_none()
         });
-        // The extra member that a group has during a move does not increase the number of copies
-        // that the group needs.
+        // Compute the quorum from the configured replica count, because a move temporarily adds a
+        // member without increasing the number of copies that the stream needs.
         let stream = cx.engine.stream(streams.get(&served.group)?.stream())?;
         let has_quorum = 1 + complete.count() > planner::count(stream.config().num_replicas) / 2;
         has_quorum.then(|| rate.div_ceil(cx.shards.shared().catch_ups.get().max(1)))
@@ -529,7 +532,8 @@ impl CatchupSenders {
         };
         self.stop(is_over, cx);
 
-        // A sender that cannot use its turn must not hold up the others.
+        // Remove senders that cannot send now from the queue for their peer's window, so that they
+        // do not block the senders behind them.
         let window = window(cx.settings, cx.shards.shared());
         for served in self.senders.values_mut().filter(|it| it.phase.place().is_some()) {
             let is_free = |it: &StreamReplica| cx.engine.can_apply(it.stream());
@@ -619,8 +623,9 @@ impl CatchupSender {
         Ok((entry, bytes + header.len()))
     }
 
-    /// Returns the next message, or the gap before it, with its [`weight`]. A repair never reports
-    /// the next [`absent`](StreamReplica::next_absent) message as removed.
+    /// Returns the next message, or the gap before it, with its [`weight`]. A repair reports the
+    /// next [`absent`](StreamReplica::next_absent) message, which this replica should have but
+    /// lacks, as lost and never as part of a gap.
     fn next_entry(
         &mut self,
         stream: &mut Stream,
@@ -642,7 +647,8 @@ impl CatchupSender {
                     if stream.is_lost(sequence) {
                         return Ok((repair::also_lost(sequence), 0));
                     }
-                    // The search found no message before the next lost message.
+                    // The search stopped at a lost message further on, so this sequence has no
+                    // message and is sent as a gap.
                     let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
                     return encode(&gap);
                 }
@@ -779,7 +785,8 @@ mod tests {
         })
     }
 
-    /// A Go meta leader does not learn that a server is refilling a replica.
+    /// The case with muted status messages imitates a Go meta leader, which does not learn that a
+    /// server is rebuilding a replica.
     #[test]
     #[ignore = "long"]
     fn new_consumer_avoids_a_rebuilding_replica_or_lifts_its_catch_up_rate_limit() {

@@ -164,7 +164,8 @@ impl Replicas {
         }
     }
 
-    /// Wakes the next groups that have no leader, have lost a partner, or disagree with a partner.
+    /// Wakes a bounded number of the groups that have no leader, or that have lost contact with
+    /// another member or disagree with that member.
     fn wake_suspects(&self, cx: &mut ClusterContext<'_>) {
         cx.work.wakeups.extend(cx.groups.take_suspects());
         cx.work.wakeups.set_backlog(cx.groups.work().has_backlog());
@@ -205,8 +206,9 @@ impl Replicas {
             if turn.is_multiple_of(SWEEPS_PER_CONSUMER_CHECK)
                 && self.stream(id).is_some_and(|it| it.is_behind(Time::ZERO, BEHIND_FOR, cx))
             {
-                // Unused consumers keep their leaders, because thousands of transfers would delay
-                // the stream's recovery.
+                // The stream's replica is behind, so check the consumers that this server leads and
+                // that have clients. Unused consumers keep their leaders, because thousands of
+                // leadership transfers would delay the stream's recovery.
                 let now = cx.time;
                 self.watch_consumers(id, |it| it.leads() && it.has_clients(now), cx);
             }
@@ -236,8 +238,8 @@ impl Replicas {
             if !replica.check(is_settling, cx) {
                 cx.work.checks.watch(id);
             } else if !cx.work.checks.watched.contains(&id) {
-                // The replica is skipped until the next sweep, and counts as having passed the
-                // checks in between.
+                // A healthy, idle replica is not checked again until the next sweep, so treat it as
+                // current during the checks that it skips.
                 let last_check = cx.work.checks.sweep_due.saturating_sub(INTERVAL);
                 replica.extend_current(last_check.max(cx.time));
             }
@@ -267,14 +269,15 @@ impl Replicas {
         }
     }
 
-    /// Returns whether clients are waiting for a work queue's replica to remove the messages that
-    /// they acknowledged.
+    /// Returns whether a work queue's replica is delaying the confirmations of acknowledgements
+    /// until it has removed the acknowledged messages.
     pub(crate) fn holds_confirmations(&self, engine: &Shard) -> bool {
         let mut streams = self.streams.values().filter_map(|it| engine.stream(it.stream()));
         streams.any(|stream| stream.holds_confirmations())
     }
 
-    /// Returns whether [`Replicas::review_streams`] has something to do.
+    /// Returns whether [`Replicas::review_streams`] can continue a stream's search for the messages
+    /// that no consumer needs.
     pub(crate) fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
         let is_ready =
             |id| self.streams.get(id).is_none_or(|replica| engine.can_apply(replica.stream()));

@@ -257,9 +257,9 @@ impl ConsumerReplica {
 
         let needs_read = |entry: &&ConsumerEntry| {
             let is_new = !entry.has_start();
-            // A stream replica that has applied nothing since the consumer's creation may still
-            // hold messages for which an earlier consumer has already confirmed the
-            // acknowledgements.
+            // Wait for a ReadIndex round if a work queue's replica has applied nothing since this
+            // consumer was created. The replica may still hold messages whose acknowledgements an
+            // earlier consumer has confirmed, and those must not be delivered again.
             let may_repeat_jobs = cx.engine.stream(stream).is_some_and(|it| {
                 it.confirms_removals()
                     && (is_new || it.may_precede(it.state().last_time, entry.created()))
@@ -374,8 +374,9 @@ impl ConsumerReplica {
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
         }
-        // Only the next leader may inherit the pinned client of a priority group, because a Go
-        // server replaces the pin silently.
+        // Forget the pinned client of a priority group when the first operations of a new term are
+        // applied. Only the leader that directly follows may inherit a pin, because a Go leader in
+        // between would have replaced the pin silently.
         let term = record.entry.position().term;
         if !ops.is_empty()
             && self.applied_term.replace(term) != Some(term)
@@ -457,11 +458,13 @@ impl ConsumerReplica {
     pub(super) fn propose(&mut self, cx: &mut ClusterContext<'_>) {
         cx.work.proposers.stop_lingering(self.consumer.into());
         let id = self.consumer;
-        // A follower may lead the stream. That follower then removes the acknowledged messages, and
-        // its backups must include the confirmed acknowledgements.
+        // Followers may need to learn of the commit promptly, because one of them may lead the
+        // stream. That follower then removes the acknowledged messages, and its backups must
+        // include the confirmed acknowledgements.
         let followers_can_wait = cx.engine.entry(id).is_some_and(|it| it.proposals_can_wait(id))
             || cx.engine.consumer(id).is_some_and(ConsumerEntry::proposes_only_deliveries);
-        // A Go server forgets the acknowledgements of a deleted consumer, and may lead next.
+        // Do not defer the removal of acknowledged messages if the group has a Go member. That
+        // member may lead next, and forgets the acknowledgements of a deleted consumer.
         let removals_can_wait = cx.engine.entry(id).is_some_and(|it| it.removals_can_wait(id))
             && cx.groups.go_server_in(self.id).is_none();
         let ops = cx.engine.consumer_mut(id).map(ConsumerEntry::take_proposals);
@@ -512,8 +515,8 @@ impl ConsumerReplica {
         let Some(PendingStepDown { successor, .. }) = self.draining.take() else { return };
         cx.work.draining.remove(&self.id);
         if cx.out.has_stalled_disk() {
-            // This shard may hang before it has ended the pull requests, so send the requests to
-            // the followers, which lets the successor end them too.
+            // The disk is stalled, so this shard may hang before it has ended the pull requests.
+            // Send the requests to the followers, so that the successor can end them too.
             self.send_requests(cx);
         } else {
             pull_requests::send(self.id, &self.group, &[], cx);
@@ -707,7 +710,8 @@ mod tests {
             cluster.fill(0..10);
             let first = cluster.fetch("c", 10);
             cluster.run_for(Duration::from_millis(500));
-            // The consumer elects its leader first.
+            // Block the stream's vote requests during the restart, so that the consumer elects its
+            // leader before the stream does.
             cluster.mute(&["$NRG.V.S-"]);
             cluster.restart_all(true);
             cluster.mute(&[]);

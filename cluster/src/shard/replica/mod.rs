@@ -71,7 +71,8 @@ pub(crate) struct Worklists {
     stalled: BTreeSet<GroupId>,
     /// The stalled replicas that are waiting only because their turn ended.
     cut: BTreeSet<GroupId>,
-    /// Stream replicas whose review continues in the next turn.
+    /// Stream replicas whose search for the messages that no consumer needs continues in the next
+    /// turn.
     reviewing: BTreeSet<GroupId>,
     /// Consumers that step down when their proposals are committed.
     draining: BTreeSet<GroupId>,
@@ -93,7 +94,8 @@ pub(crate) struct Worklists {
     repairs: RepairCounts,
     /// The value of [`checks::trusts_assignments`] that streams were last given.
     trusts_assignments: bool,
-    /// Whether a replica has applied a fence, for which replies may be waiting.
+    /// Whether a replica has applied a fence marker. Replies to consumer creations may be waiting
+    /// for that marker.
     has_new_fence: bool,
 }
 
@@ -329,7 +331,8 @@ impl Replicas {
         let of_stream = self.stream(id).map(StreamReplica::account);
         let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
         let Some(owner) = owner else { return false };
-        // A member that has not been heard from is ignored here, because it may never come back.
+        // Only a member that is known to need the system account prevents the move. Do not wait for
+        // a member that has not been heard from, because it may never come back.
         let objects = |peer| cx.nodes.get(peer).is_some_and(|node| node.needs_system_account);
         let is_owned = cx.engine.accounts().owns_cluster_traffic(owner)
             && !cx.groups.peers(id).iter().copied().filter(|peer| *peer != cx.own).any(objects);
@@ -438,8 +441,8 @@ impl Replicas {
         self.stream(id).is_none_or(|replica| replica.can_resume(engine))
     }
 
-    /// Returns whether a stalled replica could continue while assignment changes are waiting for
-    /// its store.
+    /// Returns whether a stalled replica is ready to continue, and assignment changes are waiting
+    /// for that replica's store.
     pub(crate) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.work.stalled.iter().filter_map(|id| self.stream(*id)).any(|it| it.delays_changes(cx))
     }
@@ -553,7 +556,8 @@ impl Replicas {
         true
     }
 
-    /// Does one step of each review and of each catch-up that this shard serves.
+    /// Runs one step of each retention scan (the search for messages that no consumer needs), and
+    /// of each catch-up that this shard serves.
     pub(crate) fn work(&mut self, cx: &mut ClusterContext<'_>) {
         self.review_streams(cx);
         self.senders.send(&self.streams, cx);
@@ -649,7 +653,9 @@ fn open_group(
     // even though its log is as empty as theirs. After a restart the assignment may be outdated, so
     // wait for the preferred peer only if it still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
-    // A Go meta leader begins a change without clearing the `scale_up` of the previous change.
+    // The only peer of a group may be the source of the data even if `scale_up` is set, because a
+    // Go meta leader does not clear the `scale_up` of the previous change. Such a peer must not
+    // wait to be joined to the group.
     let is_sole_source = group.peers == [cx.own] && group.source() == Some(cx.own);
     config.joining =
         group.scale_up && group.preferred != Some(cx.own) && can_wait && !is_sole_source;

@@ -241,8 +241,9 @@ fn purge_of(
     let last = stream.expected_last();
     let mut wanted = None;
     if let Some(requests::PurgeRequest { mut sequence, keep, filter }) = body {
-        // A Go server that replays a filtered purge would also purge later messages. In addition,
-        // all replicas must continue at the same sequence, and must be able to store that sequence.
+        // Cap the purge's sequence just after the stream's last message. Otherwise a Go server that
+        // replays a filtered purge would also purge later messages. The cap also keeps an
+        // unfiltered purge from moving the replicas to a sequence that they cannot store.
         if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
             sequence = sequence.min(last.saturating_add(1));
         }
@@ -262,8 +263,8 @@ fn delete_of(
     read: &MessageDeleteRequest,
 ) -> Result<Deletion, ApiError> {
     stream.check_delete()?;
-    // A Go server that replays the entry would delete the message that gets this sequence
-    // later.
+    // Refuse a sequence that does not exist yet. A Go server that replays the entry would otherwise
+    // delete the message that gets this sequence later.
     if read.sequence > stream.expected_last() {
         return Err(match stream.config().storage {
             StorageType::Memory => ErrorKind::SequenceNotFound.with(read.sequence),

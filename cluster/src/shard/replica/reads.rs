@@ -144,7 +144,8 @@ impl Reads {
                     cx.work.reads.push(id, ticket, Read::Start(own), cx.time);
                     false
                 }
-                // A group with a Go member cannot confirm reads.
+                // A group with a Go member cannot confirm reads, so the consumer starts without
+                // waiting.
                 Some(None) => true,
                 None => false,
             },
@@ -257,8 +258,8 @@ impl Replicas {
         let mut served = 0;
         for id in cx.work.reads.waiting_groups() {
             let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
-                // The stream has left this server. Its clients time out, as they do for any request
-                // in transit to the stream.
+                // The stream has left this server, so drop its waiting reads. Their clients time
+                // out, as they do for any request in transit to the stream.
                 cx.work.reads.queues.remove(&id);
                 continue;
             };

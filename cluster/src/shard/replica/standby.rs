@@ -430,7 +430,8 @@ pub(super) fn tick(replicas: &Replicas, cx: &mut ClusterContext<'_>) {
                 })
             }
             Reason::Scaling(_) => {
-                // A stream whose assignment is stuck can still store the publishes.
+                // Stop waiting for the scaling assignment at the deadline, because the stream can
+                // store the held publishes even if its assignment is stuck.
                 holding.is_handed_over |= holding.until <= cx.time;
                 is_uncontested
             }

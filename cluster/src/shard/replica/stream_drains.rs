@@ -152,7 +152,8 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
         (Phase::Probing(_) | Phase::Listening(_), _) => return,
         (Phase::Unsubscribed | Phase::Applying(_), _) => return,
         (Phase::Asking, _) if may_wait => return,
-        // The publishes that this server has held since its own election must be stored first.
+        // This server still holds publishes from its own election. Wait until they are stored
+        // before asking the successor to stand by.
         (Phase::Unasked, Some(_)) if may_wait && cx.work.standbys.is_holding(stream) => return,
         (Phase::Unasked, Some(successor)) if !cx.work.standbys.is_holding(stream) => {
             let reply = format!("{}.{STANDBY_TOKEN}.{}", inbox(cx), id.get());
@@ -161,7 +162,8 @@ fn prepare(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
         }
         (Phase::Answered { stands_by: true }, _) => probing,
         (Phase::Unasked | Phase::Asking | Phase::Answered { stands_by: false }, _) => {
-            // A successor that has not answered may be standing by nevertheless.
+            // Keep recording publishes for a successor that has not answered, because it may be
+            // standing by nevertheless.
             if phase != Phase::Asking {
                 cx.work.standbys.declined(stream);
             }
@@ -200,7 +202,8 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let stream = replica.stream();
         let age = cx.time.saturating_sub(drain.since);
         let has_standby = cx.work.standbys.is_recording(stream);
-        // Publishes that reached the inbox before the successor subscribed would get no reply.
+        // Wait until the inbox has been read. The successor has no copy of the publishes that
+        // arrived before it subscribed, so they would otherwise get no reply.
         let has_unread = has_standby && cx.out.unread_bytes(replica.account()) > 0;
         let is_empty = !has_unread
             && cx.engine.can_apply(stream)
@@ -252,7 +255,8 @@ fn probe(cx: &mut ClusterContext<'_>) {
     let others: Vec<_> = others.map(|(peer, node)| (peer, node.server_id.clone())).collect();
     for (peer, server_id) in others {
         let reply = format!("{}.{peer}.{number}", inbox(cx));
-        // A Go server, or a server without JetStream, answers only the `IDZ` request.
+        // Probe a Go server, or a server without JetStream, with an `IDZ` request, because such a
+        // server does not answer interest queries.
         let is_sent = if cx.has_extensions(peer) {
             let question = interest_barrier::EMPTY_QUESTION;
             cx.send_request(&interest_barrier::subject(peer), &reply, question)

@@ -22,17 +22,17 @@ use std::collections::BTreeMap;
 const MAX_URGENT: usize = 1_024;
 const MAX_ORDINARY: usize = if cfg!(test) { 4 } else { 256 };
 
-/// A woken group sends heartbeats for seconds, so the group keeps its place this long even if it
-/// has a leader.
+/// The minimum time for which a woken group counts against the limit on simultaneous elections,
+/// even if it has a leader. A woken group sends heartbeats for seconds.
 const MIN_ELECTION: Time = Time::from_secs(1);
 
-/// Groups that wait for one of a limited number of places.
+/// Groups that are waiting for an election. At most `PLACES` elections run at a time.
 #[derive(Default)]
 struct Queue<const PLACES: usize> {
     waiting: BTreeMap<GroupId, Suspicion>,
     /// The id at which the next turn starts. Turns rotate in the order of the ids.
     next: GroupId,
-    /// The groups that hold a place, each with the start of its turn.
+    /// The groups that count against the limit on elections, each with the start of its turn.
     electing: Vec<(GroupId, Time)>,
     has_backlog: bool,
 }
@@ -72,7 +72,8 @@ impl Wakeups {
         }
     }
 
-    /// Frees the places of the groups that have a leader or whose turn is over.
+    /// Stops counting the groups that have a leader, or whose turn is over, against the limit on
+    /// elections.
     pub(super) fn end_elections(&mut self, now: Time, is_electing: impl Fn(GroupId) -> bool) {
         for electing in [&mut self.urgent.electing, &mut self.ordinary.electing] {
             electing.retain(|(id, since)| {
@@ -120,7 +121,8 @@ mod tests {
         wakeups.extend(ids.into_iter().map(|id| (GroupId::new(id), Suspicion::Orphaned)).collect());
     }
 
-    /// The groups from 998 on have clients.
+    /// Returns the ids of the groups that are woken. Groups with an id of 998 or higher have
+    /// clients.
     fn woken(wakeups: &mut Wakeups) -> Vec<u64> {
         let mut woken = Vec::new();
         while wakeups.has_work() {

@@ -82,8 +82,8 @@ pub(super) fn reserve(stream: StreamId, bytes: usize, cx: &mut ClusterContext<'_
         Entry::Occupied(stored) => stored.into_mut().merge(reservation),
         Entry::Vacant(place) => _ = place.insert(reservation),
     }
-    // Mark the store now, because any sync, such as the sync for a snapshot, may come first and
-    // would end the reservation.
+    // Mark the store as being refilled now, rather than when the budget's sync starts. Another
+    // sync, such as the sync for a snapshot, may come first and would end the reservation.
     if let Some(replica) = cx.engine.replica(stream) {
         replica.store().notify(|store| store.mark_refill());
     }

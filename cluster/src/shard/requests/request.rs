@@ -206,8 +206,9 @@ impl<'a> Request<'a> {
         cx: &mut ClusterContext<'_>,
     ) {
         if let Err(error) = self.admission(cx).check(&self.message.header).and(verdict) {
-            // An isolated leader's verdict may be stale: a successor may have created the asset, or
-            // may be able to reach the asset's servers.
+            // Report the cluster as unavailable if this meta leader is isolated, because its error
+            // may be stale: a successor may have created the asset, or may be able to reach the
+            // asset's servers.
             let is_isolated = cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
             let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
             self.refuse(call, error, cx);

@@ -203,7 +203,8 @@ impl Router {
                 continue;
             }
             let is_api = matches!(s.to, Subscriber::Engine(.., Target::Api)) && s.account != SYSTEM;
-            // The API is one client on all shards.
+            // Detect whether the subscriber is the sender itself. The API counts as the same client
+            // on all shards.
             let is_own = matches!((s.to, sent.from), (Subscriber::Engine(shard, id, _), Some((other, from)))
                 if id == from && (shard == other || id == ClientId::API));
             let is_dropped = |(part, to): &(String, Option<usize>)| {
@@ -306,7 +307,8 @@ impl Host for Port<'_> {
         if self.router.hidden_interest.is_some_and(|prefix| subject_text.starts_with(prefix)) {
             return false;
         }
-        // The API's own subscription matches pull requests and direct gets, but serves none.
+        // Ignore the `$JS.API.>` subscription for pull requests and direct gets: it matches them,
+        // but does not serve them.
         let is_for_asset = jetstream_api::subjects::is_served_by_asset(subject);
         self.router.subscriptions.iter().any(|s| {
             s.may_match(&subject_text)
@@ -834,7 +836,8 @@ impl TestCluster {
         assert!(!replayed.expect("the disk works").is_damaged);
     }
 
-    /// A server's disk. From now on, shards may wait for syncs.
+    /// Returns a server's disk. The test may tamper with the disk, so this call turns off the check
+    /// that no shard waits for a sync.
     pub fn disk(&self, server: usize) -> &SimDisk {
         self.is_healthy.set(false);
         &self.disks[server]

@@ -52,7 +52,8 @@ impl TestCluster {
 
         let now = self.owners_time();
         self.pull_owners.entry(client).or_insert_with(|| {
-            // The time distinguishes the connections of a client.
+            // Include the time, so that the owners on successive connections of one client get
+            // different numbers.
             let random = (client as u64) << 40 ^ (now.as_millis() as u64) << 16;
             let engine = PullOwner::new(ACCOUNT, subscription.subject.as_bytes(), random);
             Owner { server, engine, receivers: Vec::new(), looked_up_at: now }

@@ -95,7 +95,8 @@ fn batches_in_flight_together_are_whole_or_absent_after_the_leader_loses_power()
         cluster.start(leader);
         assert_eq!(cluster.content("S").len(), 1 + 5 * whole, "{sent_entries} entries");
 
-        // The ids of a batch that was cut off are unknown to the new leader.
+        // Send the batches again. Stored batches are refused as duplicates. A batch that the crash
+        // cut short is accepted, because the new leader does not know its message ids.
         let codes: Vec<_> = commit(&mut cluster, &batches, "x").iter().map(error_code).collect();
         let expected: Vec<_> = (0..8).map(|n| if n < whole { 10201 } else { 0 }).collect();
         assert_eq!((codes, cluster.content("S").len()), (expected, 41), "{sent_entries} entries");

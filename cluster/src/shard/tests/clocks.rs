@@ -61,8 +61,8 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     }
 }
 
-/// A follower whose clock is behind its leader's clock is in the same situation: it sees entries
-/// and snapshots from the future.
+/// The servers restart with their clocks set back, so their entries and snapshots have times in the
+/// future. A follower whose clock is behind its leader's clock sees the same.
 #[test]
 #[ignore = "long"]
 fn logs_and_snapshots_written_with_a_fast_clock_delay_no_redelivery() {

@@ -70,8 +70,8 @@ fn recreated_consumer_gets_no_job_with_a_confirmed_ack_despite_a_lagging_replica
     }
 }
 
-/// Regression test: the stream's leader postponed the removal until its next review whenever its
-/// assignments were uncertain.
+/// Regression test: whenever its assignments might be outdated, the stream's leader postponed the
+/// removal of a job until its next retention scan.
 #[test]
 #[ignore = "long"]
 fn jobs_are_removed_and_confirmed_without_a_meta_leader() {

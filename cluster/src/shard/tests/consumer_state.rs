@@ -275,8 +275,8 @@ fn a_work_queue_drops_jobs_that_were_delivered_before_a_filter_was_narrowed() {
     assert_eq!(cluster.extent("S"), [0, 3, 2]);
 }
 
-/// Regression test: a leader that cannot remove a job immediately postpones the removal until its
-/// next review, and the review considered only the filters.
+/// Regression test: a leader that cannot remove an acknowledged job immediately leaves the job to
+/// its next retention scan, and that scan considered only the consumers' current filters.
 #[test]
 #[ignore = "long"]
 fn acked_job_outside_a_narrowed_filter_is_removed_despite_a_leader_crash() {

@@ -46,7 +46,8 @@ fn rollup_in_a_small_full_bucket_does_not_sync_on_the_shard_thread() {
     assert_eq!((cluster.content("S"), cluster.syncs_in_steps), (vec!["new".to_owned()], 0));
 }
 
-/// A job for each rollup would make the last acknowledgement wait for all those jobs in turn.
+/// If each rollup needed a background job, the last acknowledgement would have to wait for all
+/// those jobs in turn.
 #[test]
 #[ignore = "long"]
 fn small_rollups_in_a_large_stream_need_no_background_job() {
@@ -65,7 +66,8 @@ fn small_rollups_in_a_large_stream_need_no_background_job() {
     assert_eq!(cluster.extent("S"), [1_101, 1, 1_200]);
 }
 
-/// Replay finds a displaced message missing, and stores everything from there on again.
+/// During replay, a message that the per-subject limit has removed appears to be missing. The
+/// replica then truncates its store, and stores all messages from that point again.
 #[test]
 #[ignore = "long"]
 fn replica_is_truncated_for_log_replay_without_a_sync_on_the_shard_thread() {

@@ -40,7 +40,7 @@ fn dead_letter_is_stored_after_a_leader_change() {
     assert_eq!(cluster.api(0, "CONSUMER.INFO.S.c", "")["dead_letters"]["waiting"], 1);
     let client = fail_over(&mut cluster);
     assert_eq!(cluster.api(client, "STREAM.INFO.S", "")["state"]["messages"], 1);
-    // The server that was killed may be chosen for the new stream.
+    // Restart the killed server, because the new stream may be placed on it.
     cluster.start((client + 2) % 3);
     cluster.run_for(Duration::from_secs(5));
     cluster.api(client, "STREAM.CREATE.DEAD", r#"{"name":"DEAD","num_replicas":2}"#);

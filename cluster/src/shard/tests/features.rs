@@ -166,7 +166,8 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
     let away = (cluster.leader_of("S") + 1) % 3;
     cluster.kill(away, false);
-    // A short log is kept even if a snapshot covers it.
+    // Make the log long enough to be removed, which forces a catch-up. A short log is kept even if
+    // a snapshot covers it.
     let filler = "x".repeat(8_000);
     cluster.send_all(&[("s.a", "Nats-TTL: 1s", filler.as_str()); 40]);
     cluster.send_all(&[("s.a", "Nats-TTL: 200s", "short"), ("s.a", "", "long")]);
@@ -263,8 +264,8 @@ fn an_interest_stream_keeps_only_messages_that_a_consumer_wants() {
     assert_eq!(cluster.content("S"), numbers(0..0));
 }
 
-/// Regression test: a review removed everything below a consumer's last delivery, whether or not a
-/// consumer had taken the message.
+/// Regression test: the retention scan removed every message below a consumer's last delivered
+/// sequence, even messages that no consumer had received.
 #[test]
 #[ignore = "long"]
 fn a_work_queue_keeps_messages_that_no_consumer_has_acknowledged() {

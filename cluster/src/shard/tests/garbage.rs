@@ -90,7 +90,8 @@ fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
         cluster.seconds(1);
         let mut recorded = cluster.take_routed(tap);
         cluster.unsubscribe(tap);
-        // Heartbeats and their replies would crowd out the rest.
+        // Keep one message for each subject and payload length. Otherwise heartbeats and their
+        // replies would make up most of the input.
         let mut seen = std::collections::BTreeSet::new();
         recorded.retain(|(to, message)| seen.insert((to.clone(), message.payload.len())));
         for _ in 0..600 {

@@ -93,7 +93,8 @@ fn balancing_hands_no_consumer_to_a_go_server() {
     assert_eq!(led_by(&cluster, 2, 8), 0);
 }
 
-/// After a 409 status, `fetch` of nats-py waits until its timeout.
+/// The pull request must continue without a 409 status, because after that status nats-py's `fetch`
+/// waits until its timeout.
 #[test]
 #[ignore = "long"]
 fn pull_without_heartbeats_survives_a_leader_change_in_a_mixed_cluster() {
@@ -215,7 +216,8 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
 #[test]
 #[ignore = "long"]
 fn a_pin_keeps_its_deadline_through_step_downs() {
-    // With a batch size of 2, a pull of the pinned client moves too.
+    // With a batch size of 2, the pinned client's pull request is still waiting at the step-downs,
+    // so it moves to the next leader too.
     for batch in [1, 2] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({

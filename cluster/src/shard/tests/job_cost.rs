@@ -132,8 +132,8 @@ fn deferred_removal_and_commit_notice_are_sent_when_traffic_stops() {
     assert_eq!(queue.committed(2, "S.c"), queue.committed(1, "S.c"));
 }
 
-/// With five jobs per second at random times, more than a quarter of the pauses are longer than the
-/// time for which a removal is deferred.
+/// Short pauses are common: with five jobs per second at random times, more than a quarter of the
+/// pauses are longer than the time for which a removal is deferred.
 #[test]
 #[ignore = "long"]
 fn job_removals_are_deferred_again_after_a_short_pause_in_traffic() {

@@ -126,7 +126,8 @@ fn a_large_state_survives_elections_snapshots_and_restarts() {
     cluster.take_down(absent);
     let acks = cluster.fetch("c", BACKLOG - 10);
     assert_eq!(acks.len(), BACKLOG - 10);
-    // A snapshot replaces the log, so the absent server gets the snapshot.
+    // Wait until a snapshot has replaced the log, so that the absent server must catch up from the
+    // snapshot.
     cluster.seconds(125);
     cluster.start(absent);
     cluster.seconds(10);
@@ -335,7 +336,8 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
             for server in 0..replicas {
                 if is_killed {
                     cluster.kill(server, false);
-                    // The journal's size does not depend on the size of the stream.
+                    // Replay the journal before counting the bytes read, because the journal's size
+                    // does not depend on the size of the stream.
                     cluster.replay_journal(server);
                 } else {
                     cluster.stop(server);
@@ -382,7 +384,8 @@ fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
         let read = cluster.disk(next).bytes_read() - before;
         assert!(read < BYTES / 20, "{retention}: {read} bytes");
 
-        // A review also uses the block summaries to find the messages to remove.
+        // The retention scan after a consumer's deletion also uses the block summaries to find the
+        // messages to remove.
         cluster.api(0, "CONSUMER.DELETE.S.d", "");
         let left = if retention == "interest" { 1_040 } else { 1_042 };
         assert_eq!(cluster.content("S").len(), left, "{retention}");

@@ -127,7 +127,7 @@ fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
         return false;
     }
 
-    // The stream may have no leader that could reply.
+    // Do not wait for a reply, because the stream may have no leader.
     cluster.publish(third, "$JS.API.STREAM.CANCEL_MOVE.S", "nobody", "", "");
     cluster.seconds(3);
     assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", destination), { "success": true });
@@ -186,7 +186,8 @@ fn stream_restarts_empty_if_its_only_replica_is_removed_before_copying_starts() 
         cluster.converge();
         assert!(reports(&mut cluster, Kind::StreamEmptied), "{}", cluster.log());
 
-        // The consumer's state has arrived.
+        // The new peers have the consumer's old position, but the consumer must still deliver the
+        // new messages.
         cluster.fill(10..12);
         assert_eq!(cluster.content("S"), numbers(10..12), "moves: {moves}");
         assert_eq!(cluster.consume("c", 5), numbers(10..12), "moves: {moves}");

@@ -176,7 +176,8 @@ fn consumer_follows_a_legacy_scale_down_that_is_converted_to_a_desired_state() {
     assert!(!hosts(&cluster).contains(&old));
 }
 
-/// Such a move needs further assignments, and each of them makes version 2.14 stop replicating.
+/// The move is refused because it would need further assignments, and each assignment makes version
+/// 2.14 stop replicating.
 #[test]
 #[ignore = "long"]
 fn single_replica_cannot_move_from_a_current_go_server_to_an_old_go_server() {
@@ -245,7 +246,8 @@ fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignm
             })
         });
         if restarts {
-            // The consumer has no leader yet, and the meta snapshot has no states.
+            // Restart before the consumer has elected a leader, and from a meta snapshot, which
+            // omits the consumer states in assignments.
             cluster.drop_messages(".C-R3F-", None);
             cluster.seconds(1);
             cluster.compact_logs();

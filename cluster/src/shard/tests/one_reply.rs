@@ -119,7 +119,8 @@ fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
     }
 }
 
-/// The leader that inherits the reply has not proposed the limits yet.
+/// The new leader must reply to the update, but has not proposed the new limits yet when it takes
+/// over.
 #[test]
 #[ignore = "long"]
 fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limits() {
@@ -149,7 +150,8 @@ fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limi
     }
 }
 
-/// Acknowledgements that arrive while a consumer moves are lost, as in any change of its leader.
+/// A consumer that started on a departing peer would have to move, and would lose the
+/// acknowledgements that arrive during the move.
 #[test]
 fn a_consumer_created_during_a_scale_down_starts_on_a_peer_that_stays() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -88,7 +88,8 @@ fn check(servers: usize, replicas: usize, retention: &str, event: Event, reader:
             cluster.leader_of("S");
         }
     }
-    // An interest stream keeps nothing until the consumer of its copy exists.
+    // Wait until the copy has its consumer on the origin, because an interest stream keeps no
+    // messages before that.
     if retention == "interest" {
         cluster.seconds(30);
     }
@@ -164,7 +165,8 @@ fn elections_and_restarts_cause_no_duplicates_in_sources_and_do_not_stop_mirrors
         json!({ "retention": "interest", "num_replicas": 1 }),
     ] {
         let mut cluster = with_copies(origin.clone());
-        // A consumer that reads nothing retains the messages that a bug would copy again.
+        // Add a consumer that reads nothing, so that the origin keeps its messages and a bug could
+        // copy them again.
         cluster.add_consumer(json!({}));
         for round in 0..9 {
             cluster.fill(round * 2..round * 2 + 2);
@@ -181,8 +183,8 @@ fn elections_and_restarts_cause_no_duplicates_in_sources_and_do_not_stop_mirrors
     }
 }
 
-/// A stream that has moved to a Go server has no epoch record when our server takes that directory
-/// over.
+/// This case occurs when our server takes over the directory of a Go server to which the stream had
+/// moved, because a Go server writes no epoch file.
 #[test]
 #[ignore = "long"]
 fn lost_epoch_file_of_an_origin_causes_no_duplicates_and_does_not_stop_mirrors() {
@@ -338,7 +340,7 @@ fn copies_of_a_memory_mirror_see_the_epochs_of_the_original_stream() {
     }
 }
 
-/// If `T` kept its position in `M`, it would skip messages 3 and 4.
+/// If `T` kept its position in `M` across the restart, `T` would skip messages 3 and 4.
 #[test]
 #[ignore = "long"]
 fn source_treats_a_restarted_memory_stream_that_refills_itself_as_a_new_origin() {
@@ -372,7 +374,8 @@ fn mirror_serves_no_direct_gets_for_its_origin_while_stuck_on_a_refused_message(
     cluster.edit("T", json!({ "max_msg_size": -1 }));
     cluster.seconds(30);
     assert_eq!(answering(&cluster), 6);
-    // The leader used to give up the origin's subjects at any update.
+    // Regression test: after any update, the mirror's leader stopped answering direct gets for the
+    // origin.
     cluster.edit("T", json!({ "description": "changed" }));
     cluster.seconds(3);
     assert_eq!(answering(&cluster), 6);

@@ -429,7 +429,7 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         }
         servers.seconds(20);
         assert!(!leads(&servers));
-        // The meta group keeps its leader.
+        // The API still responds, because the meta group keeps its leader.
         servers.api(servers.any(), "STREAM.NAMES", "");
         observe(&mut servers, None);
         servers.settled("S");

@@ -60,7 +60,7 @@ fn pull_request_gets_exactly_its_remaining_batch_after_any_kind_of_leader_failur
                 }
             }
 
-            // The request is waiting at the consumer as soon as the consumer has a leader.
+            // Once the consumer has a leader, the pull request must be waiting there.
             cluster.settled("S");
             cluster.leading("S.c");
             cluster.seconds(1);
@@ -117,7 +117,8 @@ fn worker_that_keeps_retrying_has_only_one_waiting_pull_after_a_long_outage() {
     assert_eq!(cluster.info_of("S.c")["num_waiting"], 1);
 }
 
-/// A paused leader ends its expired requests when it continues.
+/// The request moves to a new leader while the old leader is paused. When the old leader resumes,
+/// it also ends its own expired copy of the request.
 #[test]
 #[ignore = "long"]
 fn pull_request_held_by_two_leaders_gets_only_one_timeout_status() {
@@ -182,7 +183,8 @@ fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
     assert_eq!(received(&mut cluster, inbox), numbers(0..4));
 }
 
-/// A Go server would answer the client's next request with "no responders".
+/// The status must not be sent before the election ends, because a Go server would answer the
+/// client's next pull request with "no responders".
 #[test]
 #[ignore = "long"]
 fn client_of_a_go_server_gets_one_leadership_change_status_after_the_election() {
@@ -202,7 +204,8 @@ fn client_of_a_go_server_gets_one_leadership_change_status_after_the_election() 
         assert!(cluster.take(inbox).is_empty());
         cluster.mute(&[]);
         cluster.seconds(15);
-        // The simulated Go server does not get the lists of open requests.
+        // Move the consumer to one of our servers, because the simulated Go server does not get the
+        // lists of open pull requests and so cannot end them.
         cluster.hand_over("S.c", 1);
         cluster.seconds(1);
         assert_eq!(received(&mut cluster, inbox), ["409 Leadership Change"], "{is_killed}");

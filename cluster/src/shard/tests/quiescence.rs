@@ -153,7 +153,7 @@ fn a_short_silence_wakes_no_group_and_a_long_silence_causes_an_election() {
 #[test]
 #[ignore = "long"]
 fn quiescent_member_that_missed_the_wake_up_of_its_group_catches_up() {
-    // The consumers keep the shards' heartbeats going.
+    // Add consumers, whose quiescent groups keep the heartbeats between the shards going.
     let mut cluster = idle(12);
     let follower = cluster.followers("S")[0];
     cluster.drop_messages("$NRG.AE.S-", Some(follower));
@@ -191,7 +191,8 @@ fn a_server_that_returns_from_a_partition_deposes_no_leader() {
 /// Consumers that nobody has used for long, all led by server 0.
 pub(crate) fn unused(consumers: usize) -> TestCluster {
     let mut cluster = idle(consumers);
-    // Balancing would take the leaders away again.
+    // Wait until the leader balancing after startup has ended, because it would move the leaders
+    // away again.
     cluster.seconds(65);
     (0..consumers).for_each(|consumer| cluster.hand_over(&name(consumer), 0));
     quiesce(&mut cluster);
@@ -203,7 +204,8 @@ pub(crate) fn led_by(cluster: &TestCluster, server: usize, consumers: usize) -> 
     rafts.filter(|raft| raft.state() == State::Leader).count()
 }
 
-/// In this case, the followers' last replies are newer than the last heartbeats of their shards.
+/// The leader is cut off just as it becomes quiescent, so the followers' last RAFT replies are
+/// newer than the last heartbeats from their shards.
 #[test]
 #[ignore = "long"]
 fn a_leader_that_is_cut_off_as_it_becomes_quiescent_eventually_steps_down() {

@@ -20,8 +20,8 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
     assert_eq!(cluster.content("S").len(), 10);
 }
 
-/// The first stream of an account creates the account's directory, and the stream's followers sync
-/// nothing for minutes.
+/// The account's directory is created for the stream `FIRST`, whose followers sync nothing for
+/// minutes. The metadata of `S`, which is in the same directory, must be durable nevertheless.
 #[test]
 #[ignore = "long"]
 fn stream_metadata_survives_a_power_loss_although_another_stream_never_synced() {
@@ -98,8 +98,8 @@ fn create_request_is_not_answered_again_by_later_leaders() {
     }
 }
 
-/// No new entry follows when a follower finds its old leader again, so no entry can show that the
-/// leader has answered.
+/// The follower reconnects to the same leader, so no new entry is written. The follower therefore
+/// cannot learn from a later entry that the leader has answered the update.
 #[test]
 fn lagging_follower_does_not_answer_an_update_again_after_becoming_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -16,7 +16,8 @@ fn new_cluster_elects_a_meta_leader_within_one_second() {
     }
 }
 
-/// Servers whose `routes` list only the other two servers expect a meta group of only two members.
+/// Each server expects a meta group of two members, as it does if its `routes` list only the other
+/// two servers.
 #[test]
 #[ignore = "long"]
 fn a_server_is_healthy_only_when_streams_can_be_placed_on_it() {
@@ -96,7 +97,8 @@ fn unreplicated_assets_are_not_offline_once_their_server_is_healthy() {
     cluster.run_until(|cluster| cluster.health_problem(2).is_none());
     assert_eq!(cluster.take(requests_for_statistics).len(), 1);
 
-    // The slow server's own replies must not lose a race against a refusal.
+    // Delay the messages. Another server must not refuse a request before the restarted server's
+    // reply arrives.
     cluster.transit().delay = Duration::from_millis(5);
     let consumer = |name| json!({ "stream_name": "S", "config": { "durable_name": name } });
     let calls = [

@@ -202,7 +202,7 @@ fn a_lock_expires_by_the_clock_of_the_leader_alone() {
         let mut cluster = TestCluster::with_stream(merged(config("strong"), lock));
         let (leader, ahead) = (cluster.leading("S"), cluster.followers("S")[0]);
         cluster.clocks_ahead.insert(ahead, Duration::from_secs(1));
-        // New followers answer no gets.
+        // Wait first, because the followers of a new stream do not answer direct gets.
         cluster.seconds(3);
         put(&mut cluster, leader, "held");
         for (millis, expected) in [(2_500, "held"), (1_000, "404")] {

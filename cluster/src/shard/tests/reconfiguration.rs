@@ -442,7 +442,8 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
     }
 }
 
-/// A cancellation must return to the peers from before the move, not to the peers of both clusters.
+/// Cancelling the move must restore the peers from before the move, not the combined peers of both
+/// clusters.
 #[test]
 #[ignore = "long"]
 fn retention_change_during_a_legacy_move_records_the_original_peers() {
@@ -454,7 +455,7 @@ fn retention_change_during_a_legacy_move_records_the_original_peers() {
     let before = cluster.assignment("S");
     let mut config = json!(before.stream.config);
     config["retention"] = "interest".into();
-    // The stream has no leader that could reply.
+    // Do not wait for a reply, because the stream has no leader.
     cluster.publish(cluster.any(), "$JS.API.STREAM.UPDATE.S", "reply", "", &config.to_string());
     cluster.seconds(1);
     let after = cluster.assignment("S");

@@ -87,7 +87,7 @@ fn many_clients_that_create_the_same_asset_at_once_get_one_group() {
             "{responses:?}"
         );
     }
-    // All replicas agree on the subject for catch-ups too.
+    // Force a catch-up, to check that all replicas also agree on the subject for catch-ups.
     let away = cluster.followers("S")[0];
     cluster.stop(away);
     cluster.fill(0..10);

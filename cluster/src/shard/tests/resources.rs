@@ -160,7 +160,7 @@ fn stream_refused_for_lack_of_storage_is_placed_in_the_next_cluster() {
         (json!({ "cluster": "C0" }), &["C0"], 10047),
     ] {
         let mut servers = TestCluster::super_cluster(&[2, 2, 2]);
-        // No stream gets a leader that would answer.
+        // Block the elections, so that no stream leader can answer the request.
         servers.drop_messages("$NRG.V.S-", None);
         let inbox = servers.subscribe(0, "created");
         let config = json!({ "name": "S", "num_replicas": 2, "placement": placement });

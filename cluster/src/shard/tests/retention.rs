@@ -5,7 +5,8 @@ use super::script::{SECOND, merged, text};
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
 
-/// Checks that `history` leaves the `expected` payloads, and that no review changes the result.
+/// Checks that `history` leaves the `expected` payloads, and that no later retention scan changes
+/// the result.
 fn check(retention: &str, expected: &[&str], history: impl Fn(&mut TestCluster)) {
     for replicas in [1, 3] {
         let config = json!({ "retention": retention, "num_replicas": replicas });

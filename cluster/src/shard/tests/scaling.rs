@@ -304,7 +304,8 @@ fn new_replicas_get_their_source_positions_from_a_snapshot() {
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);
     assert_eq!(cluster.content("T"), numbers(0..5));
-    // The first message stays, and must not rewind the source when the new replicas get it.
+    // Delete all messages but the first. That message must not rewind the position in the source
+    // when the new replicas receive it.
     (2..=5).for_each(|sequence| {
         drop(cluster.call_ok("STREAM.MSG.DELETE.T", json!({ "seq": sequence })))
     });

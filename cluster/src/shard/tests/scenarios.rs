@@ -150,7 +150,8 @@ fn a_follower_accepts_and_rejects_the_same_messages_as_its_leader() {
         cluster.start(follower);
         assert_eq!(cluster.content("S"), ["won"]);
     }
-    // A follower that restarts after the last message was deleted cannot know its id.
+    // Delete the last message and restart a follower. The follower then no longer knows the last
+    // message id, but must still accept a publish that expects that id.
     cluster.api(0, "STREAM.MSG.DELETE.S", r#"{"seq":6}"#);
     let follower = (cluster.leader_of("S") + 1) % 3;
     cluster.stop(follower);

@@ -40,7 +40,8 @@ pub(crate) fn assert_all_served(cluster: &mut TestCluster, streams: usize) {
     }
 }
 
-/// A Go server does not read the journal, and `--migrate` warns if a journal exists.
+/// A clean stop must remove the journal, because a Go server does not read it and `--migrate` warns
+/// if it exists.
 #[test]
 fn a_clean_stop_leaves_no_journal() {
     let mut cluster = with_streams([2; 3], 8, 3);

@@ -36,7 +36,8 @@ fn publish(cluster: &mut TestCluster, subject: &str, count: usize, bytes: usize)
 /// its `streams` lacks `messages` messages of `bytes` bytes. Asserts that the link carries these
 /// messages only once, without a pause and without an election.
 fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: usize, bytes: usize) {
-    // Each additional leader puts one more whole message on the link.
+    // Use more servers with large messages, because each additional leader puts one more whole
+    // message on the link.
     let servers = if bytes < LARGE_BYTES { 3 } else { 5 };
     let profiles = vec![Profile { shards: 2, ..Profile::default() }; servers];
     let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
@@ -148,7 +149,8 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     cluster.transit().delay = Duration::from_millis(2);
     cluster.transit().bandwidth.insert(2, SLOW / 4);
     cluster.start(2);
-    // A simulated server keeps its id, so its peers do not notice the restart.
+    // Trigger the balancing by hand. A simulated server keeps its id, so its peers do not notice
+    // the restart.
     cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
     cluster.seconds(10);
     assert_eq!(led_by(&cluster, 2, CONSUMERS), 0);

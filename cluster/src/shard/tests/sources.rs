@@ -333,7 +333,8 @@ fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
         .into_iter()
         .find(|(_, message)| message.payload == "2")
         .expect("a delivery");
-    // The meta leader changes and looks for orphans, and so does a server that returns.
+    // Change the meta leader and restart a server, because both events trigger a search for
+    // orphans.
     let other = (0..3)
         .find(|server| ![cluster.leading("S"), cluster.leading("T")].contains(server))
         .expect("a third server");

@@ -8,8 +8,8 @@ use jetstream_store::file::block_size_for;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// The maximum garbage that may remain in a stream's last block if that block is larger than this
-/// size.
+/// The allowance for garbage in a stream's last block. If the stream's block size is smaller, the
+/// block size is the allowance.
 const LAST_BLOCK_BYTES: u64 = 1 << 20;
 /// The maximum size of the entries that a log may keep although its snapshot covers them.
 const LOG_BYTES: u64 = 256 << 10;
@@ -205,7 +205,8 @@ fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
                 cluster.api(0, &format!("CONSUMER.DELETE.{name}.{name}"), "");
             }
             cluster.api(0, &format!("STREAM.DELETE.{name}"), "");
-            // The owner of the pull request lasts as long as the subscription.
+            // Unsubscribe, because the pull request's owner keeps its memory for as long as the
+            // subscription exists.
             cluster.unsubscribe(worker);
         }
     }

@@ -52,7 +52,7 @@ fn config(interval: &str) -> Value {
 fn with_consumer(interval: &str) -> TestCluster {
     let mut cluster = TestCluster::with_stream(config(interval));
     cluster.add_consumer(json!({}));
-    // The logs write their marks after the elections.
+    // Let the logs write their marks, which they do after the elections.
     cluster.seconds(2);
     cluster.fill(0..1);
     cluster.consume("c", 1);
@@ -194,7 +194,7 @@ fn stores_ahead_of_their_logs_after_a_power_loss_lose_no_synced_key() {
             cluster.write_back(server, &["S"], |path| path.contains("/streams/"));
         }
 
-        // The second start reads what the repair has written.
+        // Restart twice, so that the second startup reads the files that the repair has written.
         for _ in 0..2 {
             cluster.restart_all(true);
             cluster.fill(0..1);

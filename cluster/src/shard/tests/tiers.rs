@@ -40,7 +40,7 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
 #[ignore = "long"]
 fn only_messages_that_mqtt_needs_to_free_space_may_exceed_the_account_limit() {
     for replicas in [1, 3] {
-        // No message fits.
+        // The storage limit of 20 bytes is too small for any message.
         let mut cluster = limited(&[("R1", limits(20, -1, -1)), ("R3", limits(20, -1, -1))]);
         let cases =
             [("sess", [0, 0]), ("out", [0, 0]), ("rmsgs", [0, 10002]), ("other", [10002, 10002])];
@@ -128,7 +128,8 @@ fn discard_old_streams_accept_messages_when_max_bytes_add_up_to_the_whole_quota(
                 }));
             }
             if names.len() > 1 && replicas > 1 {
-                // The leaders on one server count each other's proposals.
+                // Put both leaders on one server, because only leaders on the same server count
+                // each other's proposals towards the limit.
                 let leader = cluster.leading("A");
                 cluster.hand_over("B", leader);
             }
@@ -371,7 +372,8 @@ fn a_consumer_cannot_be_scaled_into_a_full_tier() {
     }
 }
 
-/// Servers report their usage a few times per second, and a burst ends before the next report.
+/// The limit must hold although a burst ends before the next usage report, which servers send only
+/// a few times per second.
 #[test]
 #[ignore = "long"]
 fn a_burst_into_replicated_streams_stays_within_the_limit_of_the_account() {

@@ -36,7 +36,8 @@ fn work_queue_is_copied_completely_when_the_consumer_request_meets_an_election()
         cluster.fill(5..6);
         cluster.seconds(8);
         assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..6), numbers(0..0)));
-        // A Go server relies on the reset.
+        // The reply must show that the consumer was reset, because a Go server relies on that
+        // reset.
         assert_eq!(cluster.take_json(replies)[0]["delivered"]["consumer_seq"], 0);
     }
 }
@@ -313,8 +314,8 @@ fn acknowledged_jobs_are_removed_from_a_work_queue_that_scales_down_or_moves() {
     }
 }
 
-/// A Go server skips a stream without these files, and a power loss may remove the stream's whole
-/// directory.
+/// `meta.inf` and `meta.sum` must survive a power loss, which may otherwise remove the stream's
+/// whole directory. A Go server skips a stream without these files.
 #[test]
 fn a_new_replica_has_durable_metadata() {
     let mut cluster = TestCluster::with_stream(json!({}));

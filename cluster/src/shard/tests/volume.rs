@@ -185,7 +185,7 @@ fn every_replica_answers_direct_gets_after_a_scale_up() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1, "allow_direct": true }));
     flood(&mut cluster, 100, |n| format!("s.{n}"));
     cluster.edit("S", json!({ "num_replicas": 3 }));
-    // New followers leave direct gets to their leader at first.
+    // Wait first, because the followers of a new stream leave direct gets to their leader.
     cluster.seconds(3);
     for server in 0..3 {
         cluster.cut_off(server, true);

@@ -227,6 +227,7 @@ impl PullOwner {
     pub fn new(account: &str, subscription: &[u8], random: u64) -> PullOwner {
         // Clearing the upper bits leaves room for incrementing the number.
         let first = random >> 2;
+        // Use an inbox hash that survives a reconnect only if the subject has a random token.
         // Unrelated connections may share a short subject or a wildcard such as `_INBOX.>`.
         let is_private = !subscription.ends_with(b">")
             && subscription
@@ -274,7 +275,8 @@ impl PullOwner {
         effects: &mut Vec<OwnerEffect>,
     ) -> PullAction {
         if self.has_missed_heartbeats(now) {
-            // Client libraries start over after two missed heartbeats.
+            // Forget the open requests, because client libraries abandon them and pull again after
+            // two missed heartbeats.
             self.forget_requests();
         }
         let Some(request) = self.parse_if_followed(pull) else {
@@ -292,8 +294,9 @@ impl PullOwner {
             self.served_at = None;
         }
 
-        // A client that pulls without heartbeats does not repeat its request after a reconnect, so
-        // the request from its former connection is still wanted.
+        // Replace the requests of the client's former connection only if this request has
+        // heartbeats. A client that pulls without heartbeats does not repeat its request after a
+        // reconnect, so it still needs the earlier request.
         let replaces = self.resend_at.is_none()
             && self.transmissions.take_must_replace()
             && !request.heartbeat.is_zero();
@@ -332,7 +335,8 @@ impl PullOwner {
     /// the withheld statuses, then reach the client as they do on a Go server.
     pub fn disable(&mut self, effects: &mut Vec<OwnerEffect>) {
         if self.end_interrupted(|_| true, effects) {
-            // The answers to their probes must not end the requests again.
+            // The interrupted requests have just ended. Make their probes stale, so that the
+            // answers to the probes do not end the requests again.
             self.transmissions.retire_all();
         }
         self.phase = Phase::Disabled;
@@ -350,7 +354,8 @@ impl PullOwner {
         let last_sent = self.transmissions.last_sent();
         self.record_lost(|held| held >= last_sent);
 
-        // After "no responders", a client that pulls continuously waits for missed heartbeats.
+        // Keep the requests of a client that pulls continuously, instead of reporting "no
+        // responders". After that status, such a client would stall until it misses heartbeats.
         let is_continuous = self.heartbeats().any(|interval| !interval.is_zero())
             && self.served_at.is_some_and(|at| now < at + RETURN_TIMEOUT);
         let was_accepted = self.resent_at.is_some();
@@ -409,8 +414,8 @@ impl PullOwner {
             self.record_pin(header, now);
         }
         if is_stale {
-            // The status for a former connection's request is left to the client, unless that
-            // request was replaced.
+            // Deliver the status of a former connection's request to the client, unless that
+            // request has been replaced.
             return if self.transmissions.has_replaced() {
                 StatusAction::Withhold
             } else {
@@ -458,8 +463,9 @@ impl PullOwner {
             && position.is_none()
             && self.transmissions.has_replaced()
         {
-            // The status for an uncommitted delivery has no tag, and can arrive after the owner has
-            // ended the request with a timeout.
+            // Withhold a status that matches no open request. The status for an uncommitted
+            // delivery has no tag, and can arrive after the owner has ended the request with a
+            // timeout.
             return StatusAction::Withhold;
         }
 
@@ -495,7 +501,8 @@ impl PullOwner {
         }
         self.resend_by(match change {
             ReceiverChange::Appeared | ReceiverChange::Moved => now + NEW_RECEIVER_DELAY,
-            // A successor usually appears first.
+            // Wait longer before resending, because a new leader usually subscribes within this
+            // time.
             ReceiverChange::Gone => now + RECEIVERS_INTERVAL,
         });
     }
@@ -593,7 +600,8 @@ impl PullOwner {
         let PublishedPull { subject, reply, header, body } = pull;
         self.replies.iter_mut().for_each(OpenReply::forget_served_requests);
         if headers::value(header, headers::REQUIRED_API_LEVEL).is_some() {
-            // The refusal of this request would look like the refusal of a probe.
+            // Do not track a request that requires an API level, because its refusal could not be
+            // told apart from the refusal of a probe.
             self.transmissions.set_probed(false);
             return None;
         }
@@ -642,7 +650,8 @@ impl PullOwner {
     fn probe_refused(&mut self, now: Duration) {
         self.copies.clear();
         self.phase = self.phase.after_failure();
-        // A repetition that is already due probes again, and may reach another leader.
+        // Resend the lost requests now, unless a resend is already scheduled. That resend probes
+        // again, and may reach another leader.
         if self.resend_at.is_none() && self.requests().any(|open| open.held.is_none()) {
             self.phase = Phase::Refused;
             self.resend_by(now);
@@ -842,7 +851,8 @@ impl OpenReply {
         self.requests.iter().try_fold(Duration::ZERO, |last, open| Some(last.max(open.expires_at?)))
     }
 
-    /// Forgets the oldest requests if the later requests ask for all that the client expects.
+    /// Forgets the oldest requests if the newer requests alone cover all the messages and bytes
+    /// that the client still expects.
     fn forget_served_requests(&mut self) {
         let mut left = self.expected;
         let is_needed = |open: &&OpenRequest| {
@@ -909,7 +919,8 @@ impl OpenReply {
         let position = match (tag, left) {
             (Some(tag), _) => self.requests.iter().position(|open| open.has_tag(tag)),
             (None, Some(_)) => self.requests.iter().position(|open| open.has_expired(now)),
-            // A consumer refuses a request as soon as the request arrives.
+            // A status without a tag or counts is a refusal. It belongs to the newest request,
+            // because a consumer refuses a request as soon as the request arrives.
             (None, None) => self.requests.len().checked_sub(1),
         };
         let ended = position.and_then(|at| self.requests.remove(at));

@@ -34,7 +34,7 @@ pub struct ConsumerContext {
     /// The account's maximum message size, or 0 for no limit. This is also the burst that a rate
     /// limit allows, unless the stream has its own size limit.
     pub max_payload: u64,
-    /// The meter of the account.
+    /// The account's working memory, to which its consumers charge the memory that they use.
     pub memory: Arc<WorkingMemory>,
 }
 
@@ -73,7 +73,7 @@ impl ConsumerContext {
         let ack_prefix = self.ack_prefix(stream, consumer).into_boxed_str();
         let consumer_at = ack_prefix.len() - 1 - consumer.len();
         let stream_at = consumer_at - 1 - stream.len();
-        // Names are at most 255 bytes long.
+        // The offsets fit in a `u32`, because names are at most 255 bytes long.
         Names { stream_at: stream_at as u32, consumer_at: consumer_at as u32, ack_prefix }
     }
 

@@ -202,7 +202,8 @@ impl Counter {
         if self.succeeded > 0.0 {
             cause += &format!(" Share of the recent attempts: {:.0}%.", 100.0 * self.share());
         }
-        // The variable parts of an error may have paths, or the subjects of another user.
+        // Show only the error code if the description has placeholders, because their values may
+        // contain file paths or the subjects of another user.
         match self.last_error.map(|error| (error.err_code(), error.description())) {
             Some((code, text)) if text.contains('{') => cause += &format!(" Last error: {code}."),
             Some((code, text)) => cause += &format!(" Last error: {code}, {text}."),

@@ -102,7 +102,8 @@ impl GetRequest {
         if body.len() > MAX_REQUEST_BYTES {
             return Err(GetRequestError::TooLarge);
         }
-        // An object with exact and unique names, as clients send it, needs only one pass.
+        // Fast path: an object whose field names are spelled exactly and not repeated, as clients
+        // send it, is parsed in one pass.
         if body.starts_with(b"{")
             && let Ok(request) = serde_json::from_slice(body)
         {

@@ -62,7 +62,8 @@ impl<'a> Reach<'a> {
     pub fn remove_from_delivery(header: &[u8], subject: &[u8]) -> Option<Vec<u8>> {
         let fields = PublishHeaders::parse(header);
         let reach = Reach::of_fields(&fields);
-        // A rollup reads its subject as a filter.
+        // A rollup treats its subject as a filter, so a rollup with a wildcard in its subject also
+        // affects other subjects.
         let rolls_up_others = reach.as_ref().is_some_and(|reach| reach.whole_stream)
             || (given(fields.rollup).is_some() && subject_has_wildcard(subject));
         if reach.is_none() && !rolls_up_others {
@@ -103,7 +104,8 @@ pub fn check_reach(fields: &PublishHeaders<'_>, config: &StreamConfig) -> Result
     }
     let Some(info) = fields.request_info else { return Ok(()) };
     let Some(reach) = Reach::of_fields(fields) else { return Ok(()) };
-    // The list is an extension, which other servers may omit.
+    // Accept a message without a list of imports, because the list is our extension and other
+    // servers may omit it.
     let Ok(info) = serde_json::from_slice::<RequestInfo>(info) else { return Ok(()) };
 
     let imports = reach.select(info.imports.iter().map(String::as_bytes));

@@ -288,7 +288,8 @@ impl ConsumerFiles {
         self.has_lost_changes = replayed.has_lost;
         self.written = replayed.encoded_at.or_else(|| codec::encoded_at(plain.as_deref()?));
         if state.is_none() && self.log.has_files() {
-            // No `o.dat` can be written that would make the records void.
+            // Remove the log files, because there is no state from which to write an `o.dat` that
+            // would supersede their records.
             self.remove_log()?;
             self.log = ChangeLog::new();
         }
@@ -299,7 +300,8 @@ impl ConsumerFiles {
     fn encode_as_read(&mut self, state: &ConsumerState) -> Vec<u8> {
         let version = self.log.begin_state(state);
         self.log.end_write(true);
-        // This undoes the margin of `codec::encoded_at`.
+        // `codec::encoded_at` has subtracted one second from the stored base time, so add that
+        // second again.
         let base = self.written.map(|written| written.saturating_add(Duration::from_secs(1)));
         codec::encode_file(state, version, base.unwrap_or(Timestamp::ZERO))
     }

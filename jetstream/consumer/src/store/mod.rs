@@ -284,8 +284,9 @@ impl ConsumerStore {
         removed
     }
 
-    /// Forgets an unacknowledged message that the stream may still have. The run then begins after
-    /// the message; otherwise the run would wrongly prove an acknowledgement.
+    /// Forgets an unacknowledged message that the stream may still have. The run of deliveries is
+    /// shortened to begin after that message. Otherwise the message would count as acknowledged,
+    /// because it is in the run and not pending.
     pub(super) fn drop_unacknowledged(&mut self, stream: StreamSequence) {
         self.remove_pending(stream);
         let rest = self.run().map(|run| DeliveryRun { first: run.first.max(stream.next()), ..run });

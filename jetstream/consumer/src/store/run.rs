@@ -1,5 +1,5 @@
-//! Tracks the range of a work queue in which every message behind the consumer's position is known
-//! to be either pending or acknowledged.
+//! Tracks the range of a work queue in which the consumer is known to have delivered every matching
+//! message before its position.
 //!
 //! If a consumer is past a job and does not await its acknowledgement, the job was either
 //! acknowledged, or skipped by a reset or under another filter. The [`DeliveryRun`] in the

@@ -58,7 +58,8 @@ impl ConsumerState {
         Some(self.stream_end.previous()).filter(|last| self.delivered.stream < *last)
     }
 
-    /// Prepares a move to `position` without a delivery, which must not look like a reset.
+    /// Call this before the position moves to `position` without a delivery. Clears `stream_end` if
+    /// the move would otherwise be mistaken for a reset beyond the end of the stream.
     pub(super) fn record_move(&mut self, position: StreamSequence) {
         if position != self.delivered.stream && self.stream_end <= position {
             self.stream_end = StreamSequence::ZERO;
@@ -121,7 +122,8 @@ impl ConsumerState {
         durable: Option<StreamSequence>,
     ) -> (SequencePair, SequencePair) {
         let (mut delivered, mut floor) = (self.delivered, self.ack_floor);
-        // Without a delivery, the position is the consumer's start, which may lie ahead.
+        // A consumer that has delivered nothing keeps its position. That position is the consumer's
+        // start, which may be beyond `durable`.
         if let Some(durable) = durable
             && !delivered.consumer.is_zero()
             && self.pending.range(durable.next()..).next().is_none()
@@ -229,8 +231,8 @@ impl ConsumerState {
         stream: StreamSequence,
     ) -> StreamSequence {
         if consumer.is_zero() {
-            // This acknowledgement does not come from a client. The server is forgetting a removed
-            // message.
+            // Consumer sequence 0 means that the server is forgetting a removed message. This is
+            // not a client's acknowledgement, so it covers no earlier message.
             return StreamSequence::ZERO;
         }
         let raises_floor = consumer > self.ack_floor.consumer && self.pending.contains_key(&stream);

@@ -58,7 +58,8 @@ struct ModelMessage {
     done: bool,
     /// It may be delivered again from this moment on.
     again_from: Option<Timestamp>,
-    /// Whether its latest delivery may have been forgotten or may come early.
+    /// Whether the latest delivery has failed. The next delivery may then be out of order, even if
+    /// it counts as the first.
     loose: bool,
 }
 
@@ -245,7 +246,8 @@ impl Model {
                 }
             }
             Operation::Progress(at) => {
-                // A message that is due already may come at once.
+                // Skip a message whose ack wait has already passed, because it may be redelivered
+                // at any moment.
                 if let Some(sequence) = self.pick(at)
                     && self.known(sequence).again_from.is_some_and(|from| from > now)
                 {

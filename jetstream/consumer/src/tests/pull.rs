@@ -200,7 +200,7 @@ fn requests_without_reply_interest_make_room_for_new_requests() {
     fixture.deaf.0.borrow_mut().insert(b"a".to_vec());
     fixture.pull("c", "1");
     assert_eq!(fixture.take_statuses(), [status("c", "409 Exceeded MaxWaiting")]);
-    // The queue is searched for such requests once a second.
+    // A full queue is searched for requests without interest only once a second.
     fixture.advance_millis(1_001);
     fixture.pull("c", "1");
     assert!(fixture.take_statuses().is_empty());
@@ -326,7 +326,7 @@ fn many_expired_requests_leave_nothing_behind() {
         fixture.pull("r", r#"{"batch":50000000,"expires":100000000}"#);
     }
     assert_eq!(fixture.info().num_waiting, 100);
-    // This holds even if their timer has not run yet.
+    // Expired requests are not counted, even if their timer has not run yet.
     fixture.now = fixture.now.saturating_add(Duration::from_millis(200));
     assert_eq!(fixture.info().num_waiting, 0);
     assert_eq!(fixture.take_statuses().len(), 100);
@@ -381,7 +381,8 @@ fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat
     assert_eq!(Vec::from_iter(fixture.take_got().into_iter().map(|it| it.to)), ["other", "new"]);
 }
 
-/// The Java client does not pull after a reconnect, and waited 85 s for missed heartbeats.
+/// Regression test: the Java client does not pull again after a reconnect, and used to wait 85 s
+/// until it noticed the missing heartbeats.
 #[test]
 fn request_resumes_when_its_client_reconnects_unless_the_client_replaces_it() {
     for (away_millis, pulls_again, delivered) in

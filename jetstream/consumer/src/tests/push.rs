@@ -67,8 +67,8 @@ fn with_full_window(subject: &str, group: &str) -> Fixture {
     fixture
 }
 
-/// A connection can NAK only the messages that have reached it. The other messages used to fill the
-/// window until the ack wait ended.
+/// An MQTT connection can NAK only the messages that have reached it. Messages that were still in
+/// transit used to count against `max_ack_pending` until their ack wait ended.
 #[test]
 fn resumed_mqtt_session_first_gets_its_unacked_messages_in_order() {
     for (subject, group, expected) in [
@@ -95,7 +95,7 @@ fn new_leader_resends_unacked_messages_to_an_mqtt_session_but_not_to_a_queue_gro
     for (group, expected) in [("", 3), ("group", 0)] {
         let mut fixture = with_full_window("$MQTT.sub.x", group).restarted();
         let now = fixture.now;
-        // A shard starts its consumers without interest.
+        // Like a shard, start the consumer as if its deliver subject had no interest.
         fixture.consumer.set_active(false, now);
         fixture.consumer.interest_changed(true, now);
         fixture.deliver();

@@ -141,7 +141,7 @@ fn message_is_no_longer_delivered_after_max_deliver() {
     assert_eq!(fixture.take_events(), [Event::MaxDeliver { stream_seq: 1, deliveries: 3 }]);
     let info = fixture.info();
     assert_eq!((info.num_ack_pending, info.num_redelivered), (0, 1));
-    // The floor moves past it with the next acknowledgement.
+    // The floor moves past the exhausted message with the next acknowledgement.
     fixture.publish_many(1);
     fixture.ack(2);
     assert_eq!(fixture.positions().1, (4, 2));
@@ -408,7 +408,8 @@ fn long_backoff_of_one_message_does_not_delay_the_redelivery_of_another() {
     fixture.publish_many(1);
     fixture.advance_millis(110);
     assert_eq!(fixture.take_sequences(), [1, 1]);
-    // The first message waits for seconds now; the second one does not.
+    // The first message has moved on to a backoff of seconds. A new message still starts with the
+    // shortest backoff.
     fixture.publish_many(1);
     fixture.take_got();
     fixture.advance_millis(105);

@@ -157,7 +157,8 @@ fn replicated_consumer_state_never_marks_an_unacknowledged_job_as_acknowledged()
     check_proofs(true);
 }
 
-/// Tries every history of five steps.
+/// Tries every sequence of five operations, and checks that the consumer's run of deliveries never
+/// makes an unacknowledged message count as acknowledged.
 fn check_proofs(is_replicated: bool) {
     const STEPS: u32 = 7;
     let subject = |job: u64| if job == 2 { "b" } else { "a" };
@@ -223,7 +224,8 @@ fn check_proofs(is_replicated: bool) {
     assert!(proofs > 0);
 }
 
-/// The consumer of a mirror or source is reset at each start.
+/// This case matters because the consumer of a mirror or source is reset to its ack floor at each
+/// start.
 #[test]
 fn reset_to_the_ack_floor_keeps_the_record_of_acked_messages() {
     let mut fixture = retaining(RetentionPolicy::WorkQueue, push(|_| {}));

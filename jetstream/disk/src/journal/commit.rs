@@ -116,8 +116,8 @@ impl<'a> Commit<'a> {
             return Err(unfit());
         }
         self.add_whole(path, content)?;
-        // Stage before the sync, because a record whose content does not fit on the disk would
-        // prevent the next startup.
+        // Write the staged file before the journal is synced, so that a full disk is noticed now. A
+        // durable record whose content does not fit on the disk would prevent the next startup.
         write_new(&*self.journal.disk, &staging_path(path), content)
     }
 

@@ -255,7 +255,8 @@ impl DiskFile for GuardedFile {
             live.failures.add_suspect(path, 0);
             journal.raise_need(CheckpointNeed::Now);
         }
-        // A checkpoint may have received the error that this call should have seen.
+        // The operating system reports a write error only once, so a checkpoint's sync may have
+        // received the error in place of this call. Report that error here.
         let has_lost = live.failures.take_unreported(path) || live.failures.may_have_lost(path);
         if has_lost { synced.and(Err(earlier_failure())) } else { synced }
     }

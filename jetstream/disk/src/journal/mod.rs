@@ -484,7 +484,9 @@ impl Journal {
         let max_single = if self.live().failures.any() { usize::MAX } else { MAX_SINGLE_SYNCS };
         let errors = self.sync(unsynced, max_single)?;
         if !errors.is_empty() {
-            // An owner that keeps retrying must not cause a checkpoint each time.
+            // If the last checkpoint has already failed to sync a path, return the error instead of
+            // requesting a checkpoint. Otherwise each retry by the path's owner would cause a
+            // checkpoint.
             let lasting = errors.into_iter().find(|(it, _)| self.live().failures.is_lasting(it));
             return lasting.map_or(Ok(false), |(_, error)| Err(error));
         }

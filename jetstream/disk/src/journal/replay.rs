@@ -150,7 +150,8 @@ impl Replay<'_> {
     fn apply(&mut self, path: &Path, change: &Change) -> io::Result<bool> {
         let (disk, kind) = (self.disk, change.kind);
         let exists = disk.try_exists(path)?;
-        // In all other cases, a missing path was removed after the record was written.
+        // Only these kinds of record create their path, and only if the parent exists. In all other
+        // cases, a missing path was removed after the record was written, and stays removed.
         let creates = matches!(kind, Kind::Dir | Kind::Create | Kind::Put)
             && disk.try_exists(path.parent().unwrap_or(path))?;
         if kind == Kind::Dir && creates && !exists {
@@ -161,7 +162,8 @@ impl Replay<'_> {
 
         let is_whole = matches!(kind, Kind::Put | Kind::Replace);
         if is_whole {
-            // On a full disk, the content needs the space that the staged file occupies.
+            // Remove any leftover staged copy first, because on a full disk the restored content
+            // needs its space.
             remove_file_if_exists(disk, &staging_path(path))?;
         }
 

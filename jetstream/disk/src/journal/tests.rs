@@ -132,7 +132,8 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
         *files = if kind == 0 { Files::new() } else { [("meta".into(), bytes.clone())].into() };
         let exists = disk.try_exists(&dir(name))?;
         let removal = exists.then(|| hide_dir(disk, &dir(name), name.as_ref())).transpose()?;
-        // A successor does not wait for the removal.
+        // Create the new directory of the same name before the removal of the old directory has
+        // run.
         if kind > 0 {
             run(&store.create(name, &bytes)?)?;
         }
@@ -241,7 +242,8 @@ fn every_durable_change_survives_a_crash_at_any_call_including_checkpoint_and_re
             };
             let states = [&before, &found, &model[at]].map(lens);
             assert!(is_between(&found, &before, &model[at]), "{context}: {states:#?}");
-            // An interrupted creation is repeated.
+            // If a creation was interrupted, remove its remains, so that the creation can be
+            // repeated.
             let is_whole = found == before || model[at].get("meta") == before.get("meta");
             if !is_whole {
                 sim.clear_faults();
@@ -539,7 +541,7 @@ fn a_damaged_journal_does_not_overwrite_a_file_that_differs_in_every_byte() {
     assert_eq!(store.files("S")["state"], b"LATER");
 }
 
-/// A sync that has to record a new length is slower.
+/// This matters because a sync is slower if it also has to record a new file length.
 #[test]
 fn small_commit_does_not_extend_the_preallocated_segment() {
     let (store, block) = Store::with_old_files();

@@ -321,7 +321,8 @@ impl Accounts {
     ) -> Option<AccountInfo> {
         let state = self.by_name.get(account)?;
         let mut tiers = BTreeMap::new();
-        // Streams keep running after new account claims have removed their tier.
+        // Also list the tiers that new account claims have removed, because the streams of such a
+        // tier keep running.
         let counts = streams.iter().flat_map(|sums| sums.0.keys().copied());
         let removed = counts.filter(|count| state.usage.tier(*count).is_none()).map(|count| Tier {
             name: usage::tier_name(count),

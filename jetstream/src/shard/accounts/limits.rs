@@ -115,7 +115,8 @@ impl Shard {
             }
         }
 
-        // Another shard may keep the counters alive until the account is added again.
+        // Reset this shard's usage of the account. Another shard may keep the shared counters alive
+        // until the account is added again, and they must not have stale bytes then.
         self.count_usage(name);
         let offline: Vec<_> =
             self.offline.of_account(name).map(|it| it.config.name.clone()).collect();

@@ -169,7 +169,8 @@ impl Shard {
     /// Deletes this shard's streams of an account, one in each turn, and then passes the purge to
     /// the next shard.
     fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
-        // The purge would miss streams that are still being opened.
+        // Fail if streams of the account are still being opened, because the purge would miss those
+        // streams.
         let is_settled = check_not_opening(&self.catalog, &purge.account);
         let state = if is_settled.is_ok() { self.accounts.get(&purge.account) } else { None };
         purge.outcome = purge.outcome.and(is_settled);
@@ -339,7 +340,8 @@ mod tests {
         server.deliver_from(requested);
         assert!(!server.shards[0].0.has_streams("$G"), "the first shard has deleted its stream");
         server.send(&format!("STREAM.CREATE.{new}"), &stream(&new, ""));
-        // The purge ends while a job has created the files, and the stream does not run yet.
+        // Let the purge end at a moment when a job has created the new stream's files, but the
+        // stream does not run yet.
         let jobs: Vec<Job> = std::iter::from_fn(|| server.shards[0].0.next_job()).collect();
         jobs.iter().for_each(Job::run);
         while (0..SHARDS).any(|shard| server.deliver_from(shard)) {}

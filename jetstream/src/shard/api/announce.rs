@@ -96,8 +96,8 @@ impl<'a> ReplyTo<'a> {
         };
         cx.record_response(&replied);
 
-        // The reply tells a source which stream it is reading, because different streams can have
-        // had this name.
+        // The reply to a mirror or source identifies the origin stream, because different streams
+        // can have had the same name.
         let is_sourcing =
             |id: &_| entry.consumers.get(*id).is_some_and(|c| c.consumer.config().sourcing);
         let sourcing = id.consumer().filter(is_sourcing);

@@ -172,9 +172,10 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         }
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
-        // The sync is needed even with a `sync_interval`, or the journal would restore the consumer
-        // after a process kill. The sync is also needed for a consumer without a durable name,
-        // which may have any `inactive_threshold`.
+        // The deletion of a consumer with files must be synced before the reply. This holds even
+        // with a `sync_interval`, because otherwise the journal would restore the consumer after a
+        // process kill. It also holds for a consumer without a durable name, whose
+        // `inactive_threshold` may be arbitrarily long.
         let outlives = entry.consumers.get(id).is_some_and(|it| it.consumer.store().is_in_files());
         if let Err(error) = entry.remove_consumer(id, cx) {
             // A restart may restore the consumer, so keep it as offline. The request can then be

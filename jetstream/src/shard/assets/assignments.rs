@@ -139,9 +139,11 @@ impl Shard {
         let (entry, mut cx) = self.split(id, now, out);
         let awaited = entry.zip(id).and_then(|(entry, id)| {
             let name = entry.consumers.get(id)?.consumer.name().to_owned();
-            // Any remaining files have no assignment, so they are treated as orphans.
+            // Ignore the error. Any files that remain have no assignment, so they are later treated
+            // as orphans.
             let _ = entry.remove_consumer(id, &mut cx);
-            // A replica may have files from the time when it was unreplicated.
+            // Also remove the files that a replica may still have from the time when it was
+            // unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
             let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
             Some(cx.sync_removal(&entry.account, dir))
@@ -174,8 +176,8 @@ impl Shard {
     ) -> bool {
         let key = StreamKey::new(account, &config.name);
         let dir = self.files.stream_dir(account, &config.name);
-        // The files may have been created for a change that a reset of the meta state has since
-        // dropped.
+        // Discard files that were created ahead for a different assignment. This happens if a reset
+        // of the meta state has dropped that assignment.
         let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
         if self.openings.created(&key).is_some_and(is_stale) {
             self.close_opened(account, &config.name, now, out);
@@ -231,7 +233,7 @@ impl Shard {
     ) {
         let is_new = self.openings.is_created_ahead(account, stream);
         if self.openings.take(&StreamKey::new(account, stream)).is_some() && is_new {
-            // If this fails, the directory is an orphan.
+            // Ignore the error. A directory that remains is later treated as an orphan.
             let dir = self.files.stream_dir(account, stream);
             let _ = self.context(now, out).discard_dir(account, &dir);
             self.catalog.assignments().unassign(account, stream);

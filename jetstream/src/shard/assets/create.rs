@@ -65,7 +65,8 @@ pub(crate) struct NewStream<'a> {
 struct Creation {
     config: StreamConfig,
     created: Timestamp,
-    /// `None` for a mirror that starts over.
+    /// The request to answer. `None` if the server itself is recreating a mirror, which then copies
+    /// its origin from the start.
     requester: Option<PendingRequest>,
     store: Arc<PendingStore>,
     /// The offline stream, which has lost its metadata, whose files the new stream takes over.
@@ -90,7 +91,9 @@ impl Shard {
         let account = request.account;
         let name = StreamKey::new(account, &requested.name);
         if self.creations.contains(&name) {
-            // A request with a long body reaches this point only after a job has decoded the body.
+            // Wait for the creation of the same name that is in progress. Most requests are held
+            // back earlier, but a request with a long body gets here directly from the job that
+            // decoded the body.
             let input =
                 Input::message(Target::Api, account, request.message.clone(), request.requester);
             self.backlog.push_by_name(name, self.backlog.admit(input));
@@ -260,8 +263,8 @@ impl Shard {
             let mut store =
                 files.create_store(&account, &config, created, has_durable_sibling, now)?;
             if has_leftovers {
-                // The leftovers of another stream, or of an interrupted creation, have a different
-                // configuration or none.
+                // Write the configuration again. The leftover files of another stream, or of an
+                // interrupted creation, have a different configuration or none.
                 store.update_config(config, now)?;
             }
             if is_replica {
@@ -282,7 +285,8 @@ impl Shard {
     ) -> ApiResult<StreamId> {
         let (account, name, is_replica) = (new.account, &new.config.name, new.is_replica);
         let store = store.and_then(|store| {
-            // A stream that has lost its metadata is created again over its messages and consumers.
+            // A new store can already have messages and consumers, if the stream has lost its
+            // metadata and is being created again in the same directory.
             let was_used =
                 new.config.storage == StorageType::File && store.fast_state().messages > 0;
             let dir = self.settings().paths().consumers(account, name);

@@ -69,8 +69,8 @@ impl Shard {
         };
 
         let end = move |shard: &mut Shard, (), now, out: &mut dyn Host| {
-            // In a cluster, the waiting requests are dropped, because the stream may continue on
-            // another server.
+            // A standalone server keeps the waiting requests, and answers them after the deletion.
+            // In a cluster they are dropped, because the stream may continue on another server.
             let is_alone = shard.settings().clustered.is_none();
             let entry = if is_alone { shard.streams.get_mut(id) } else { None };
             let name =

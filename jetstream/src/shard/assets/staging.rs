@@ -138,8 +138,9 @@ mod tests {
                 let config = r#","subjects":["a","b"],"retention":"interest","max_bytes":100000"#;
                 bench.create("S", &format!(r#"{config},"allow_atomic":true"#));
                 bench.consumer("S", "c", r#","filter_subject":"a""#);
-                // This batch looks unfinished, and must not be completed from the next batch's
-                // staging store.
+                // The last message of this batch has no interest and is not stored, so recovery may
+                // take the batch for unfinished. Recovery must not complete it from the next
+                // batch's staging store.
                 publish_batch(&mut bench, &["a", "b"]);
                 bench.settle();
 

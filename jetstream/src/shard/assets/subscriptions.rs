@@ -119,7 +119,8 @@ impl Subscriptions {
     /// [`Subscriptions::apply_changes`] afterwards.
     pub(crate) fn update(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
         let config = stream.config();
-        // In a cluster, rate limits follow the assignments, which every server has.
+        // In a cluster, these reports are made when the assignment changes, so that servers that do
+        // not host the stream also apply its rate limit.
         if cx.settings.clustered.is_none() {
             cx.out.stream_changed(&self.stream.account, &self.stream.name, Some(config));
             cx.record_stream_name(&self.stream.account, &self.stream.name, Some(config));
@@ -374,7 +375,8 @@ impl SubjectChanges {
 /// The subjects for direct gets of these filters from a stream of that name.
 fn direct_subjects(name: &str, filters: &[&str], id: StreamId) -> Vec<(String, Target)> {
     let mut subjects = Vec::new();
-    // The body of such a request may ask for any message.
+    // Subscribe to the form without a subject only if there is no filter, because the body of such
+    // a request may ask for any message.
     if filters.contains(&">") {
         subjects.push((format!("$JS.API.DIRECT.GET.{name}"), Target::DirectGet(id)));
     }

@@ -47,8 +47,8 @@ impl StreamUpdate {
                 store.update_config(store.config().clone(), now)?;
             }
             store.update_config(self.limits.applied_to(&self.config), now)?;
-            // A replica may not sync for minutes, and recovery expires messages by the `max_age`
-            // that it finds on disk.
+            // Sync the new configuration now. A replica may otherwise not sync for minutes, and
+            // recovery expires messages by the `max_age` that it finds on disk.
             if self.follows_log { store.sync().map(drop) } else { Ok(()) }
         };
         let stored = update();

@@ -142,8 +142,8 @@ pub(super) struct StreamBuilder {
     next: StreamSequence,
     /// The last sequence, if the backup has announced it.
     last: StreamSequence,
-    /// The backup's source positions. They are set last, because each stored message moves its
-    /// source's position back.
+    /// The backup's source positions. They are given to the store last, because storing a sourced
+    /// message would overwrite its source's position with an older position.
     sources: Option<ExportedPositions>,
     stored_bytes: u64,
     memory_bytes: u64,
@@ -218,7 +218,8 @@ impl StreamBuilder {
         // Use a new creation time, because that is the only way to tell a source on a Go server
         // that sequences may be reused.
         let created = now.to_date_time();
-        // `first_seq` may have been configured after messages were stored.
+        // Ignore `first_seq`. It may have been configured after messages were stored, so the backup
+        // can have lower sequences.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
         let filled = if config.storage == StorageType::Memory {
             MemoryStore::new(config).map(|store| TargetStore::Memory(Box::new(store)))
@@ -382,7 +383,9 @@ impl StreamBuilder {
             }
             Some(Err(_)) | None => MessageTtl::Unset,
         };
-        // Only the running stream can leave a delete marker for an expired message.
+        // Drop a message whose TTL has passed, unless the stream leaves delete markers. Only a
+        // running stream can write a marker, so the message must then be restored, and expires
+        // afterwards.
         let leaves_markers = plan.config.subject_delete_marker_ttl > 0;
         if !leaves_markers
             && !plan.config.sealed
@@ -500,18 +503,21 @@ impl StreamBuilder {
 
         self.last = removals.last;
         if removals.has_first && self.filled.store().fast_state().first_seq.is_zero() {
-            // The stream may have been purged before its first message.
+            // The original stream had a first sequence, although it may never have had a message. A
+            // purge gives an empty store a first sequence too.
             self.filled.store().purge()?;
         }
         if let Some(time) = removals.last_time
             && self.last >= self.next
         {
-            // A skipped sequence has no timestamp, but the sequence of a removed message has one.
+            // Restore the time of the last sequence by storing a placeholder message and removing
+            // it. Skipping the sequence would not record that time.
             self.skip_to(self.last, now)?;
             self.store_next(NewMessage { subject: b"_", ..NewMessage::default() }, time, now)?;
             self.filled.store().remove(self.last)?;
         } else if self.stored_bytes == 0 && self.last >= self.next {
-            // Unlike a skip, this sets no timestamp on a stream that never had a message.
+            // Advance by compacting. A skip would give a last timestamp to a stream that never had
+            // a message.
             self.next = self.last.next();
             self.filled.store().compact(self.next)?;
         }

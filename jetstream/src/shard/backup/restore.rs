@@ -134,7 +134,8 @@ impl ActiveRestore {
             let label = self.label();
             let text = format!("restore for stream {label} requires reply subject for each chunk");
             cx.out.log(Level::Warn, &text);
-            // The restore ends here, and there is no reply subject for the error.
+            // Queue the empty chunk that marks the end of the archive. It has no reply subject, so
+            // the client gets no error.
             self.chunks.push_back((Bytes::new(), Bytes::new()));
             return self.fail(failed(text), cx);
         }
@@ -591,7 +592,8 @@ impl Shard {
             if let Some(entry) = shard.streams.get_mut(id)
                 && is_updated
             {
-                // The store has the configuration already; this publishes the advisory.
+                // The store already has the new configuration. This call is needed only to publish
+                // the update advisory.
                 entry.stream.adopt_config(config, now);
             }
             shard.begin_restored(restore, id, recovered, now, out);

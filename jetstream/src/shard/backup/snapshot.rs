@@ -328,7 +328,8 @@ impl Snapshot {
             SnapshotPhase::Sending if self.free_slots == 0 => {
                 self.end(End::NoFlowResponse, cx);
             }
-            // Slots are free, so this server is responsible for the delay.
+            // Slots are free, so the delay is caused by this server and not by the receiver. Keep
+            // waiting.
             SnapshotPhase::Sending => self.wait(ACK_WAIT, cx),
         }
     }
@@ -340,7 +341,8 @@ impl Snapshot {
         cx.out.unsubscribe_all(Target::SnapshotAck(self.id));
         cx.out.watch(&self.account, None, Watcher::Snapshot(self.id));
 
-        // A receiver that got no whole chunk expects no status.
+        // If the archive was smaller than one chunk, the receiver expects a final message without a
+        // status.
         let is_small = matches!(end, End::Complete) && self.chunks == 0;
         let header = if is_small { String::new() } else { end.header() };
         let to = self.deliver_subject.as_bytes();
@@ -504,7 +506,8 @@ impl ShardContext<'_> {
             .filter(|it| it.account == entry.account && it.dir.is_some());
         let kept = keeping.map(|snapshot| {
             if snapshot.stream == entry.id {
-                // A snapshot keeps at most what the stream held.
+                // A snapshot keeps only messages that existed when it began, so cap the count at
+                // the stream's size at that time.
                 let removed = entry.stream.removed_bytes().saturating_sub(snapshot.removed_before);
                 snapshot.allowance.keep(removed.min(snapshot.bytes).try_into().unwrap_or(i64::MAX));
             }
@@ -602,7 +605,8 @@ fn take_archive(
         CapturedConsumers::Backup(backups) => {
             let archive =
                 backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
-                    // On a standalone server, the store has no record of the stream's first epoch.
+                    // On a standalone server, the store has no record of the stream's first epoch,
+                    // so fall back to the epochs that the stream knows.
                     let stored = store.epochs();
                     let epochs = stored.as_ref().map_or(&stream_epochs, |record| &record.own);
                     let last = store.fast_state().last_seq.get();
@@ -611,6 +615,7 @@ fn take_archive(
 
                     let frozen = store.freeze_after(&dir, after.unwrap_or(0))?;
                     // Freezing may find damage, which can change the epochs or the last sequence.
+                    // `history` is then out of date, so the backup gets no position.
                     let is_same = frozen.epochs == stored && frozen.state.last_seq.get() == last;
                     let position = if saved.is_some() && is_same { history.end() } else { None };
                     let state =
@@ -642,7 +647,8 @@ fn add_snapshot(
     let label = format!("'{} > {name}'", request.account);
     cx.out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
 
-    // The check may have found damaged messages, which the stream has to account for.
+    // Taking the archive may have found damaged messages. This empty change makes the stream
+    // process the resulting effects.
     entry.write_stream(cx, |_, _| {});
     if let (Err(_), Some(dir)) = (&taken, &dir) {
         cx.remove_temporary(request.account, dir.clone());

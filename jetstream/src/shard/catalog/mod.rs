@@ -172,7 +172,8 @@ impl Catalog {
         account: &str,
         remove: impl FnOnce() -> T,
     ) -> Option<T> {
-        // The order of these checks matters: an opening ends only after its streams are assigned.
+        // Check `is_opening` first. An opening ends only after its streams are assigned, so in this
+        // order a stream that is being opened cannot be missed by both checks.
         let is_used = || {
             self.is_opening(account)
                 || self
@@ -412,8 +413,8 @@ mod tests {
                 code(&serde_json::from_slice(&response).expect("JSON"))
             };
             for _ in 0..100 {
-                // The deletion of one stream removes the account's directory while another stream
-                // is made in it.
+                // This also exercises the race in which the deletion of one stream removes the
+                // account's directory while another stream is being created in that directory.
                 match request("CREATE", &stream(name, r#","subjects":["x"],"max_bytes":1000"#)) {
                     0 => created.fetch_add(1, Ordering::SeqCst),
                     10065 => continue,

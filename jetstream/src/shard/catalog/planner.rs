@@ -134,7 +134,8 @@ impl Planner<'_> {
         if requested.mirror_direct && requested.mirror.is_none() {
             return invalid("stream has no mirror but does have mirror direct");
         }
-        // Check before cloning, because long lists are slow to copy.
+        // Check the lengths of the lists before the configuration is cloned, because long lists are
+        // slow to copy.
         self.with_context(scope, requested, pedantic, |context| {
             check_lengths(requested, context.subjects)
         })?;

@@ -200,7 +200,8 @@ impl ShardContext<'_> {
             if stream.retention == RetentionPolicy::WorkQueue {
                 admission::check_partition(&config, others)?;
             }
-            // The caller checks whether the deliver subject has interest.
+            // Whether the old deliver subject still has interest is not known here. The caller
+            // checks that.
             update::check(current, &config, false)?;
             return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
         }
@@ -211,7 +212,8 @@ impl ShardContext<'_> {
         if tier_limit.is_some() {
             check_tier()?;
             admission::check_internal(&config, &limits, others.clone())?;
-            // The tier's limit, checked above, takes the place of these two.
+            // The tier's consumer limit was checked above, and replaces the limits of the account
+            // and the server.
             limits.account_max_consumers = 0;
             limits.server_max_consumers = 0;
         }

@@ -36,11 +36,12 @@ impl FlushOrder {
 }
 
 fn flush(stream: &mut Stream) {
-    // An unreplicated stream delivers only what it has written.
+    // An unreplicated stream needs no flush, because it delivers only messages that it has already
+    // written.
     if stream.is_replicated()
         && let Some(store) = stream.store().free()
     {
-        // The store reports an error with its next message or sync.
+        // Ignore any error here. The store reports it with its next message or sync.
         store.try_flush();
     }
 }

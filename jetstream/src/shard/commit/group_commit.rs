@@ -263,7 +263,8 @@ impl StreamEntry {
         self.sync.job = SyncJob::Awaited;
         cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
         if has_messages && !self.stream.is_replicated() {
-            // The end of the sync sets the stream's timer.
+            // No timer needs to be set for the flow's deadline here, because the stream's timer is
+            // set when the sync ends.
             self.stream.record_flow(cx.now);
         }
 
@@ -399,8 +400,9 @@ impl StreamEntry {
         } else if let Some(release) = self.release_reservation(None, cx)
             && let StoreState::Free(store) = self.store_state()
         {
-            // Holding the store's lease ensures that the next reservation is written after this
-            // release. If the file remains, that only causes a gap in the sequences.
+            // The job leases the store, so that the next reservation cannot be written before this
+            // release. An error is ignored, because a leftover file only causes a gap in the
+            // sequences.
             store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
         kept::tick(self, cx);
@@ -412,7 +414,8 @@ impl StreamEntry {
             let failed = self.stream.write_error().map(ToString::to_string);
             let keeps_removals = self.stream.store().with(|store| store.keeps_removals());
             let due = take_due(&mut self.responses, is_behind && failed.is_none());
-            // Removals succeed on a full disk, even though nothing can be stored.
+            // A store on a full disk can still persist removals. The replies to removals then
+            // report success, although the stream has a write error.
             let is_kept = |response: &PendingReply| keeps_removals && response.removes;
             let (kept, others) = due.into_iter().partition(is_kept);
             self.release(kept, None, cx);
@@ -472,8 +475,8 @@ impl StreamEntry {
         }
 
         if failed.is_none() && self.is_new {
-            // The new stream is not durable yet, and the consumer would be lost if the stream were
-            // lost.
+            // Hold the replies until the new stream is durable too, because the consumer would be
+            // lost together with its stream.
             for response in due {
                 self.hold(SyncTarget::Stream, response, cx);
             }

@@ -360,8 +360,9 @@ impl StreamEntry {
             }
             SyncTarget::Proposals(id) => {
                 if let Some(unsent) = self.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
-                    // Do not count this reply. A RAFT commit needs incoming messages, and the limit
-                    // on held replies would block those messages.
+                    // Exempt this reply from the limit on held replies. At that limit the shard
+                    // stops taking input, which would block the RAFT messages that are needed to
+                    // commit the proposals.
                     response._charge = None;
                     return unsent.reply_when_committed(response, cx.out);
                 }
@@ -380,7 +381,8 @@ impl StreamEntry {
     ) {
         for response in responses {
             if let Some(mark) = response.mark {
-                // If the sync failed, the log keeps the entries that the files lack.
+                // Tell the cluster whether the sync succeeded. After a failure, the RAFT log must
+                // keep the entries that the stream's files lack.
                 cx.for_cluster.push(ShardEvent::Reached(mark, failed.is_none()));
                 continue;
             }

@@ -53,7 +53,8 @@ impl Reservation {
         let Some(file) = file else { return Ok(stored) };
         self.may_have_file = true;
 
-        // A damaged file counts as the largest reservation.
+        // If the file is damaged, assume that the previous run made the largest possible
+        // reservation.
         let largest = stored.get().saturating_add(MAX_COUNT).min(MAX_SEQUENCE);
         let Ok(content) = SideFile::Reserved.decode(&file) else {
             return Ok(stored.max(largest.into()));

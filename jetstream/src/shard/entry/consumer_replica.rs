@@ -366,8 +366,10 @@ impl StreamEntry {
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(StoreRef<'_>) -> StoreResult<Consumer> + Send + use<>> {
-        // Replicas in memory lose their state whenever all servers restart, and only an interest
-        // stream shows which messages the consumer had already acknowledged.
+        // A new leader that has lost its state goes back to the messages that it may have missed. A
+        // consumer with `mem_storage` does so only on an interest stream: such a consumer loses its
+        // state whenever all servers restart, and only an interest stream shows which messages the
+        // consumer had already acknowledged.
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let recovers_backlog = leads
             && self.consumers.get(id).is_some_and(|entry| {
@@ -535,7 +537,8 @@ impl StreamEntry {
             acknowledged.extend(entry.consumer.apply_committed(op, cx.now));
             entry.consumer.record_activity(op, cx.now);
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
-            // A follower that runs the Go server may forward the end of a pull request.
+            // Operations on pull requests do not count as this leader's proposals, because a
+            // follower that runs the Go server may forward the end of a pull request.
             let is_own = !matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
             if let Some(unsent) = entry.unsent.as_mut()
                 && is_own
@@ -543,7 +546,8 @@ impl StreamEntry {
                 unsent.committed += 1;
             }
         }
-        // This deliver policy skips messages that are older than the consumer.
+        // `last_per_subject` skips superseded messages that are older than the consumer, without
+        // acknowledging them. Let the retention scan check the skipped range.
         if entry.consumer.config().deliver_policy == DeliverPolicy::LastPerSubject
             && let after = entry.consumer.recorded_position()
             && after > before.next()
@@ -560,7 +564,8 @@ impl StreamEntry {
         if self.stream.leads() {
             let runs = acknowledged.chunk_by(|before, after| before.next() == *after);
             let mut runs = runs.filter_map(|run| Some((*run.first()?, *run.last()?)));
-            // An acknowledgement of policy `all` may cover many runs.
+            // One acknowledgement of policy `all` may cover many ranges of sequences. Release at
+            // most one range per operation now, and queue the rest.
             for (first, last) in runs.by_ref().take(ops.len()) {
                 self.release_acked(first, last, cx);
             }
@@ -571,8 +576,8 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
     }
 
-    /// Requests a stream review after a consumer has skipped messages without acknowledging each of
-    /// them.
+    /// Requests a retention scan (the search for messages that no consumer needs) after a consumer
+    /// has skipped messages without acknowledging each of them.
     fn review_for_consumer(&mut self, id: ConsumerId) {
         let Some(entry) = self.consumers.get(id) else { return };
         let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);

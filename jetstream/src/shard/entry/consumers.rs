@@ -118,7 +118,8 @@ impl StreamEntry {
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
         kept::check(self, cx);
 
-        // Another consumer may take over the subjects that this consumer has given up.
+        // Carry out the deferred removals now, because another consumer may take over the subjects
+        // that this consumer has given up, and would get its acknowledged messages.
         self.flush_deferred(cx);
         self.consumers.reindex(id, &old);
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
@@ -182,18 +183,20 @@ impl StreamEntry {
             StoreState::Free(mut store) => {
                 !is_replica && !Consumer::starts_quickly(&config, store.get())
             }
-            // If the stream is busy here, it is starting. Its consumers will not be requested
-            // again, so no job may be used.
+            // A stream that is busy at this point is starting. The cluster will not ask for its
+            // consumers again, so they must be created now and not in a job.
             StoreState::Lagging(_) | StoreState::Leased => false,
         };
 
         let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
             Ok(stored) => (stored, false),
-            // The assignment contains everything that the lost metadata had.
+            // Treat the consumer as not stored. Its metadata can be written again from the
+            // assignment.
             Err(DirectoryError::Incomplete(_) | DirectoryError::Damaged(_)) => (None, true),
             Err(error) => return Poll::Ready(Err(ErrorKind::ConsumerCreate.with(error))),
         };
-        // The Go server writes no time for some consumers.
+        // The Go server writes no creation time for some consumers, so a zero time matches any
+        // time.
         let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
         let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
         if stored.is_some() && !is_there {
@@ -202,7 +205,8 @@ impl StreamEntry {
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
 
         if !is_replica && has_files(self.stream.config().storage, &config) {
-            // The consumer's first state may point to the end of the stream.
+            // Flush the stream's write buffer first, because the consumer's first state may refer
+            // to the stream's last message.
             self.sync.flush_order.before_state(&mut self.stream);
         }
         let files = self.consumer_files((name, created), config, cx);
@@ -445,7 +449,8 @@ impl StreamEntry {
             return deleted;
         }
 
-        // A stream that is starting has consumers that are not open yet.
+        // A stream that is starting does not count as being without consumers, because some of its
+        // consumers may not be open yet.
         let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
         let retention = self.stream.config().retention;
         if retention == RetentionPolicy::Interest && !self.stream.keeps_all() {
@@ -473,7 +478,8 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
         let Some(entry) = self.take_consumer(id, cx) else { return false };
         self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
-        // The next consumer must not get the messages that this consumer has acknowledged.
+        // Carry out the deferred and the failed removals now, so that the next consumer does not
+        // get the messages that this consumer has acknowledged.
         self.flush_deferred(cx);
         retry_failed(self, cx);
         self.release(entry.responses, None, cx);

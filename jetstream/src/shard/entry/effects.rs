@@ -30,8 +30,8 @@ use smallvec::SmallVec;
 /// consumer with an ordinary filter, and a removed message costs several units.
 const MAX_NOTIFIED_PER_TURN: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
-/// The maximum number of messages that a stream sends in one turn. One sync can release four times
-/// as many acknowledgements.
+/// The maximum number of messages that a stream sends in one turn. The limit is needed because one
+/// sync can release four times this number of publish acknowledgements.
 const MAX_SENT_PER_TURN: usize = 16_384;
 
 /// Answers consumers' questions about interest.
@@ -336,8 +336,9 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
-                // Skipping a message does not acknowledge it, so skipping may remove only the
-                // messages that a new leader or a startup would remove.
+                // Skipped messages are not acknowledged, so they are not released like acknowledged
+                // messages. Remove only the messages that a new leader or a startup would remove
+                // too.
                 ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
                     self.stream.request_review(first, last);
                 }
@@ -455,7 +456,8 @@ fn confirm_job(
     reply: Bytes,
     cx: &mut ShardContext<'_>,
 ) {
-    // If a reset has skipped the message in the meantime, its acknowledgement causes no removal.
+    // If a reset has skipped the message in the meantime, the acknowledgement causes no removal, so
+    // confirm it at once.
     let is_skipped = entry.consumers.get(worker).is_some_and(|it| !it.consumer.has_in_run(job))
         && !entry.stream.is_finished(job);
     let due = if is_skipped || has_passed_on(entry, worker, job) {
@@ -470,8 +472,9 @@ fn confirm_job(
     }
 }
 
-/// Whether a change of filters is known to have passed a worker's message to another consumer. The
-/// worker must not wait for that consumer. This does not read the disk.
+/// Whether a worker's message is known to belong to another consumer now, after a change of
+/// filters. The worker's confirmation must then not wait for the removal of the message. This
+/// function does not read the disk.
 fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequence) -> bool {
     if entry.consumers.len() < 2
         || !matches!(entry.store_state(), StoreState::Free(_))

@@ -160,8 +160,9 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let is_shared = shares_messages(entry);
     let is_complete = stored.as_ref().map_or(!is_shared, |record| record.is_complete(last));
     let is_foreign = is_shared && entry.stream.store().with(|store| store.is_taken_over());
-    // A former replica still has all its consumers, and a cluster recreates the consumers from
-    // their assignments.
+    // A stream that is not starting was a replica until now, and still has all its consumers. A
+    // stream that is starting knows its consumers if the file says so, or if a cluster recreates
+    // the consumers from their assignments.
     let knows_consumers = !entry.is_starting()
         || (!is_foreign && (is_complete || cx.files.has_confirmed_assignments()));
     let was_restored_elsewhere = through.is_zero() && entry.stream.keeps_restored();
@@ -302,7 +303,8 @@ pub(crate) fn tick(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
 
 /// Returns the job that records a clean stop.
 pub(super) fn start_stop(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<DiskJob> {
-    // A stream that is starting has not read its file.
+    // Leave the file unchanged if the stream is still starting, because the stream has not read the
+    // file yet.
     if entry.queue.phase() != Phase::Running || entry.stream.is_replicated() {
         return None;
     }

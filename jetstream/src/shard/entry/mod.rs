@@ -209,7 +209,8 @@ impl StreamEntry {
                     && entry.consumer.config().takes_acks()
                 {
                     // A follower also receives these acknowledgements if its server has led any
-                    // consumer of the stream.
+                    // consumer of the stream. Ignore them if the consumer's leader is known to be
+                    // subscribed.
                     let is_led_elsewhere = !entry.serves_clients() && {
                         let config = entry.consumer.config();
                         let of_leader = leader_subscription(&self.name, entry.name(), config);
@@ -227,7 +228,8 @@ impl StreamEntry {
             }
             Target::Ack(id) => {
                 if !reply.is_empty() {
-                    // The removal for a confirmed acknowledgement is never deferred.
+                    // The client waits for a confirmation, so the removal of the acknowledged
+                    // message must not be deferred.
                     self.flush_deferred(cx);
                 }
                 self.with_consumer(id, cx, |it, turn| {

@@ -16,7 +16,8 @@ pub(crate) enum Reader {
     Message,
     /// A consumer, or the rest of a direct get. It waits in the [`RunQueue`].
     Queued,
-    /// The cluster, which applies, reviews or copies messages after each turn of the engine.
+    /// The cluster layer, which works on the replica after each turn of the engine: it applies
+    /// entries, searches for unneeded messages, or copies messages.
     Replica,
 }
 
@@ -44,7 +45,8 @@ impl Readers {
             self.prefetched.remove(position);
             return false;
         }
-        // A caller that finds the store leased waits for the lease to end, and asks again.
+        // A leased store needs no prefetch now. The caller waits for the lease to end, and asks
+        // again.
         store.free().is_some_and(|store| !store.is_cached(access))
     }
 

@@ -64,7 +64,7 @@ impl Release {
 }
 
 /// The releases of an unreplicated stream that a transient error has stopped. A replica does not
-/// need this list, because its reviews find such messages.
+/// need this list, because its retention scans find the messages that were left behind.
 #[derive(Default)]
 pub(crate) struct FailedReleases {
     waiting: VecDeque<Release>,
@@ -124,8 +124,8 @@ pub(crate) struct Range {
     /// If set, a message is removed only if it matches a consumer, and a message of a work queue is
     /// removed only if that consumer's state proves that the consumer has acknowledged the message.
     only_consumed: bool,
-    /// The job that has prepared the first message. If that job has failed, a second job would fail
-    /// too.
+    /// The preparation that a job has already done for the first message. It is not repeated,
+    /// because if that job has failed, a second job would fail too.
     prepared: Option<Preparation>,
 }
 
@@ -146,7 +146,7 @@ impl Range {
 
         let rest = |first, prepared| Range { first, prepared, ..self };
         let mut sequence = first.max(stream.state().first_seq);
-        // A replica only proposes removals here.
+        // A removal may need a sync first, except on a replica, which only proposes removals here.
         let is_synced = matches!(prepared, Some(Preparation::Sync));
         let waits = !is_synced
             && !stream.is_replicated()
@@ -225,8 +225,8 @@ impl StreamEntry {
         last: StreamSequence,
         cx: &mut ShardContext<'_>,
     ) {
-        // A consumer acknowledges each pending message that a limit has removed, and there may be
-        // millions.
+        // Return early if the messages are already gone. The shortcut matters because a consumer
+        // acknowledges each pending message that a limit has removed, and there may be millions.
         if last < self.stream.state().first_seq {
             return;
         }
@@ -287,7 +287,8 @@ impl StreamEntry {
                             continue;
                         }
                     }
-                    // Each range has a budget of its own.
+                    // Each range gets a new budget of messages, so only this check bounds the total
+                    // work of the turn.
                     if cx.out.is_turn_over() {
                         self.queue.push_release(Release::acked(first, last), cx.backlog, cx.ready);
                     } else {

@@ -58,7 +58,8 @@ pub(super) fn release_jobs(
 ) {
     let first = first.max(entry.sync.kept.through.next());
     let last = entry.consumers.furthest_position().min(entry.stream.last_sequence());
-    // A stream that is starting has consumers that are not open yet.
+    // Remove nothing while the stream is starting, because consumers that are not open yet may need
+    // the messages.
     if first > last || entry.queue.phase() != Phase::Running {
         return;
     }

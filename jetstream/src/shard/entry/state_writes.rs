@@ -64,7 +64,8 @@ impl StateWrites {
     ) -> (JobClass, impl FnOnce() -> StoreResult<ConsumerStore> + use<F>) {
         let state = replica.committed_state().cloned();
         let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
-        // If a consumer is gaining replicas, its state will be the first entry of the new log.
+        // If a consumer is gaining replicas, its state will be the first entry of the new log. The
+        // job therefore also encodes a large state for that entry.
         let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
         replica.replace_encoded(first_entry.clone());
 

@@ -157,7 +157,8 @@ impl StoreHandle<'_> {
             let load = move |store: &mut dyn Store| store.prefetch(&access);
             self.spawn(Cost::Waits, load, cx, |_, (), _| {});
         } else {
-            // A consumer that checks its pending messages in steps relies on an unchanged stream.
+            // Do not change the stream while consumers are still checking their pending messages
+            // against a removal, because that check relies on an unchanged stream.
             if self.entry.stream.has_more() && !self.entry.notifications.has_removal() {
                 self.entry.stream.next_step(cx.now);
                 self.entry.mark_dirty(cx);
@@ -280,7 +281,8 @@ impl StreamEntry {
             return self.wake_waiting(cx);
         }
 
-        // A stream that lags already does not add itself to the run queue.
+        // Mark the stream as lagging first, so that the calls below do not add the stream to the
+        // run queue.
         self.queue.keep_lagging(cx.backlog);
         self.pump_stream(cx);
         self.tracer.report(&mut self.stream);
@@ -352,7 +354,8 @@ impl StreamEntry {
         let StoreState::Free(store) = self.store_state() else { return };
         if let Some(retry) = store.entry.stream.take_retry(cx.now) {
             store.spawn(Cost::Waits, retry, cx, move |entry, works, cx| {
-                // If the stream is busy again, the next retry finds the store recovered.
+                // If the stream is busy again, treat the retry as failed. The next retry will find
+                // that the store has recovered.
                 let continues = works && matches!(entry.store_state(), StoreState::Free(_));
                 if continues {
                     entry.write_stream(cx, |entry, cx| entry.stream.retried(true, cx.now));
@@ -368,8 +371,8 @@ impl StreamEntry {
             && self.stream.is_maintenance_due(cx.now)
         {
             if self.maintenance.is_overdue && cx.jobs.can_maintain() {
-                // Create the job now. By the time a thread asks for a job, the next message would
-                // have leased the store.
+                // Create the overdue job now. If it were created only when a thread asks for a job,
+                // the next message would have leased the store again by then.
                 if let Some(job) = self.maintenance_job(cx.now, cx.backlog, cx.jobs) {
                     cx.jobs.push(&self.account, job);
                 }

@@ -36,8 +36,8 @@ use std::task::Poll;
 /// The store fails.
 pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
     let own = store.fast_state();
-    // The positions of sources arrive only with a catch-up, so at least one sequence must remain to
-    // be fetched.
+    // If the stream has sources, leave at least one sequence for a catch-up to fetch, because the
+    // positions of the sources arrive only with a catch-up.
     let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();
     let first = if needs_positions { state.first.min(state.last) } else { state.first };
     if own.first_seq.max(StreamSequence::new(1)) < first {
@@ -159,7 +159,8 @@ impl StreamEntry {
         if self.stream.is_replicated() {
             return Ok(());
         }
-        // No log has these messages, and their acknowledgements may still wait for the disk.
+        // Sync the stored messages first. No RAFT log has them, and their publish acknowledgements
+        // may still wait for the disk.
         self.stream.sync()?;
         self.change_stream(cx, |entry, cx| {
             entry.stream.replicate(limits, cx.now);
@@ -237,8 +238,8 @@ impl StreamEntry {
             entry.update_subscriptions(cx);
             entry.wake_waiting(cx);
         });
-        // The removals that were proposed or left to a review were dropped with the log, so check
-        // again.
+        // Check again for unneeded messages. Removals that were only proposed, or left to a
+        // retention scan, were dropped together with the log.
         self.release_opened(cx);
     }
 
@@ -492,7 +493,7 @@ impl StreamEntry {
         }
         if self.responses.is_empty() {
             self.stream.store().notify(|store| store.mark_refill());
-            // No group has the id 0, so nobody waits for this mark.
+            // Holding a mark causes a sync. No group has the id 0, so nobody waits for this mark.
             self.hold_mark(GroupId::default(), cx);
         }
         false
@@ -504,8 +505,8 @@ impl StreamEntry {
         self.hold(SyncTarget::Stream, response, cx);
     }
 
-    /// Runs one step of an interest or work-queue stream's review. Returns whether the next step
-    /// can follow at once.
+    /// Runs one step of an interest or work-queue stream's retention scan (the search for messages
+    /// that no consumer needs). Returns whether the next step can follow at once.
     pub fn retention_scan_step(&mut self, cx: &mut ShardContext<'_>) -> bool {
         if !self.can_apply() {
             return false;
@@ -640,8 +641,8 @@ mod tests {
         }
     }
 
-    /// Otherwise the review would treat the messages of a consumer that does not run here yet as
-    /// unwanted.
+    /// If the scan did not wait, it would treat the messages of a consumer that does not run here
+    /// yet as unwanted.
     #[test]
     fn retention_scan_waits_until_the_replica_is_consistent_and_knows_all_consumers() {
         for (is_consistent, knows_consumers) in [(true, false), (false, true), (true, true)] {

@@ -199,8 +199,8 @@ impl Files {
     ) -> StoreResult<Box<dyn Store>> {
         let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
         if is_replica {
-            // A replica's log records where the limits changed, and which messages had expired by
-            // then.
+            // A replica keeps its stored limits for now. Its log records where the limits changed,
+            // and which messages had expired by then.
             wanted = Limits::of(&first).applied_to(&wanted);
             if raises_age(&first, &wanted) {
                 first.max_age = wanted.max_age;
@@ -395,7 +395,8 @@ impl Files {
 
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
-        // The name determines which directory a deletion removes.
+        // Validate the name, because it determines which directory a deletion of the consumer
+        // removes.
         if !jetstream_disk::is_file_name(&name) {
             return Err(DirectoryError::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
@@ -521,7 +522,8 @@ impl Files {
                 Err(DirectoryError::Incomplete(text(error)))
             }
             Err(error @ EncryptionError::BadKeySize) => Err(DirectoryError::Damaged(text(error))),
-            // Another of the operator's keys may be able to open the file.
+            // The file does not count as damaged, because another of the operator's keys may be
+            // able to open it.
             Err(error) => Err(DirectoryError::Unreadable(text(error))),
         }
     }

@@ -56,7 +56,8 @@ impl StreamFiles {
             disk.rename(from, &dir)?;
         }
 
-        // With different keys than the stream uses, recovery would convert every block.
+        // Use the key and cipher that the stream already has. With any other, recovery would
+        // convert every block.
         if let Some(file) = disk.read_if_exists(&dir.join("meta.key"))? {
             settings.keys = settings.keys.map(|keys| keys_in_use(keys, account, name, &file));
         } else if !disk
@@ -123,7 +124,8 @@ impl StreamFiles {
     /// # Errors
     /// The rest of the batch cannot be read.
     pub fn finish_batch(&self, stream: &mut Stream, now: Timestamp) -> StoreResult<()> {
-        // No consumer is open, so any message may be wanted.
+        // No consumer is open, so the stream cannot know which messages have interest, and must
+        // store all of them.
         stream.restart_interest(false);
         FileStaging::new(&self.files, &self.account, &self.dir, now).finish_batch(stream)
     }

@@ -361,7 +361,8 @@ fn is_account_key(name: &str) -> bool {
 fn label_of(hidden: &str) -> Option<&str> {
     let name = hidden.strip_prefix('.')?;
     let Some((label, number)) = name.split_once('.') else { return Some(name) };
-    // The number counts overlapping deletions. A larger number is more likely a date.
+    // `hide_dir` appends a small number if the name is taken by an earlier deletion. A number that
+    // does not fit into 16 bits is more likely a date that an operator has appended.
     number.parse::<u16>().is_ok().then_some(label)
 }
 

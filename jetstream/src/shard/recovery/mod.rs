@@ -92,7 +92,7 @@ impl StartingStream {
 /// Sets aside a consumer that can never run again, and leaves any other unusable consumer offline.
 /// A corrupt consumer of an interest stream also stays offline, because setting it aside would
 /// cause its messages to be removed. If the consumer was never synced, a power loss has undone its
-/// creation, and only its messages are kept.
+/// creation: the consumer is gone, but the stream keeps the messages that it may have needed.
 fn give_up_consumer(
     entry: &mut StreamEntry,
     name: &str,
@@ -211,8 +211,8 @@ impl Shard {
             }
         };
 
-        // In a cluster, the streams of enabled accounts are opened later, and the server is
-        // unhealthy until then.
+        // In a cluster, leave out the accounts that have JetStream. Their streams are opened later,
+        // which rotates their keys, and the server is unhealthy until then.
         streams.retain(|it| {
             (!self.accounts.is_enabled(&it.account) || self.settings().clustered.is_none())
                 && self.files.needs_previous_key(&it.account, &it.name)
@@ -298,7 +298,8 @@ impl Shard {
         let (name, reason) = (&stream.config.name, &stream.reason);
         out.log(Level::Warn, &format!("  Stream '{account} > {name}' is offline: {reason}"));
         if self.settings().clustered.is_none() {
-            // A mirror that has already subscribed notices the change at its next get.
+            // An offline stream still claims its name for direct gets. A mirror that has already
+            // subscribed under that name notices the conflict at its next get.
             self.catalog.get_names.set(&StreamKey::new(account, name), Some(&stream.config));
         }
         self.offline.insert(account, stream, &self.catalog);
@@ -365,7 +366,8 @@ impl Shard {
             }
         };
 
-        // With tiers, the number of replicas decides which limits apply.
+        // A former replica is reconfigured to one replica, unless its account has tiers. With
+        // tiers, that would change which limits apply to the stream.
         if config.num_replicas > 1
             && self.accounts.get(account).is_some_and(|it| !it.usage.is_tiered())
         {

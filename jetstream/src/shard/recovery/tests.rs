@@ -347,7 +347,8 @@ fn standalone_server_keeps_replicated_streams_offline_while_a_meta_log_exists() 
         server.publish_many(name, 3);
     }
     server.down_while(|disk| {
-        // Merely opening the store would apply the limit.
+        // The low `max_msgs` reveals whether the store is opened, because opening the store would
+        // apply the limit.
         reconfigure(disk, &json!({"num_replicas": 3, "max_msgs": 1}));
         disk.create_dir_all(&meta_log).expect("room");
     });

@@ -176,7 +176,7 @@ pub(crate) struct StoreQueue {
     /// Consumers and other work that are waiting, because the next message is not durable yet, or a
     /// job has the store.
     parked: Vec<RunnableTask>,
-    /// No input waits for these releases, so they do not keep the queue open.
+    /// The removals to retry. No input waits for them, so they are stored outside `open`.
     pub(crate) failed_releases: Option<Box<FailedReleases>>,
 }
 

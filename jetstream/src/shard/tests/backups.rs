@@ -217,7 +217,8 @@ fn restore_keeps_the_last_sequence_when_the_last_messages_were_removed() {
     }
 }
 
-/// The Go server cannot restore its own backup in this case.
+/// The Go server cannot restore its own backup if `first_seq` was configured after messages were
+/// stored.
 #[test]
 fn first_sequence_that_was_configured_later_does_not_affect_a_restore() {
     let mut bench = Bench::new();

@@ -75,7 +75,7 @@ fn unneeded_messages_are_removed_in_short_turns_when_a_stream_is_opened() {
         for name in ["a", "b"] {
             bench.consumer("s", name, &format!(r#","filter_subject":"s.{name}""#));
         }
-        // Only the consumers know of the policy, so the stream removes nothing.
+        // Tell only the consumers of the retention policy, so that the stream removes nothing.
         let retention = serde_json::from_value(retention.into()).expect("a policy");
         let id = bench.engine.hosted("$G", "s").expect("it runs");
         let consumers = &mut bench.engine.streams.get_mut(id).expect("it runs").consumers;
@@ -93,7 +93,8 @@ fn unneeded_messages_are_removed_in_short_turns_when_a_stream_is_opened() {
         let config = jetstream_api::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
-        // Startup needs this file. The file keeps the first message, which is pending anyway.
+        // Without `kept.db`, startup would remove no message. The file written here protects only
+        // the first message, which is pending anyway.
         let dir = std::path::Path::new("/js/$G/streams/s");
         crate::shard::entry::kept::save_restored(engine.files().disk(), dir, 1.into())
             .expect("the disk works");

@@ -1088,7 +1088,8 @@ fn a_key_keeps_its_revision_while_the_blocks_of_its_bucket_are_compacted() {
     server.stream(json!({"name": "KV", "subjects": ["kv.*"], "max_msgs_per_subject": 1}));
     let (mut revisions, value) = ([0_u64; 3], "x".repeat(50_000));
     for round in 0..200 {
-        // One key changes seldom, and stays behind in a block that is otherwise dead.
+        // One key seldom changes, so its message stays in a block whose other messages have all
+        // been replaced.
         let key = if round % 90 == 0 { 2 } else { round % 2 };
         let expected = revisions[key].to_string();
         let ack = server.publish_with(

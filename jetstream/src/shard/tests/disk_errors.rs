@@ -280,7 +280,8 @@ fn temporarily_corrupt_file_affects_only_its_own_data() {
         client.work();
         client.check_others(&path);
 
-        // The messages of a block have no other copy.
+        // Data in a corrupt block cannot be recovered, so accept wrong replies for that block's
+        // stream.
         let is_hit = |stream: &str| path.starts_with(Path::new(STREAMS).join(stream));
         let is_block = path.extension().is_some_and(|it| it == "blk");
         if is_block {

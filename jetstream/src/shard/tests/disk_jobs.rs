@@ -799,7 +799,8 @@ fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
         let state = Bench::on(disk).api("STREAM.INFO.S", "")["state"].clone();
         [&state["messages"], &state["last_seq"]].map(Value::as_u64)
     };
-    // Only the last record preserves the last sequence, so it stays until a tombstone fits.
+    // The last message remains, because only its record preserves the stream's last sequence. It is
+    // removed once the disk has room for a tombstone.
     assert_eq!(after_power_loss(&watched.disk), [Some(1), Some(10)]);
     watched.disk.set_capacity(None);
     assert_eq!(watched.under_lock(|watched| watched.tick_after(2)).syncs, 0);

@@ -98,7 +98,8 @@ fn crash_loop_that_overflows_the_epoch_list_causes_no_duplicates_or_stopped_mirr
     let mut server = with_copies(json!({}));
     let last = MAX_EPOCHS as u64 + 10;
     publish(&mut server, 0..3);
-    // The copies wait at least 100 ms before they ask.
+    // The mirrors and sources wait at least 100 ms after a startup before they request their
+    // consumers, so they copy nothing during this loop.
     for number in 3..last {
         server.crash();
         server.millis(1);

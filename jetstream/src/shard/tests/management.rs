@@ -652,7 +652,8 @@ fn streams_on_api_or_system_subjects_require_no_ack_to_be_set() {
     for (gone, name, subject) in
         [("API", "EVENTS", "$JS.EVENT.>"), ("SYSTEM", "ACCOUNTS", "$SYS.ACCOUNT.>")]
     {
-        // The stream captures the API request, and does not answer it.
+        // The stream also receives the API request as a message, but must not answer it, so there
+        // is exactly one reply.
         let responses = server.responses(&format!("$JS.API.STREAM.DELETE.{gone}"), "");
         assert_eq!(responses.len(), 1, "{responses:?}");
         server.stream(json!({"name": name, "subjects": [subject]}));

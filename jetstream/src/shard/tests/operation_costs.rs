@@ -65,7 +65,8 @@ impl LargeStream {
         config["name"] = "S".into();
         config["subjects"] = json!(["s.>", "other.>"]);
         config["max_bytes"] = 100_000.into();
-        // With atomic batches, the end of a block would depend on the syncs.
+        // Disable atomic batches, because with them the block boundaries would depend on the timing
+        // of syncs.
         config["allow_atomic"] = false.into();
         server.stream(config);
         server.change("S", &json!({"max_bytes": -1}));
@@ -481,7 +482,8 @@ const CHANGES: &[Operation] = &[
     }),
     ("restart", CostFactor::Messages, |it| it.restart(TestServer::restart)),
     ("restart after a crash", CostFactor::Messages, |it| {
-        // Summaries are not synced. A real system has written them back by now.
+        // The server does not sync its block summaries. Sync them here, because a real operating
+        // system would have written them back by now.
         it.server.disk().sync_all();
         it.publish("other.d", &[]);
         it.restart(TestServer::crash);
@@ -495,7 +497,8 @@ const CHANGES: &[Operation] = &[
     ("purge all", CostFactor::Result, |it| assert!(it.server.purge("S", "") > it.subjects)),
 ];
 
-/// Sources cannot be combined with schedules. The last operations end the stream.
+/// These operations are separate because sources cannot be combined with schedules. The last
+/// operations leave the stream unusable for others.
 const SOURCES: &[Operation] = &[
     // The stream searches for earlier messages from the source.
     ("add a source", CostFactor::Messages, |it| {

@@ -30,7 +30,7 @@ fn recreated_provided_consumer_loses_no_messages() {
     server.api("STREAM.DELETE.O", "");
     origin(&mut server);
     for _ in 0..30 {
-        // There is always something to deliver, and no heartbeat.
+        // Publish steadily, so that the consumer is never idle and sends no heartbeat.
         server.publish("foo", "");
         server.millis(200);
     }
@@ -261,7 +261,7 @@ fn only_sources_may_set_the_stream_source_header() {
     assert_eq!(server.messages("S"), 1);
 }
 
-/// Such a backup does not record the identity of its stream.
+/// A backup of the Go server does not record the identity of its stream.
 #[test]
 fn source_starts_over_when_its_origin_is_restored_from_a_go_backup() {
     let mut server = TestServer::new();
@@ -295,7 +295,8 @@ fn source_rewinds_only_once_after_its_origin_is_restored() {
         server.stream(json!({"name": "ALL", "subjects": ["own"], "sources": [{"name": "S"}]}));
         server.publish_many("S", 5);
         server.seconds(1);
-        // The time of creation names the first epoch of the stream in the backup.
+        // Keep the creation time in the backup, because the id of the stream's first epoch is
+        // derived from it.
         let created = format!(r#","created":{}"#, server.info("S")["created"]);
         server.api("STREAM.DELETE.S", "");
 
@@ -313,7 +314,8 @@ fn source_rewinds_only_once_after_its_origin_is_restored() {
         server.seconds(30);
         assert_eq!(server.messages("ALL"), 5 + 1 + 4);
 
-        // No message is left to show that the position refers to the restored origin.
+        // After this purge, no stored message shows that the source's position refers to the
+        // restored origin.
         server.purge("ALL", "");
         stop(&mut server);
         server.publish("S", "");

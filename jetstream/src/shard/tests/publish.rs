@@ -264,7 +264,8 @@ fn full_discard_new_stream_accepts_a_message_that_replaces_one_on_its_subject() 
             }
             assert_eq!(server.messages("TEST"), held, "{subject} {count}");
         }
-        // The message that would be replaced is smaller than the new message.
+        // Replacing a message of `bar` does not free enough bytes, because the new message is
+        // larger.
         assert_eq!(server.refusal("bar", &"X".repeat(300)), "maximum bytes exceeded");
         assert_eq!(server.refusal("x", "XX"), "maximum messages exceeded");
     });
@@ -448,7 +449,7 @@ fn counters_stay_within_payload_and_message_size() {
     assert_eq!(add(&mut server, "-2")["val"], "-1");
     assert_eq!(code(&add(&mut server, &format!("-{large}"))), 10054);
     assert_eq!(add(&mut server, "1")["val"], "0");
-    // This is exactly the size of a message with one digit.
+    // 37 bytes are exactly the size of a counter message whose value has one digit.
     server.change("TEST", &json!({"max_msg_size": 37}));
     assert_eq!(add(&mut server, "1")["val"], "1");
     assert_eq!(code(&add(&mut server, "10")), 10054);

@@ -197,7 +197,8 @@ fn message_get_with_the_following_header_returns_a_bounded_list_of_later_matches
             assert_eq!((&found[..], reply["through"].as_u64()), (following, Some(through)));
         }
 
-        // The permissions have checked only the subject of the request.
+        // A get by `last_by_subj` may not return following messages, because permissions were
+        // checked only for the subject of the request.
         assert_eq!(code(&get("9", json!({"last_by_subj": "q.a"}))), 10003);
         assert_eq!(code(&get("many", json!({"next_by_subj": "q.a"}))), 10003);
         assert_eq!(server.messages("Q"), 8);
@@ -323,7 +324,8 @@ fn direct_get_returns_many_last_messages_in_pages() {
             if batch > 0 {
                 request["batch"] = batch.into();
             }
-            // A page can tell which messages were already sent only from its start sequence.
+            // The server keeps no state between pages, so only `seq` tells it which messages were
+            // already sent.
             let got = server.responses("$JS.API.DIRECT.GET.TEST", &request.to_string());
             assert_eq!(got.len() as u64, page + 1, "{request}");
             for (message, sequence) in got.iter().zip(&sequences) {

@@ -336,7 +336,8 @@ fn streams_of_a_returning_account_are_opened_outside_the_shard_locks() {
     let purge = server.send_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "");
     assert_eq!(code(&server.respond(&purge)), 10051, "open stores keep their files");
     for (((engine, world), opened), name) in server.shards.iter_mut().zip(opened).zip(names()) {
-        // A shard that opened the stream itself would miss this file.
+        // Hide `meta.sum`, so that the test fails if the shard opens the stream itself instead of
+        // using the opened store.
         let dir = engine.settings().paths().stream("$G", &name);
         jetstream_disk::Disk::rename(&*disk, &dir.join("meta.sum"), &dir.join("away"))
             .expect("there");

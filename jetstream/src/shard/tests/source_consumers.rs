@@ -194,7 +194,8 @@ fn change_to_interest_retention_keeps_messages_five_minutes_for_an_absent_source
     }
 }
 
-/// Only the direct consumer held the messages, and it is in memory.
+/// At the restart, only the direct consumer retains the messages, and that consumer is lost because
+/// it is in memory.
 #[test]
 fn mirror_or_source_survives_an_origin_restart_right_after_a_retention_change() {
     for copy in copies() {

@@ -233,7 +233,8 @@ fn last_ack_of_a_burst_is_durable_after_a_confirmation_or_a_pause() {
         let (mut bench, disk) = with_queue();
         run_jobs(&mut bench, 12, "");
         run_jobs(&mut bench, 1, reply);
-        // The write of the state is deferred after the first half.
+        // Two pauses are needed: after the first, the write of the consumer's state is only
+        // deferred.
         pass_millis(&mut bench, pause);
         pass_millis(&mut bench, pause);
 

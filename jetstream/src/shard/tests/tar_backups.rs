@@ -155,7 +155,8 @@ fn tar_backup_restores_the_same_stream_state_after_random_removals() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// The Go server writes the index after it has read the blocks, while the stream goes on.
+/// The Go server writes the index into the archive after the blocks, and the stream keeps changing
+/// in between.
 #[test]
 fn an_index_that_is_newer_than_its_blocks_removes_no_key() {
     let mut bench = Bench::with_archives(Arc::new(SimDisk::new(1)));

@@ -169,9 +169,9 @@ impl FileStore {
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
         if self.index.repeats_tail(&self.blocks, &record) {
-            // The index file names an identical tombstone as the block's last record. If the index
-            // file stayed, it would look up to date, and recovery would miss the records between
-            // the two tombstones.
+            // The index file records an identical tombstone as the block's last record. Remove the
+            // index file, because it would otherwise still look up to date, and recovery would miss
+            // the records between the two tombstones.
             self.drop_index_file()?;
             self.sync_names()?;
         }
@@ -402,8 +402,8 @@ impl FileStore {
         let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
         let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
         let path = self.files.paths().block(block.index);
-        // Some file systems do not count links, and a purge moves its block into place only when
-        // the purge ends.
+        // The file is not necessarily deleted: some file systems do not count links, and a purge
+        // moves its block into place only when the purge ends.
         if self.syncs.is_purging() || self.files.has_file(&path) != Ok(false) {
             return Ok(());
         }

@@ -53,7 +53,8 @@ const SKETCHES_FOR_A_RECORD: usize = 32;
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// The maximum number of spare tails, which is enough for one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
-/// The capacity of the first tail after a pause. A server may have thousands of quiet streams.
+/// The capacity of the first tail buffer after a stream was idle. The capacity is small because a
+/// server may have thousands of quiet streams.
 const FIRST_TAIL_CAPACITY: usize = 4 << 10;
 
 /// The pool of a store's tail buffers. Buffers of evicted and dropped blocks are reused for new
@@ -663,7 +664,7 @@ impl LoadedRecords {
             if from <= self.start { Some(self.start) } else { records.find(|it| *it >= from) };
         let Some(start) = start.filter(|start| *start < end) else { return false };
 
-        // A slice would keep its whole buffer allocated.
+        // Copy the bytes, because a slice would keep its whole buffer allocated.
         let mut kept = Vec::with_capacity(end - start);
         for (at, segment) in self.segments_from(start) {
             kept.extend_from_slice(&segment[start.saturating_sub(at)..]);
@@ -723,7 +724,8 @@ impl LoadedRecords {
 
     /// Returns the segments at or after the file offset `from`. The tail must be sealed.
     pub(super) fn segments_from(&self, from: usize) -> impl Iterator<Item = (usize, &Bytes)> {
-        // Every flush adds a segment, so a block may have as many as it has records.
+        // Use a binary search: every flush adds a segment, so a block may have as many segments as
+        // records.
         let segments = &self.content.segments;
         let first = segments.partition_point(|(start, bytes)| {
             work_counter::count(1);
@@ -957,7 +959,7 @@ impl LoadedRecords {
             let subject = subjects.at(at);
             records += 1;
             if *sketch == sketch::UNKNOWN {
-                // A slot that has no subject never gets a subject later.
+                // A slot without a subject never gets one later, so it gets a placeholder sketch.
                 *sketch = subject.map_or(Sketch::MAX, sketch::of);
             }
             if wanted.fits(*sketch) && subject.is_some_and(&matches) {

@@ -94,8 +94,9 @@ impl BlockList {
         if self.get(position).is_some_and(|block| !block.is_empty() && block.first.seq <= seq) {
             return position;
         }
-        // A crash may have lost messages around the cut but kept their tombstones. These tombstones
-        // must be removed too, because the sequences are reused.
+        // Cut at the last earlier block that has messages. A crash may have lost the messages
+        // around `seq` but kept their tombstones, and those tombstones must be removed too, because
+        // the sequences will be reused.
         self.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
     }
 

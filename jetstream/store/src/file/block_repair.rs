@@ -123,7 +123,8 @@ impl BlockRepair<'_> {
             ));
         }
 
-        // A repeated sequence would count as a message once the earlier block is gone.
+        // Drop the records that repeat a sequence of an earlier block. Otherwise recovery would
+        // accept them as messages once that earlier block is gone.
         let drops_repeats = findings.repeated.len() > known_repeats
             && self.keep_copy(number, "it repeats sequences of an earlier block");
         if only_end && !converts && !drops_repeats {
@@ -168,7 +169,8 @@ impl BlockRepair<'_> {
             return Ok(());
         };
 
-        // An index lists only synced messages, so zeros among those messages are corruption.
+        // An index file lists only synced messages. If it lists messages after `last`, the zeros
+        // are corruption and not a lost write, so the block is not truncated.
         let last = last.max(before);
         if prior.is_some_and(|prior| prior.last_seq > last) {
             return Ok(());

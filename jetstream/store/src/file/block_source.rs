@@ -78,8 +78,8 @@ impl<'a> BlockSource<'a> {
         self.files.block_key(self.encryption, self.stream, index)
     }
 
-    /// Reads a block or its summary, and counts its subjects. Returns `None` if the block is
-    /// unusual or reading fails.
+    /// Reads a block or its summary, and counts its subjects. Returns `None` if reading fails, or
+    /// if the block needs more than a plain scan, for example a repair or a new key.
     pub(super) fn read_ordinary(
         &self,
         number: u32,
@@ -212,7 +212,8 @@ impl<'a> BlockSource<'a> {
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Option<RangeInclusive<u64>> {
         if lost.awaiting_repair().is_some() {
-            // The search must fail at a message that awaits its repair.
+            // Skip no block, because the caller's search must fail when it reaches a lost message
+            // that awaits its repair.
             return Some(0..=start);
         }
 

@@ -112,7 +112,8 @@ pub(super) struct BlockUse {
 }
 
 impl BlockUse {
-    /// Records that the block was loaded only to be counted, so evicting it affects no reader.
+    /// Records that the block was loaded only to count its messages, so evicting the block affects
+    /// no reader.
     pub(super) fn forget_reader(&mut self) {
         self.has_reader = false;
     }
@@ -281,8 +282,9 @@ impl BlockCache {
         now: i64,
     ) -> usize {
         let last = blocks.len().saturating_sub(1);
-        // A stream at its limits reads each block once more, to remove the block's messages. A
-        // larger cache avoids that read only if the whole stream fits.
+        // A stream at its limits reloads each block once, to remove the block's messages. A larger
+        // cache avoids that reload only if the whole stream fits. So unless the stream fits, only
+        // the reload of a block that had a reader raises the wanted size.
         let fits = self.fits(blocks);
         while excess > 0 {
             let oldest = blocks
@@ -362,7 +364,7 @@ impl BlockCache {
             && let Some(last) = blocks.back_mut()
         {
             let before = last.loaded_bytes();
-            // Half of the allowance leaves room for the index and for new records.
+            // Keep at most half of the allowance, to leave room for the index and for new records.
             last.keep_newest(to_usize(allowance / 2).min(MAX_NEWEST_BYTES));
             excess = excess.saturating_sub(before.saturating_sub(last.loaded_bytes()));
             self.spare.clear();

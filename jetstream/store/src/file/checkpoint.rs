@@ -157,7 +157,8 @@ impl FileStore {
         self.check_open()?;
         self.settle_purge()?;
         self.flush_last()?;
-        // A failed backup may be repeated before the maintenance has run.
+        // A failed backup may be retried before maintenance has scrubbed the corrupt block that the
+        // backup reported, so scrub that block now.
         self.scrub_suspect();
 
         let are_kept = self.files.link_blocks(&self.blocks, place, after).is_ok();

@@ -130,7 +130,8 @@ impl FileStore {
         self.sync_now()?;
         self.load_block(position)?;
         if self.maintenance.erase.contains(&self.blocks[position].index) {
-            // The corruption may have destroyed tombstones. Writing them again may evict the block.
+            // Corruption in this block may have destroyed tombstones, so write them again from the
+            // block's summary. That write may evict the block, so load the block again.
             self.repeat_tombstones(position)?;
             self.load_block(position)?;
         }
@@ -165,7 +166,8 @@ impl FileStore {
         self.reclaimer.record_clean(block);
         self.maintenance.compress.remove(&block.index);
         if !is_last {
-            // A busy bucket rewrites blocks faster than the backlog of summaries is processed.
+            // Queue the block's summary with those of newly closed blocks. The backlog of summaries
+            // is processed too slowly for a busy bucket.
             self.maintenance.summaries.close_block(block.index);
         }
         self.maintenance.emptied = true;

@@ -51,7 +51,8 @@ impl FileStore {
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
 
-        // A consumer that is nearly caught up counts again after each purge and rollup.
+        // A consumer that is nearly caught up recounts after each purge and rollup. If its filter
+        // matches many subjects, check the few remaining messages instead of the subjects.
         let is_near_end = self.totals.last.seq.saturating_sub(start) < MAX_REQUESTED as u64;
         let mut candidates = if is_near_end {
             let Some(few) = self.subjects.few_candidates(&self.meter, filter)? else {
@@ -225,7 +226,7 @@ impl FileStore {
 
         let start = start.max(self.totals.first.seq);
         if last_per_subject && start == self.totals.first.seq {
-            // Every subject's last message is at or after the first sequence.
+            // The count starts at the stream's first sequence, so every matching subject counts.
             let mut total = 0;
             filter.visit(&self.subjects, |_, _| {
                 total += 1;

@@ -101,8 +101,9 @@ impl EpochFile {
 
     /// Replaces the record. The next sync saves the new record.
     pub(super) fn change(&mut self, sources: &mut SourceFile, record: Arc<EpochRecord>) {
-        // A rewind begins and ends at a source's current position. After a crash, a rescan finds an
-        // older position if the source's last message was dropped for lack of interest.
+        // A rewind refers to the source's current position, so save the positions whenever a rewind
+        // begins or ends. After a crash, a rescan would find an older position if the source's last
+        // message was dropped for lack of interest.
         if record.has_rewind() || self.record.as_ref().is_some_and(|it| it.has_rewind()) {
             sources.mark_unsaved();
         }

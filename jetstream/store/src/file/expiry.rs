@@ -67,7 +67,7 @@ impl FileStore {
             let (timestamp, ttl) = match self.time_and_ttl(seq, position) {
                 Ok(found) => found,
                 Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
-                // Reading a damaged message already accounts for it as lost.
+                // The message is corrupt, and the failed read has already recorded it as lost.
                 Err(_) => {
                     is_at_cursor = false;
                     continue;
@@ -162,7 +162,7 @@ impl FileStore {
                 Ok((_, MessageTtl::Never)) => {}
                 Ok(_) => self.remove_aged(seq)?,
                 Err(error) if error.is_io() => return Err(error),
-                // Reading a damaged message already accounts for it as lost.
+                // The message is corrupt, and the failed read has already recorded it as lost.
                 Err(_) => {}
             }
         }
@@ -184,7 +184,7 @@ impl FileStore {
                     continue;
                 }
                 match self.remove_message(seq) {
-                    // Reading a damaged message already accounts for it as lost.
+                    // If the message is corrupt, the failed read has already recorded it as lost.
                     Ok(_) | Err(StoreError::CorruptMessage { .. }) => {}
                     Err(error) => return Err(error),
                 }

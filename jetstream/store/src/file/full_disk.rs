@@ -499,7 +499,8 @@ fn cut_to_tombstone(
     let Some(front) = tombstone_over(&content.data, hash, last) else { return Ok(None) };
     let file = disk.open(path, OpenMode::ReadWrite)?;
     if !front.is_empty() {
-        // The later record that preserves the last sequence must be durable.
+        // The overwrite may be torn, so first sync the later record that preserves the last
+        // sequence.
         file.sync_data()?;
         file.write_at(&front, 0)?;
         file.sync_data()?;
@@ -525,7 +526,8 @@ fn tombstone_over(content: &[u8], hash: &NamedHash, last: Mark) -> Option<Vec<u8
         covers_last |= record.seq >= last.seq;
         room += record.len;
     }
-    // The overwritten records may be torn, so a later one must preserve the last sequence.
+    // A power loss may tear the overwritten records. If they hold the last sequence, overwrite them
+    // only if a later record holds that sequence too.
     if covers_last && highest(content.get(room..)?, hash) < last.seq {
         return None;
     }

@@ -105,7 +105,8 @@ impl IndexCheck<'_> {
 
         let mut checksum = [0u8; 8];
         if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
-            // A previously empty block holds the start of a torn record.
+            // The file is too short for a checksum: the block was empty when the index was written,
+            // and now holds the start of a torn record.
             return Err(outdated());
         }
         if let Some(at) = block.raw_len.checked_sub(8) {

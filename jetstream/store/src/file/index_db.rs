@@ -536,7 +536,8 @@ impl FileStore {
             has_all_tombstones: !self.is_log,
             ..IndexFile::of(&self.totals, &self.blocks, &self.subjects)
         };
-        // Even a write that fails may have put the file in place.
+        // Record the checksum before the write, because even a failed write may have put the file
+        // in place.
         self.index.add_tail(index.last_checksum);
         let mut file = self.keys.seal(index.encode());
         let sum = self.name_hash.sum(&file);

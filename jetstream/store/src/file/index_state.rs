@@ -7,11 +7,12 @@
 use super::block_list::BlockList;
 use super::record::{Checksum, NewRecord};
 
-/// Whether a store's index file exists and is current, and which records index files end with.
+/// Whether a store's index file exists and is current, and the checksum of the last record that
+/// each recent index file covers.
 #[derive(Debug, Default)]
 pub(super) struct IndexState {
     is_on_disk: bool,
-    /// The checksums of the last records that index files name, oldest first.
+    /// For each index file, oldest first, the checksum of the last record that the file covers.
     tails: Vec<Checksum>,
     is_stale: bool,
     /// The store was opened from a current index of a Go server or of version 0.1.0.
@@ -32,7 +33,7 @@ impl IndexState {
         self.is_stale = true;
     }
 
-    /// The checksums of the last records that index files name.
+    /// For each index file, the checksum of the last record that the file covers.
     #[cfg(test)]
     pub(super) fn tails(&self) -> &[Checksum] {
         &self.tails

@@ -121,7 +121,8 @@ impl FileStore {
         max: u64,
         unresolved: &mut UnresolvedSubjects,
     ) -> StoreResult<Vec<SubjectSequence>> {
-        // A stream that can stay loaded serves the next request faster from its blocks.
+        // If the whole stream fits in the cache, load the block instead of reading its index, so
+        // that later requests are faster.
         if self.cache.fits(&self.blocks) {
             self.load_block(position)?;
         } else if let Some(found) = unresolved.look_up_in_index(&mut self.cold(), position, max)? {
@@ -183,7 +184,7 @@ impl UnresolvedSubjects {
 
     /// Resolves subjects by the index of a loaded block.
     fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<SubjectSequence> {
-        // Iterating takes time in proportion to the capacity.
+        // Shrink the map first, because iterating takes time in proportion to its capacity.
         self.reached.shrink_to_fit();
         work_counter::count(self.reached.len());
         let mut found: Vec<SubjectSequence> = Vec::new();
@@ -242,7 +243,7 @@ impl UnresolvedSubjects {
             cold.pay_for_index(position)?;
         }
 
-        // Iterating takes time in proportion to the capacity.
+        // Shrink the map first, because iterating takes time in proportion to its capacity.
         self.reached.shrink_to_fit();
         let subjects = &self.reached;
         cold.meter().spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;

@@ -45,12 +45,14 @@ impl Displacements {
         Displacements { max_spare, spare_left: max_spare, has_unrecorded: false }
     }
 
-    /// Records that no displaced message lacks a tombstone, and renews the spare tombstones.
+    /// Records that every displaced message has a tombstone, and resets `spare_left` to its
+    /// maximum.
     pub(super) fn renew(&mut self) {
         *self = Displacements::new(self.max_spare);
     }
 
-    /// Takes `count` spare tombstones. Returns `false` if too few are left.
+    /// Subtracts `count` from the number of optional tombstones that may still be written. Returns
+    /// `false` if too few are left.
     fn take_spare(&mut self, count: u64) -> bool {
         let left = self.spare_left.checked_sub(count);
         self.spare_left = left.unwrap_or(0);
@@ -108,7 +110,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Takes a spare tombstone for each displaced message, unless the disk is nearly full.
+    /// Returns whether the displaced messages may get optional tombstones, and subtracts them from
+    /// the remaining number. Returns `false` if the disk is nearly full.
     fn takes_spare_tombstones(&mut self) -> bool {
         let blocks =
             self.maintenance.displaced.iter().filter_map(|it| self.blocks.position_of_block(*it));
@@ -127,8 +130,8 @@ impl FileStore {
             .inspect_err(|error| self.overdue_limits.set(error.clone()))?;
 
         self.tidy()?;
-        // Otherwise the next message would write these tombstones before the change that caused
-        // them is durable.
+        // Write the tombstones now. Otherwise the next message would write them before the change
+        // that caused the removals is durable.
         if self.records_displacements() { self.bury_displaced() } else { Ok(()) }
     }
 
@@ -223,7 +226,7 @@ impl FileStore {
         }
         let seq = block.first.seq;
         let before = self.totals.messages;
-        // A message that turned out to be damaged is gone too.
+        // A message that turned out to be corrupt has left the totals, so it counts as removed too.
         Ok(self.remove_one(seq, Removal::Limit)? || self.totals.messages < before)
     }
 
@@ -257,7 +260,8 @@ impl FileStore {
         if excess > max_singly {
             return self.remove_excess(max, excess, first_block);
         }
-        // In subject order, each subject would load a block that the previous subject has evicted.
+        // Process the subjects in the order of their first blocks. In subject order, each subject
+        // would load a block that the previous subject has evicted.
         over.sort_unstable();
         for (_, subject) in over {
             self.enforce_per_subject(&subject)?;

@@ -84,7 +84,8 @@ impl FileStore {
             match read_live(block, seq) {
                 Ok(message) => return Ok(message),
                 Err(error) if last_try => return Err(corrupt_message(index, error)),
-                // The corrupt record may only have hidden the requested record.
+                // The corruption may be in another record and only hide the requested record, so
+                // verify the whole block and try again.
                 Err(_) => self.find_damage(position),
             }
         }
@@ -97,7 +98,8 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Lookup> {
-        // The leader of a full bucket makes this lookup for each put.
+        // Fast path for the oldest message of a subject, which the leader of a full bucket looks up
+        // for each put.
         if let SubjectFilter::Literal(subject) = filter
             && start <= self.totals.first.seq
             && self.config.max_msgs_per_subject > 0
@@ -726,7 +728,8 @@ fn next_in_block(
     let loaded = block.loaded.as_mut()?;
     if loaded.deserves_index() {
         let distinct = loaded.count_subjects() as u64;
-        // A reader repeats this lookup for each message, whereas a scan continues where it stopped.
+        // Use the index only if the block has few subjects. A reader would visit all subjects of
+        // the index again for each message, whereas a scan continues where it stopped.
         let cost = filter.cost_of(distinct);
         if distinct * 4 < block.messages && cost <= MAX_REQUESTED as u64 {
             let start = start.max(block.first.seq);

@@ -69,7 +69,8 @@ impl LossCheck<'_> {
                 }
             }
 
-            // Block 0 precedes all messages, so the tombstones that no block has are written again.
+            // Assign the summary's tombstones to block 0, which precedes all messages. Recovery
+            // then writes a tombstone again if no real block still has it.
             let tombstones = of_block.tombstones.into_iter();
             findings.tombstones.extend(tombstones.map(|it| Tombstone { block: 0, ..it }));
         }
@@ -90,7 +91,7 @@ impl LossCheck<'_> {
         }
         let Some(first) = numbers.first() else { return &prior.blocks };
 
-        // The totals still count the messages that have tombstones.
+        // The totals still include the messages that have tombstones, so subtract those messages.
         let config = self.config;
         let deleted =
             findings.tombstones.iter().filter(|it| self.blocks.position_of(it.seq).is_some());
@@ -99,8 +100,8 @@ impl LossCheck<'_> {
         let is_full = reaches(self.totals.messages.saturating_sub(deleted), config.max_msgs)
             || (deleted == 0 && reaches(self.totals.bytes, config.max_bytes));
 
-        // A byte limit leaves less free room than the size of the last removed message, and that
-        // size is unknown.
+        // A stream at `max_bytes` has less free room than the size of the last removed message.
+        // That size is unknown, so use the average message size.
         let average = |bytes: u64, messages: u64| bytes / messages.max(1);
         let usual_len = average(self.totals.bytes, self.totals.messages)
             .min(average(prior.bytes, prior.messages));

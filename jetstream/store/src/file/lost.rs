@@ -250,7 +250,8 @@ impl LostMessages {
         findings: &Findings,
         prior: Option<&IndexFile>,
     ) {
-        // Applying a tombstone may have found corruption before all other removals were known.
+        // Discard the earlier reports of corruption. They were made while tombstones were still
+        // being applied, and may include removed messages.
         effects.retain(|effect| !matches!(effect, StoreEffect::Unreadable { .. }));
 
         let (messages, bytes) = (self.count(), self.bytes);

@@ -29,8 +29,8 @@ use jetstream_util::time::Timestamp;
 const INDEX_INTERVAL: Duration = Duration::from_secs(120);
 /// Above this many subjects or deletes, the periodic write of the index file is skipped.
 const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
-/// The maximum number of tombstones for displaced messages that a periodic write of the index file
-/// may cost.
+/// A periodic write of the index file is skipped if it would first have to write more than this
+/// many tombstones for displaced messages.
 const MAX_BURIED: u64 = 100_000;
 /// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
@@ -58,7 +58,7 @@ pub(super) struct Maintenance {
     pub compress: BTreeSet<u32>,
     /// Blocks that may hold displaced messages without tombstones.
     pub displaced: BTreeSet<u32>,
-    /// The journal has no copy of a message up to this sequence.
+    /// No message up to this sequence still has a copy in the journal.
     pub scrubbed_through: u64,
     /// A purge left a directory behind.
     pub trash: bool,

@@ -211,7 +211,8 @@ impl MessageTable {
 }
 
 fn encode_headers(messages: &[Outline<'_>], out: &mut Vec<u8>) {
-    // Only the last message from a source decides the position.
+    // Only the last message from a source determines the source's position, so keep the source
+    // header only for that message.
     let mut seen = HashSet::with_hasher(ahash::RandomState::new());
     let mut sources: Vec<Option<&[u8]>> = Vec::with_capacity(messages.len());
     for message in messages.iter().rev() {

@@ -303,7 +303,8 @@ pub struct FileStore {
     /// The memory of the indexes that the blocks keep.
     index_bytes: Meter,
     lost: LostMessages,
-    /// The index of the block of [`Store::unreadable`](crate::Store::unreadable).
+    /// The index of the block that had the latest read error; see
+    /// [`Store::unreadable`](crate::Store::unreadable).
     unreadable: Option<u32>,
     /// When a write last checked that its file has not been unlinked.
     link_checked_at: i64,
@@ -439,7 +440,7 @@ impl FileStore {
         block.table = None;
         let damage = block.index_and_find_damage();
         let index = block.index;
-        // Handling damage loads further blocks.
+        // Release the permission to load first, because handling corruption loads further blocks.
         drop(load);
         self.cache.arm(now);
         match damage {
@@ -462,7 +463,8 @@ impl FileStore {
 
     /// Reports a failed read to the store's owner, and returns the error.
     fn read_failed(&mut self, error: StoreError) -> StoreError {
-        // A RAFT log has its own rules for what it retries.
+        // A RAFT log gets the original error, because the log has its own rules for which errors it
+        // retries.
         let error = if self.is_log { error } else { StoreError::ReadFailed(error.to_string()) };
         if !matches!(self.effects.back(), Some(StoreEffect::ReadFailed(_))) {
             self.effects.push_back(StoreEffect::ReadFailed(error.clone()));
@@ -563,7 +565,8 @@ impl FileStore {
                 continue;
             }
 
-            // A nested count for each damaged block would overflow the stack.
+            // Use `subtract_lost`, which does not recount the subjects. A nested recount for each
+            // corrupt block would overflow the stack.
             let messages = self.totals.messages;
             self.load_block_with(position, Self::subtract_lost)?;
             let is_damaged = self.totals.messages != messages;

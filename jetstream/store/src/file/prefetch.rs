@@ -49,7 +49,8 @@ impl FileStore {
                     self.sync_now()?;
                 }
 
-                // A new block needs the message directory, which a purge is replacing.
+                // The message starts a new block, which needs the message directory, so wait for
+                // the purge that is replacing that directory.
                 if self.syncs.is_purging() && !self.last_block_takes(*bytes) {
                     self.meter.spend_slowly(0)?;
                     self.settle_purge()?;
@@ -147,7 +148,8 @@ impl FileStore {
         let had_table = self.blocks[position].table.is_some();
         self.load_outlines(position)?;
 
-        // Removals in many different blocks must not keep evicting each other's tables.
+        // Count the load of the table as a cache miss, so that the cache grows if removals in many
+        // different blocks keep evicting each other's tables.
         let block = &mut self.blocks[position];
         if !had_table && block.table.is_some() {
             self.cache.record_miss(block, self.now);

@@ -54,7 +54,7 @@ impl FileStore {
             && matches!(self.failed.error(), Some(StoreError::Exhausted(_)))
             && let Err(error @ StoreError::Exhausted(_)) = self.write_again()
         {
-            // A purge frees disk space, but no file descriptors.
+            // The store lacks file descriptors. A purge frees only disk space, so it cannot help.
             return Err(error);
         }
         let mut is_full = match self.writable() {
@@ -165,7 +165,8 @@ impl FileStore {
             .map_err(failed("write", &path))?;
 
         if let Some(content) = self.sources.content(&self.totals) {
-            // The messages that hold the source positions are about to be purged.
+            // Save the source positions, because the messages that record them are about to be
+            // purged.
             swap.replace_if_room(disk.clone(), self.files.paths().sources_db(), content);
         }
         if let Some(file) = &block.file {
@@ -278,12 +279,12 @@ impl FileStore {
                     bytes += removed.bytes;
                     last_removed = seq;
                     if is_listed {
-                        // A slice would keep its whole block in memory.
+                        // Copy the subject, because a slice would keep its whole block in memory.
                         listed.push((seq.into(), Bytes::copy_from_slice(&removed.subject)));
                     }
                 }
             }
-            // Removals only append blocks, so the position stays valid.
+            // A removal may append a block but never drops one, so `position` stays valid.
             position += 1;
         }
 
@@ -357,7 +358,8 @@ impl FileStore {
             position += 1;
         }
 
-        // Consumers are told the first match that remains.
+        // Also prepare the search for the first remaining match, which is reported to consumers
+        // after the purge.
         if let Some(last) = self.blocks.position_of_block(*blocks.end()) {
             self.blocks.pay_for_index(&self.meter, last)?;
             self.prepare_search(last, filter, None)?;
@@ -419,7 +421,7 @@ impl FileStore {
         }
         let held = self.totals.messages;
         if self.purge_singly(end, Removal::Request).is_err() {
-            // Replacing the directory needs to read no block.
+            // Fall back to replacing the message directory, which works without reading any block.
             self.purge_to(None)?;
         }
         Ok(held)
@@ -606,7 +608,8 @@ impl FileStore {
         self.writable()?;
         self.settle_sync()?;
         self.lost.give_up(&self.files, &mut self.effects, seq.saturating_add(1), u64::MAX);
-        // Other messages will get the later sequences.
+        // The sequences above `seq` will be reused for new messages, of which the journal may get
+        // copies.
         self.maintenance.scrubbed_through = self.maintenance.scrubbed_through.min(seq);
         if seq == 0 {
             self.sources.save_for_truncation(&self.files, seq)?;
@@ -768,7 +771,8 @@ impl FileStore {
             self.cut_block(position, seq, timestamp)?;
             let block = &self.blocks[position];
             if !spared.is_empty() && self.compression == StoreCompression::S2 {
-                // The block is no longer the last block.
+                // The cut block is followed by the blocks of tombstones, so it is closed and can be
+                // compressed.
                 self.maintenance.compress.insert(block.index);
             }
         }
@@ -855,7 +859,8 @@ impl FileStore {
 
     /// Takes all records of sequences above `seq` out of a block.
     fn cut_block(&mut self, position: usize, seq: u64, timestamp: i64) -> StoreResult<()> {
-        // The later blocks are gone already, so the truncation cannot be repeated.
+        // A read error here fails the store: the later blocks are already gone, so the truncation
+        // cannot be retried.
         self.load_block(position).map_err(|error| self.fail(error))?;
         let block = &mut self.blocks[position];
         let content = block.content()?;
@@ -912,8 +917,8 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
-        // After a crash, any block may be the last block, even a dropped block. The last block must
-        // have no summary.
+        // Remove all summaries first. A crash during the reset may leave any block as the last
+        // block, even a dropped block, and the last block must have no summary.
         let numbers = self
             .maintenance
             .summaries

@@ -173,8 +173,8 @@ impl Reclaimer {
         garbage + ledger.pinned_bytes > block.bytes + ledger.held_bytes / 2
     }
 
-    /// Whether the last block is worth closing early, so that it can be rewritten. The block may
-    /// keep less than `tolerated` bytes of garbage.
+    /// Whether the last block is worth closing early, so that it can be rewritten. Less than
+    /// `tolerated` bytes of garbage are never worth it.
     pub(super) fn is_worth_closing(&self, last: &Block, tolerated: u64) -> bool {
         overhead(last) >= tolerated.max(last.bytes) && self.is_worth_rewriting(last, Scope::All)
     }

@@ -613,7 +613,8 @@ mod tests {
         for header in [&b""[..], b"NATS/1.0\r\nA: b\r\n\r\n"] {
             let mut good = Vec::new();
             message(2, header).encode(&mut good, &hash).unwrap();
-            // The length of the part before the payload.
+            // The offset of the length field that the checksum does not protect: the subject
+            // length, or the header length if there is a header.
             let unprotected = if header.is_empty() { FIXED_LEN - 2 } else { FIXED_LEN + 3 };
             let mut unnoticed = 0;
             for bit in 0..good.len() * 8 {
@@ -623,8 +624,8 @@ mod tests {
                 assert_eq!(bit / 8, unprotected, "bit {bit}");
                 unnoticed += 1;
 
-                // Refusing these bytes would also refuse this other message, which a client may
-                // validly publish.
+                // The corrupt record is byte for byte the record of another valid message, so no
+                // check could reject it.
                 let other = NewRecord {
                     subject: &bad[read.subject.clone()],
                     payload: &bad[read.payload.clone()],

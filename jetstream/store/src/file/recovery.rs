@@ -113,7 +113,8 @@ impl FileStore {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
             size => size,
         };
-        // A log is compacted to free its files, and its snapshot replaces any tombstone.
+        // A RAFT log writes no optional tombstones: it is compacted in order to free its files, and
+        // its snapshot already records which entries are gone.
         let max_spare_tombstones = if options.is_log { 0 } else { options.max_spare_tombstones };
         Ok(FileStore {
             files: StoreFiles::new(options.disk, &options.dir),
@@ -239,8 +240,8 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
             Err(error) => {
                 self.effects.warn(format!("Could not read stream state file: {error}"));
-                // The blocks provide the same information. The file must be removed, or it would be
-                // trusted when it is outdated.
+                // Recover from the blocks instead. Record that the file exists, so that it is
+                // removed: otherwise a later startup could trust the outdated file.
                 self.index.found();
                 return Err(None);
             }
@@ -258,7 +259,8 @@ impl FileStore {
         self.index.add_tail(index.last_checksum);
         if let Err(error) = index.check() {
             self.effects.warn(error.to_string());
-            // An inconsistent index is no evidence of the prior state.
+            // Do not return an inconsistent index, because it is no evidence of the store's prior
+            // state.
             return Err((error != IndexError::Inconsistent).then_some(index));
         }
         if index.blocks.is_empty() {
@@ -386,8 +388,8 @@ impl FileStore {
     /// Releases the caches and file handles of a freshly opened store, and arms its timers.
     fn rest(&mut self, now: Timestamp) {
         let last = self.blocks.len().saturating_sub(1);
-        // No eviction round reaches a store before its stream runs, and startup opens all stores
-        // first.
+        // If the memory budget is tight, unload the last block too. Startup opens all stores before
+        // any stream runs, and an eviction round reaches only the stores of running streams.
         let is_tight = self.cache.budget().is_tight();
         for (position, block) in self.blocks.iter_mut().enumerate() {
             if position < last || is_tight {

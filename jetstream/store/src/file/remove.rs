@@ -145,7 +145,7 @@ impl FileStore {
         if !erase_in_place(record, len, seq, &block.hash, &mut |bytes| random.fill(bytes)) {
             return Ok(());
         }
-        // The erased record keeps its sequence.
+        // The erased record keeps its sequence, so the block's highest sequence is unchanged.
         self.replace_content(position, content, !is_last)
     }
 
@@ -505,7 +505,8 @@ impl FileStore {
             let displaced = std::mem::take(&mut block.displaced);
             let timestamp = time.unwrap_or(block.last.timestamp);
             for seq in displaced.iter() {
-                // Recovery takes the stream's last time from any record of its last sequence.
+                // Recovery takes the stream's last timestamp from any record with the last
+                // sequence, so a tombstone for that sequence must have the exact timestamp.
                 let last = self.totals.last;
                 let timestamp = if seq == last.seq { last.timestamp } else { timestamp };
                 self.append_tombstone(seq, timestamp)?;

@@ -60,8 +60,8 @@ impl FileStore {
             return Ok(0);
         }
 
-        // A rewrite removes the block's summary, and the corruption may have destroyed tombstones
-        // too.
+        // Corruption may have destroyed tombstones too. Write them again from the block's summary
+        // now, because rewriting the block removes the summary.
         for index in by_block.keys() {
             if self.maintenance.erase.contains(index)
                 && let Some(position) = self.blocks.position_of_block(*index)
@@ -151,7 +151,8 @@ impl FileStore {
             if raw.kind != RecordKind::Tombstone {
                 add_below(raw.seq, &mut merged);
             }
-            // A lost message that was the stream's last may have a tombstone as a placeholder.
+            // Drop any old record of a restored sequence. If the lost message was the stream's
+            // last, a tombstone may have preserved its sequence.
             if !restored.contains_key(&raw.seq) {
                 merged.extend_from_slice(bytes);
             }

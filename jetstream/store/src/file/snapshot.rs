@@ -201,7 +201,8 @@ impl FileStore {
         let mut parts = VecDeque::new();
         self.add_meta(&mut parts);
         for (position, block) in self.blocks.iter().enumerate() {
-            // The last block has its own tombstones, and the index names its last record.
+            // Erase nothing in the last block: that block holds its own tombstones, and its last
+            // record must keep the checksum that the index lists.
             let removed = if position + 1 == self.blocks.len() {
                 RemovedSequences::default()
             } else {

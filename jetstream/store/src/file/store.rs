@@ -406,19 +406,22 @@ impl Store for FileStore {
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
         if lowers_per_subject && self.totals.exceeds(Limits::of(&config)) {
-            // Enforce the stream's limits first. Recovery enforces the limits in a different order.
+            // Apply the new stream limits in a separate update, before the per-subject limit. In a
+            // single update, recovery would enforce them in the opposite order, and remove
+            // different messages.
             let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
             self.update_config(first, now)?;
         }
         if self.lost.expects_repair() && Limits::of(&config) != Limits::of(&self.config) {
-            // The other replicas have enforced the former limits.
+            // The other replicas have enforced the old limits, so this replica must finish
+            // enforcing them before it changes the limits.
             self.overdue_limits.check()?;
         }
 
         let Limits { messages, bytes, .. } = Limits::of(&self.config);
         if raises_any(&self.config, &config) || (lowers_per_subject && messages.max(bytes) > 0) {
-            // Recovery could not derive these removals from the new limits, which leave room for
-            // the removed messages.
+            // Write the tombstones of the messages that the old limits have removed. The new limits
+            // leave room for those messages, so recovery would not remove them again.
             self.bury_displaced()?;
             // The new limits must not be durable before the tombstones that were written earlier.
             if self.failed.is_none() && self.syncs.durable() < self.totals.last.seq {
@@ -441,8 +444,8 @@ impl Store for FileStore {
         }
         self.overdue_limits.defer_if_unreadable(&mut self.effects, enforced)?;
         if self.records_displacements() && !self.lost.expects_repair() {
-            // Otherwise the next message would write these tombstones before the change that caused
-            // them is durable. Blocks that are dropped whole need no tombstones.
+            // Write the tombstones now. Otherwise the next message would write them before the new
+            // limits are durable. Drop the empty blocks first, because they need no tombstones.
             self.tidy()?;
             self.bury_displaced()?;
         }

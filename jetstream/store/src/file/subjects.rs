@@ -126,8 +126,8 @@ impl Subjects {
             info.last = LAST_BLOCK_IS_BOUND;
         }
 
-        // Otherwise the next put of a key would search all blocks from the block of the value that
-        // was just removed.
+        // The subject's only remaining message is in its last block. Record that, or the next put
+        // of the key would search all blocks from the block of the removed value on.
         if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
             info.first_block = info.last_block;
         }

@@ -320,7 +320,8 @@ impl<'a> SummaryWriter<'a> {
             )?
             && !old.describes(self.files.disk().as_ref(), &path)?
         {
-            // The old summary is the evidence of what the block has lost.
+            // The block file no longer matches its old summary. Keep that summary, because it shows
+            // which messages the block has lost.
             self.suspects.report(number);
             return Ok(None);
         }
@@ -362,7 +363,8 @@ impl<'a> SummaryWriter<'a> {
 
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&[], block.index, block.hash.clone(), Mark::default());
-        // A log has no subjects or timers, and loses entries only at its ends.
+        // A RAFT log needs no message table: it has no subjects or timers, and removes entries only
+        // at its ends.
         scan.outlines = (!self.is_log).then(Vec::new);
         for piece in &pieces {
             scan.take_all(piece, &mut findings);
@@ -384,7 +386,8 @@ impl<'a> SummaryWriter<'a> {
         scan.block.sealed = is_compressed;
         let file = Summary::file_of(scan, findings, file_len, self.keys.random());
 
-        // The pieces of a loaded block are shared with the block.
+        // Reuse the buffer only if nothing else refers to it. The pieces of a loaded block are
+        // still shared with the block.
         if let Some(Ok(read)) = pieces.pop().map(Bytes::try_into_mut) {
             *buffer = read.into();
         }

@@ -48,7 +48,8 @@ pub(super) fn build(
     random: &mut dyn RandomSource,
 ) -> Option<Vec<u8>> {
     let head = seal(head, block, random)?;
-    // No search needs the table, and reading a long table saves little.
+    // Omit a table that is too long. No search needs the table, and reading a long table is not
+    // much faster than reading the block.
     let max_table_bytes = (allowed_bytes(block) / 4).max(MIN_ALLOWED_BYTES);
     let table = table.and_then(|table| seal(table, block, random));
     let table = table.filter(|it| it.len() as u64 <= max_table_bytes).unwrap_or_default();

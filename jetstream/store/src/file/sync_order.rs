@@ -330,8 +330,8 @@ impl SyncOrder {
             !self.has_dropped() || !blocks.iter().any(Block::is_unsynced),
             "an unlink would overtake the sync of a block"
         );
-        // The refill mark may be set before its records are appended, so the mark stays until a
-        // sync has records.
+        // `has_refill` may be set before the records of the catch-up are appended, so the flag
+        // stays set until a sync covers some records.
         if first_block != u32::MAX && std::mem::take(&mut self.has_refill) {
             job.mark_refill();
         }

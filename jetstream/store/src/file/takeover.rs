@@ -14,7 +14,8 @@ use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
 
 impl FileStore {
-    /// Whether an index may be the only record of some removals. A log has no limits.
+    /// Whether an index may be the only record of some removals. That is never the case for a RAFT
+    /// log, which has no limits.
     pub(super) fn may_lack_tombstones(&self, index: &IndexFile) -> bool {
         !self.is_log && !index.has_all_tombstones
     }

@@ -313,7 +313,8 @@ impl Expiry {
         self.arm(config, now, oldest);
     }
 
-    /// Adds `sched.db` to a sync, after the blocks, if a replay may soon miss a change.
+    /// Adds `sched.db` to a sync, after the blocks, if the schedules have changed and records that
+    /// recovery would need to replay the changes are about to be removed from the disk.
     pub(super) fn save_schedules(
         &mut self,
         files: &StoreFiles,

@@ -45,7 +45,8 @@ impl MatchCursor {
         self.from = start;
         for _ in 0..MAX_PASSED {
             let Reverse(first) = *self.next.peek()?;
-            // A removed message has no link to its successor.
+            // If the message was removed, its link to the subject's next message is gone too, so
+            // the cursor gives up.
             let slot = slots.get(first)?;
             if first > self.end {
                 return None;

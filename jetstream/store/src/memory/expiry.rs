@@ -54,7 +54,7 @@ impl MemoryStore {
         stored: Timestamp,
         now: Timestamp,
     ) {
-        // An append after a truncation may store below the cursor.
+        // After a truncation, a new message may get a sequence below `age_cursor`.
         self.age_cursor = self.age_cursor.min(sequence);
         if let (Some(wheel), Some(expiry)) = (&mut self.wheel, ttl.expiry(stored)) {
             wheel.insert(sequence, expiry);

@@ -409,7 +409,7 @@ fn sparse_matches_are_found_after_appends_removals_and_truncations() {
     assert_eq!(next(&mut bench, 1006), Some(new), "a subject that was not there");
     let other = SubjectFilter::new("bar.*.x");
     assert_eq!(bench.store.load_next(&other, sequence(1)).expect("open").found(), None);
-    // Reused sequences are searched again.
+    // After a truncation, a search must find the new messages that reuse the sequences.
     assert_eq!(next(&mut bench, 403), Some(804));
     bench.store.truncate(sequence(700), START).expect("open");
     bench.put_many("foo", 300);

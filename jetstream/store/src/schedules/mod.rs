@@ -44,8 +44,9 @@ const NEXT_PURGE: &str = "purge";
 /// The maximum payload bytes of one call of [`Schedules::fire`]. The remaining schedules stay due.
 /// The limit is needed because many small schedules can all copy one large message.
 const MAX_FIRED_BYTES: usize = 8 << 20;
-/// The cost of each byte of a schedule's header beyond [`USUAL_HEADER_BYTES`]. Parsing is slower
-/// than copying, and the size of the published message does not include those fields.
+/// Each byte of a schedule's header beyond [`USUAL_HEADER_BYTES`] counts as this many bytes of
+/// fired payload. Parsing is slower than copying, and the size of the published message does not
+/// include the schedule's own header fields.
 const COST_OF_PARSING: usize = 16;
 const USUAL_HEADER_BYTES: usize = 256;
 /// The bytes of an entry in the file besides its subject.

@@ -149,7 +149,7 @@ fn invalid_or_deleted_schedules_are_dropped_without_firing() {
         assert_eq!(schedules.fire(at(200), &mut messages), [], "{fields}");
         assert!(schedules.is_empty(), "{fields}");
     }
-    // The message itself is gone.
+    // A schedule is also dropped if its stored message is gone.
     let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
     let fields = "Nats-Schedule: @every 1s\r\nNats-Schedule-Target: out";
     store(&mut schedules, &mut messages, 100, (1, "in", fields));

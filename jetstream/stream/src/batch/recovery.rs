@@ -80,8 +80,9 @@ impl Stream {
             (1..=sequence.cast_signed()).contains(&stage.fast_state().last_time.nanos())
         };
         let mut stage = match open(&short_hash_of_bytes(id)) {
-            // The stream ends within the batch. This test also works for a staging store
-            // that the Go server has written.
+            // The stream's last sequence belongs to a member that does not commit the batch, so the
+            // commit was interrupted. This test also works for a staging store that the Go server
+            // has written.
             opened if absent == 0 => opened?.ok_or(StoreError::MessageNotFound)?,
             Ok(Some(stage)) if has_staged_newest(&*stage) => stage,
             Err(error) if error.is_io() => return Err(error),

@@ -431,7 +431,7 @@ fn batch_is_whole_or_absent_at_every_max_bytes() {
 fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
     let mut bench = Bench::new(atomic());
     bench.put("foo.a");
-    // Only the store knows of the limit, so the checks pass.
+    // Set the limit only in the store, so that the batch passes the stream's checks.
     bench.stream.store().with(|store| store.update_config(one_per_subject(), START)).expect("open");
     let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[])]);
     is_error(&response, ErrorKind::StreamStoreFailed);

@@ -95,7 +95,8 @@ impl EpochState {
         });
     }
 
-    /// Makes a new epoch due after the sequence `last`, unless the stream is a mirror.
+    /// Schedules a new epoch to begin with the next message, unless the stream is a mirror. `last`
+    /// is the stream's last sequence.
     pub(crate) fn renew(
         &mut self,
         config: &StreamConfig,
@@ -109,7 +110,7 @@ impl EpochState {
         self.due = config.mirror.is_none().then_some(id);
     }
 
-    /// Records that the due epoch, if there is one, begins after the sequence `last`.
+    /// Records that the scheduled epoch, if there is one, begins after the sequence `last`.
     pub(super) fn begin_due(&mut self, last: u64, config: &StreamConfig, store: &mut StoreSlot) {
         let Some(id) = self.due.take() else { return };
         self.change(None, config, store, |record| {
@@ -244,7 +245,8 @@ impl EpochState {
     ) -> bool {
         match self.record().restored_through {
             Some(last) => sequence.get() <= last,
-            // A mirror's messages have the timestamps of its origin.
+            // A mirror keeps the timestamps of its origin, so an old timestamp does not show that
+            // the mirror was restored.
             None => config.mirror.is_none() && stored < created,
         }
     }

@@ -149,10 +149,10 @@ impl Stream {
         self.store_batch_step(true, now)
     }
 
-    /// Stores a bounded number of the messages of a complete batch. In the first step (`is_first`),
-    /// the first new message does not wait for a block to be loaded. Later steps cannot report an
-    /// error, so after an error the entry is applied again, and its first step must encounter that
-    /// error.
+    /// Stores a bounded number of the messages of a complete batch. Only the first step
+    /// (`is_first`) can report an error. If a later step fails, the entry is applied again, and its
+    /// first step must then run into the same error. The first step therefore stores its first new
+    /// message without waiting for a block to be loaded.
     fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), ApplyError> {
         let batch = self.replication.replica_mut().and_then(|replica| replica.batch_mut().take());
         let Some(mut batch) = batch else { return Ok(()) };
@@ -183,7 +183,7 @@ impl Stream {
         if stopped == ApplyError::Busy {
             batch.set_progress(progress);
         } else {
-            // The caller applies the last entry again.
+            // The caller will apply the batch's last entry again, which adds this message again.
             batch.pop();
         }
         if let Some(replica) = self.replication.replica_mut() {
@@ -384,7 +384,8 @@ impl Stream {
         };
 
         if committed.verdict == Verdict::Open && given(fields.expected_last_message_id).is_some() {
-            // A read error is not a refusal: the other replicas may store the message.
+            // Return a read error instead of refusing the message, because the other replicas may
+            // store the message.
             self.ids.recover(
                 &mut self.store,
                 &self.config,

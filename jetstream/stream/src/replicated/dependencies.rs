@@ -73,7 +73,8 @@ impl<'a> Dependencies<'a> {
         }
 
         if queued.link.is_some_and(|link| !sourcing.is_delivery(link, message)) {
-            // A reply to flow control acknowledges all earlier deliveries to the origin.
+            // Flow control from the origin must wait for the messages in flight, because the reply
+            // acknowledges all earlier deliveries.
             return true;
         }
 

@@ -18,7 +18,8 @@ use jetstream_util::time::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A review of the stream's retention pauses while this many removals are in flight.
+/// The retention scan (the search for messages that no consumer needs) pauses while this many
+/// removals are in flight.
 const MAX_REMOVALS: usize = 4_096;
 /// Once this many removals are deferred, they are proposed without waiting for the next message.
 const MAX_DEFERRED: usize = 64;

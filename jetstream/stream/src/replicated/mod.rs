@@ -246,8 +246,8 @@ impl Stream {
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
 
-        // A message from a Go server does not prove that a Go server still leads: it may be
-        // replayed.
+        // The age rule does not depend on `follows_go_leader`. A message from a Go server may be
+        // replayed, so it does not prove that a Go server still leads.
         let rule = self.replica_status().age_rule;
         self.store.notify(move |store| store.set_age_rule(rule));
     }

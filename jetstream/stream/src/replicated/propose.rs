@@ -76,8 +76,9 @@ impl Stream {
     /// not replayed its log yet, or has transferred its leadership, refuses the message.
     pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Timestamp) -> PublishOutcome {
         let Some(leader) = self.replication.leader() else {
-            // The message has waited in the shard's backlog, or has waited while the stream was
-            // synced before the creation of its first RAFT log.
+            // A publish can reach a replica that does not lead if it has waited in the shard's
+            // backlog, or has waited while the stream was synced before its first RAFT log was
+            // created.
             let has_handed_over = self.replication.has_handed_over();
             if queued.link.is_none() && (has_handed_over || !self.replica_status().is_consistent) {
                 return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
@@ -386,7 +387,8 @@ impl Stream {
         let limits = Limits::of(&self.config);
         let Some(leader) = self.replication.take_limits_change(limits) else { return false };
 
-        // Other replicas must keep the messages that this replica has lost rather than removed.
+        // Replicas remove all messages below `first`, so `first` must not pass a message that this
+        // replica has only lost.
         let first = self.store.fast_state().first_seq;
         let first = self.store.lost().map_or(first, |(lost, _)| lost.min(first));
         leader.propose_limits(limits, first);

@@ -83,7 +83,7 @@ impl PublishQueue {
         self.messages.push_back(queued);
     }
 
-    /// Forgets that the previous turn has left a message that need not wait.
+    /// Clears `is_unblocked`, because the turn that the first message was waiting for has begun.
     pub(super) fn start_turn(&mut self) {
         self.is_unblocked = false;
     }

@@ -156,7 +156,8 @@ impl Replica {
         &mut self.review
     }
 
-    /// Whether a review can run now, and has messages to examine in a store that ends at `last`.
+    /// Whether a retention scan (the search for messages that no consumer needs) can run now, and
+    /// has messages to examine in a store that ends at `last`.
     pub(super) fn has_review(&self, last: StreamSequence) -> bool {
         self.review.start().is_some_and(|first| first <= last)
             && self.status.knows_consumers
@@ -168,13 +169,15 @@ impl Replica {
     pub(super) fn follow_snapshot(&mut self, state: &ReplicatedState, last: StreamSequence) {
         self.batch = None;
         self.truncation.reset();
-        // A snapshot inside the log of a Go leader may be older than the entries that precede it.
+        // A snapshot inside the log of a Go leader may be older than the entries that precede it,
+        // so never move the position backwards.
         if state.last >= self.position {
             self.position = state.last;
             self.failed = state.failed;
         }
 
-        // A store that is ahead of the snapshot has newer source positions.
+        // Ignore the snapshot's source positions if the store is ahead of the snapshot, because the
+        // store's own positions are newer.
         let is_newer = !state.sources.is_empty() && last <= state.last;
         self.sources = is_newer.then(|| (state.last, state.sources.clone()));
     }
@@ -324,7 +327,7 @@ impl Replication {
         if has_new_limits || differs { replica.leader_mut() } else { None }
     }
 
-    /// Panics if an invariant of the leader or of the review does not hold.
+    /// Panics if an invariant of the leader or of the retention scan does not hold.
     pub(crate) fn check_invariants(&self) {
         if let Some(leader) = self.leader() {
             leader.check_invariants();

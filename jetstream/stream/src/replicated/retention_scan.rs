@@ -17,7 +17,7 @@ use jetstream_store::read_budget::{ALLOWANCE, quickly};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// The maximum number of messages that one step of a review examines.
+/// The maximum number of messages that one step of a retention scan examines.
 const MAX_SCANNED_PER_TURN: usize = 250;
 /// How long a follower of a Go server keeps a message that matches no consumer's filter. The leader
 /// may know of a consumer that this server has not heard of yet.
@@ -43,7 +43,7 @@ impl Demand {
 }
 
 impl Stream {
-    /// Records committed acknowledgements for later reviews. Followers record them too.
+    /// Records committed acknowledgements for later retention scans. Followers record them too.
     pub fn record_finished(&mut self, jobs: &[StreamSequence]) {
         let Some(replica) = self.replication.replica_mut() else { return };
         if !jobs.is_empty() {
@@ -77,16 +77,16 @@ impl Stream {
                 .is_none_or(|replica| !replica.review().has_given_up_restored())
     }
 
-    /// Lets reviews remove restored messages that match no consumer's filter. Call this after the
-    /// interest of a consumer has changed. A change of leader alone does not remove restored
-    /// messages.
+    /// Lets retention scans remove restored messages that match no consumer's filter. Call this
+    /// after the interest of a consumer has changed. A change of leader alone does not remove
+    /// restored messages.
     pub fn give_up_restored(&mut self) {
         if let Some(replica) = self.replication.replica_mut() {
             replica.review_mut().give_up_restored();
         }
     }
 
-    /// Adds the sequences from `first` to `last` to the next review.
+    /// Adds the sequences from `first` to `last` to the next retention scan.
     pub fn request_review(&mut self, first: StreamSequence, last: StreamSequence) {
         if self.removes_acknowledged()
             && let Some(replica) = self.replication.replica_mut()
@@ -95,17 +95,17 @@ impl Stream {
         }
     }
 
-    /// Requests a review of all messages that a former leader may have failed to remove.
+    /// Requests a retention scan of all messages that a former leader may have failed to remove.
     pub fn request_full_review(&mut self) {
-        // In a work queue, the end of the range depends on the consumers, which may not run here
-        // yet.
+        // In a work queue, the end of the range depends on the consumers, which may not run on this
+        // server yet. `bound_review` sets the end later.
         let is_queue = self.config.retention == RetentionPolicy::WorkQueue;
         let last = if is_queue { OPEN_END } else { self.last_sequence };
         self.request_review(StreamSequence::ZERO, last);
     }
 
-    /// Sets the end of a work queue's full review to the last job that may be finished, once the
-    /// review can begin. `furthest` returns the position of the furthest consumer. Later
+    /// Sets the end of a work queue's full retention scan to the last job that may be finished,
+    /// once the scan can begin. `furthest` returns the position of the furthest consumer. Later
     /// acknowledgements cause their own removals.
     pub fn bound_review(&mut self, furthest: impl FnOnce() -> StreamSequence) {
         if self.config.retention == RetentionPolicy::WorkQueue
@@ -126,7 +126,8 @@ impl Stream {
         if self.has_review() { self.replication.replica()?.review().start() } else { None }
     }
 
-    /// Reviews a bounded number of messages. Returns whether the next step can follow immediately.
+    /// Runs one step of the retention scan, which examines a bounded number of messages. Returns
+    /// whether the next step can follow immediately.
     pub fn retention_scan_step(
         &mut self,
         has_consumers: bool,
@@ -169,14 +170,15 @@ impl Stream {
             }
             let start = next.max(StreamSequence::new(1));
             let load = |store: &mut dyn Store| store.next_metadata(start);
-            // The driver prefetches only the first message of a step.
+            // The driver prefetches only the first message of a step. The other messages use quick
+            // reads, and the step ends if such a read gives up.
             let found = match round {
                 0 => Some(self.store.with(load)),
                 _ => self.store.with(|store| quickly(store, &mut allowance, load)),
             };
             let Some(found) = found else { break };
             let Ok(Some(message)) = found else {
-                // After a read error, the next review starts at the same sequence.
+                // After a read error, the next retention scan starts at the same sequence.
                 if found.is_ok() {
                     next = next.max(self.last_sequence.next());
                 }
@@ -197,8 +199,8 @@ impl Stream {
                 && self.epochs.is_from_backup(next, message.timestamp, &self.config, self.created);
             let is_unwanted = is_interest && !is_taken && !is_restored;
             let is_consumed = if is_interest {
-                // Until the first acknowledgement, a consumer that is past a restored message has
-                // only skipped it.
+                // A restored message counts as consumed only once some consumer has acknowledged a
+                // message. Until then, a consumer that is past the message has only skipped it.
                 is_taken && (has_seen_ack || !is_restored)
             } else {
                 is_finished || self.is_finished(next)

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 /// The maximum number of finished jobs that are remembered. The oldest jobs are forgotten first.
 const MAX_FINISHED_JOBS: usize = 16_384;
-/// The placeholder for the end of a review's range, until [`Review::bound`] sets the real end.
+/// The placeholder for the end of a retention scan's range, until [`Review::bound`] sets the real
+/// end.
 pub(super) const OPEN_END: StreamSequence = StreamSequence::MAX;
 
 /// The messages that the next review must examine, and the acknowledgements that it relies on.
@@ -39,13 +40,14 @@ impl Review {
         if let Some((_, last)) = &mut self.range
             && *last == OPEN_END
         {
-            // The consumer of a finished job may have been reset or deleted since.
+            // Include all jobs that are known to be finished, because their consumer may have been
+            // reset or deleted since.
             let finished = self.finished_jobs.last().copied().unwrap_or_default();
             *last = furthest().max(finished);
         }
     }
 
-    /// The first sequence of the range, if a review has been requested.
+    /// The first sequence of the range, if a retention scan has been requested.
     pub(super) fn start(&self) -> Option<StreamSequence> {
         self.range.map(|(first, _)| first)
     }

@@ -140,12 +140,14 @@ impl Stream {
     /// # Errors
     /// See [`ApplyError`].
     pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), ApplyError> {
-        // A store that was restored or scaled up is older than its log, and may be the only copy.
+        // Truncate nothing if the log is empty. A store that was restored or scaled up has messages
+        // from before its log began, and may be their only copy.
         let is_log_empty = self.position() == StreamSequence::new(self.config.first_seq).previous();
         if is_log_empty {
             return Ok(());
         }
-        // The lost entries may have begun epochs. A gap follows, so no sequence is used again.
+        // Forget the epochs, because the lost entries may have begun new epochs. The sequences of
+        // those entries are skipped afterwards, so no sequence is reused.
         self.forget_epochs();
         self.begin_purge(now)
     }

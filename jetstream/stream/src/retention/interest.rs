@@ -34,7 +34,8 @@ impl Interest {
     /// Whether this is an interest stream that must keep every message for a consumer that is
     /// offline or awaited.
     pub(super) fn keeps_all(&self, config: &StreamConfig, is_replicated: bool) -> bool {
-        // After a scale-up, the other replicas would not know of the source.
+        // Wait for a mirror or source only while the stream is unreplicated. After a scale-up, the
+        // other replicas would not know that they must keep its messages.
         let awaits_source = self.awaits_source && !is_replicated;
         config.retention == RetentionPolicy::Interest
             && (self.has_offline_consumer || awaits_source)

@@ -23,7 +23,8 @@ pub(super) fn last_shared(
 ) -> Option<u64> {
     let Some(origin) = origin else { return Some(last) };
     let proven = epochs.shared_with(last, &origin.epochs);
-    // The origin has no message that the copy could miss.
+    // The copy can resume after `last` if the epochs agree up to there, or if the origin has only
+    // later messages, so that the copy cannot miss any.
     if proven == last || origin.first > last {
         return Some(last);
     }

@@ -75,7 +75,8 @@ pub(super) fn is_of_new_epoch(message: &InboundMessage) -> bool {
     if is_control(&message.header, &message.payload) {
         return headers::has_value(&message.header, headers::NEW_EPOCH);
     }
-    // No other number has a leading zero, so most deliveries need not be parsed for this.
+    // The mark is a leading zero in the delivery count. No other number in the subject has a
+    // leading zero, so a substring search avoids parsing most deliveries.
     memchr::memmem::find(&message.reply, b".01.").is_some()
         && Delivery::of_reply(&message.reply).is_some_and(|delivery| delivery.is_marked)
 }

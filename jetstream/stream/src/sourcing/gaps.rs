@@ -92,7 +92,8 @@ pub(crate) fn gapless_after(
         || origin.allow_rollup_hdrs
         || origin.allow_msg_ttl
         || origin.allow_msg_schedules;
-    // A mirror has the gaps of its own origin.
+    // Gaps are also normal if the origin is a mirror, because a mirror has the gaps of the stream
+    // that it copies.
     if replaces_messages || origin.mirror.is_some() || !reads_everything(reader, origin) {
         return None;
     }

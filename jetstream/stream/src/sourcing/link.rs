@@ -509,13 +509,13 @@ impl Link {
         }
     }
 
-    /// Whether a new mirror is still far behind, which its followers cannot see.
+    /// Whether a new mirror is still far behind its origin. Only the mirror's leader knows this.
     fn is_backfilling(&self) -> bool {
         let Role::Mirror(mirror) = &self.role else { return false };
         self.began_empty && mirror.is_far_behind(self.status.lag())
     }
 
-    /// Continues at the position of a source that has been moved.
+    /// Makes the link continue at its source's position, after that position has been changed.
     fn follow_source_position(&mut self) {
         if let Role::Source(source) = &self.role {
             self.origin_sequence = source.last_copied();

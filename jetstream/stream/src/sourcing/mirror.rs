@@ -20,8 +20,8 @@ use std::time::Duration;
 
 /// A mirror that is fewer than this many messages behind may answer direct gets for its origin.
 const CAUGHT_UP: u64 = 10;
-/// A new mirror that lacks fewer messages than this catches up long before a withdrawal would
-/// expire.
+/// A new mirror that lags by at least this many messages counts as far behind. With a smaller lag,
+/// the mirror would catch up long before its withdrawal from direct gets expired.
 const LONG_BACKFILL: u64 = 1_000;
 /// How long a meta leader may take to replace a mirror. A later deletion is attributed to a client.
 const START_OVER_WAIT: Duration = Duration::from_secs(5);

@@ -183,7 +183,8 @@ impl SourceState {
             Some(_) => last_shared_with_successor(&known.epochs, reached, origin),
             None => last_shared(&known.epochs, reached, origin)?,
         };
-        // A rewind refers to the stored position, which a message in flight is about to change.
+        // Postpone a rewind while a message of this source is in flight. The rewind must refer to
+        // the stored position, which that message is about to change.
         if shared != reached && self.proposed_through > cx.last_sequence.get() {
             return None;
         }
@@ -194,8 +195,8 @@ impl SourceState {
             predecessors_end: self.find_predecessors_end(&known, record, origin),
         };
         source.epochs.shorten(shared, KEPT_EPOCHS);
-        // Without epochs, only a new identity changes a source's position, and that is detected
-        // again after a restart.
+        // Without epochs, no rewind needs to be recorded: only a new identity of the origin changes
+        // the source's position, and the new identity is detected again after a restart.
         let has_epochs = origin.is_some() || known != SourceEpochs::default();
         if has_epochs && (shared < reached || known.rewind.is_some()) {
             let positions = cx.store.peek(|store| store.source_positions());

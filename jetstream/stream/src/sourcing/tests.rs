@@ -426,8 +426,8 @@ fn late_create_reply_is_accepted_unless_a_retry_has_redirected_the_durable() {
     }
 }
 
-/// Otherwise an origin in another account could make the stream take the deliveries of a private
-/// consumer.
+/// If the stream accepted any deliver subject, an origin in another account could make the stream
+/// subscribe to the deliveries of a private consumer.
 #[test]
 fn deliver_subject_in_the_create_reply_is_used_only_if_it_was_requested() {
     for is_forged in [true, false] {
@@ -1198,16 +1198,17 @@ fn the_epochs_of_removed_sources_are_bounded_in_bytes() {
 fn mirror_or_source_rewinds_only_if_the_origin_has_reused_sequences() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (told, asks_for) in [
-            // A restart, a replica that lags, and an origin that has forgotten the epoch.
+            // No rewind: the origin has restarted, is a lagging replica, or has forgotten the
+            // epoch.
             (history("a:1,b:2,c:4", (1, 3), true), None),
             (history("a:1,b:2", (1, 2), false), None),
             (history("c:7", (1, 9), true), None),
-            // No message is left that the copy could miss.
+            // No rewind: the origin has only messages after those of the copy.
             (history("c:1", (4, 9), true), None),
-            // A replica that cannot tell yet.
+            // The origin is a replica that lacks the messages to compare, so the copy asks again.
             (history("a:1", (1, 1), false), Some(4)),
             (history("", (1, 0), false), Some(4)),
-            // Older states, and an emptied origin.
+            // Rewind: the origin was reset to an older state, or was emptied.
             (history("a:1,b:2,c:3", (1, 9), true), Some(3)),
             (history("a:1,c:2", (1, 1), false), Some(2)),
             (history("c:3", (1, 9), true), Some(3)),
@@ -1255,7 +1256,8 @@ fn new_epoch_marker_makes_a_mirror_or_source_unsubscribe_without_storing_or_acki
     }
 }
 
-/// A Go server does not report that it has lost its messages.
+/// A Go server does not report that it has lost messages and reused their sequences, so only the
+/// newer timestamp reveals the reuse.
 #[test]
 fn newer_message_with_a_copied_sequence_is_stored_by_a_source_but_stops_a_mirror() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {

@@ -262,7 +262,8 @@ fn batches_with_one_id_are_each_whole_or_absent_after_power_loss_at_any_call() {
     );
 }
 
-/// Regression test: a Go server that took over a killed replica served the purged messages.
+/// Regression test: a replica was killed after a purge, and a Go server that was then started on
+/// the replica's files still served the purged messages.
 #[test]
 fn purge_with_keep_is_written_to_the_files_without_a_sync() {
     let disk = SimDisk::new(1);

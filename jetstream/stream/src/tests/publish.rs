@@ -114,7 +114,8 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
     assert_eq!(bench.ack("foo", &[(ID, "a")], ""), r#"{"stream":"S","seq":2}"#);
 }
 
-/// Regression test: an account with 20 MB of storage got error 10002 after 164,000 ids.
+/// Regression test: in an account with 20 MB of storage, publishes failed with error 10002 once the
+/// stream remembered 164,000 message ids for duplicate detection.
 #[test]
 #[ignore = "long"]
 fn memory_for_message_ids_may_exceed_a_small_storage_limit_but_is_bounded() {
@@ -128,7 +129,8 @@ fn memory_for_message_ids_may_exceed_a_small_storage_limit_but_is_bounded() {
         bench.put_with("foo", &[(ID, &number.to_string())], "");
     }
 
-    // The account's other streams take exactly the rest, so this stream's ids must be counted.
+    // Let the account's other streams use up exactly the remaining memory. A new id is then refused
+    // only if this stream's ids count towards the limit too.
     assert!(memory.report().used > 20 << 20);
     let mut other_streams = memory.charge(Use::MessageIds);
     other_streams.set(DEFAULT_MIN_BYTES - memory.report().used);
@@ -136,7 +138,7 @@ fn memory_for_message_ids_may_exceed_a_small_storage_limit_but_is_bounded() {
     assert_eq!(bench.ack("foo", &[(ID, "0")], ""), r#"{"stream":"S","seq":1,"duplicate": true}"#);
     bench.put("foo");
 
-    // One tick clears away enough expired ids.
+    // After the ids have expired, one tick frees enough memory for a new id.
     bench.now = bench.now.saturating_add(seconds(3_600));
     bench.stream.tick(bench.now);
     bench.put_with("foo", &[(ID, "new")], "");
@@ -229,7 +231,8 @@ fn expected_last_message_id_refers_to_the_previous_message() {
 fn first_failed_check_determines_the_error() {
     let plain = config(&["foo"]);
     let mut bench = Bench::new(StreamConfig { max_msg_size: 300, ..plain });
-    // Each message breaks its rule and all those after it.
+    // Invalid headers with their error codes, in the order of the checks. Each message gets one of
+    // these headers and all later ones, and must fail with the error of the first.
     let broken = [
         (("Nats-Incr", "x"), 10171),
         (("Nats-Expected-Stream", "T"), 10060),
@@ -287,7 +290,8 @@ fn message_above_the_file_stores_record_limit_is_refused() {
         max_bytes: -1,
         ..config(&["foo"])
     };
-    // The store is a memory store, so the rule must be checked before the store is called.
+    // Use a memory store, to show that the stream checks the size limit of file storage itself,
+    // before it calls the store.
     let store = MemoryStore::new(super::config(&["foo"])).expect("memory storage");
     let mut stream = Stream::new(config, START, Box::new(store), StreamContext::default());
     let large = |len: usize| InboundMessage {
@@ -446,8 +450,8 @@ fn republished_message_has_its_stream_position_and_precedes_the_ack() {
     );
 }
 
-/// Regression test: a stream that captured the republished messages refused them, and nobody was
-/// told.
+/// Regression test: republished messages kept these headers, so a second stream that captured the
+/// messages refused them, and no client received the error.
 #[test]
 fn republished_messages_carry_no_expectation_or_batch_headers() {
     for fields in [
@@ -606,7 +610,7 @@ fn applying_at_a_given_position_requires_the_next_sequence() {
     let mut bench = Bench::new(config(&["foo"]));
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
     let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };
-    // A stream without any state may start anywhere.
+    // A new, empty stream accepts any sequence for its first message.
     assert_eq!(bench.stream.apply(&proposal, at(5), START), PublishOutcome::Stored(sequence(5)));
     assert_eq!(bench.stream.apply(&proposal, at(7), START), PublishOutcome::OutOfSequence);
     assert_eq!(bench.stream.apply(&proposal, at(6), START), PublishOutcome::Stored(sequence(6)));

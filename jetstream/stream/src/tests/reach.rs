@@ -1,5 +1,6 @@
-//! An import limits the subjects that its messages may affect. An account that could publish on one
-//! subject of a stream used to be able to purge, copy and write all other subjects.
+//! A message that arrives through an import may affect only the imported subjects. In earlier
+//! versions, an account that could publish on one subject of a stream could also purge, copy and
+//! write all other subjects.
 
 use super::*;
 use jetstream_api::stream::reach::Reach;

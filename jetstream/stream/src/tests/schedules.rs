@@ -55,7 +55,8 @@ fn schedule_headers_are_checked_in_order() {
     }
 }
 
-/// Regression test: such a schedule was acknowledged and then dropped.
+/// Regression test: an interest stream acknowledged a schedule whose subject no consumer was
+/// interested in, and then dropped the schedule.
 #[test]
 fn an_interest_stream_refuses_a_schedule_that_it_would_not_keep() {
     let retention = jetstream_api::config::RetentionPolicy::Interest;
@@ -110,7 +111,7 @@ fn repeating_schedule_fires_until_it_is_ended() {
     bench.put_with("s.a", &[(SCHEDULE, "@every 10s"), (TARGET, "t.a")], "");
     bench.wait(seconds(25));
     assert_eq!(bench.held(), [1, 2, 3]);
-    // Only a schedule can be ended.
+    // A request to end a schedule fails if the named subject holds an ordinary message.
     assert_eq!(bench.code("t.b", &[(NEXT, "purge"), (SCHEDULER, "t.a")]), 10212);
     bench.put_with("t.b", &[(NEXT, "purge"), (SCHEDULER, "s.a")], "");
     assert_eq!(bench.held(), [2, 3, 4]);
@@ -163,7 +164,8 @@ fn schedules_resume_once_a_limit_is_lifted() {
         bench.wait(seconds(95));
         assert_eq!(bench.held(), [1, 2], "{limit:?}");
 
-        // The next attempts are at 100 and 105 s, and a regular firing follows at 115 s.
+        // The refused firings are retried at 100 s and 105 s, and the repeating schedule fires
+        // again at 115 s.
         set_limit(&mut bench.stream, Limit::Lifted);
         bench.wait(seconds(25));
         assert_eq!(bench.held(), [1, 3, 4, 5], "{limit:?}");

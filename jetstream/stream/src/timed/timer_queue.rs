@@ -79,9 +79,10 @@ impl TimerQueue {
         self.messages.push_front((message, cause));
     }
 
-    /// Returns whether the message for `cause` may get the sequence after `last`. If a marker must
-    /// not be published, the expired message is removed without a marker. `misplaces_marker` says
-    /// whether a replica would store a marker under the wrong subject.
+    /// Returns whether the marker or scheduled message for `cause` may be stored directly after the
+    /// sequence `last`. If a marker must not be published, the expired message is removed without a
+    /// marker. `misplaces_marker` says whether a replica would store a marker under the wrong
+    /// subject.
     pub(super) fn check_cause(
         &mut self,
         cause: &Cause,
@@ -103,7 +104,7 @@ impl TimerQueue {
         Ok(true)
     }
 
-    /// Handles the outcome of the message for `cause`.
+    /// Handles the result of publishing the marker or scheduled message for `cause`.
     pub(super) fn record_outcome(
         &mut self,
         cause: &Cause,
@@ -117,7 +118,8 @@ impl TimerQueue {
                 store.notify(move |store| store.record_schedule_event(event, now));
             }
         } else if matches!(published, PublishOutcome::Refused(error) if is_limit(error)) {
-            // Freeing space must not require space, so the message expires without a marker.
+            // A limit has refused the marker. Remove the expired message without a marker, because
+            // freeing space must not require space.
             self.push_expired(cause.sequence);
         }
     }
@@ -155,8 +157,9 @@ fn has_successor(cause: &Cause, store: &mut StoreSlot, last: StreamSequence) -> 
     Ok(false)
 }
 
-/// Whether a limit of the stream, the account or the server has refused a message. After other
-/// refusals, such as a fault of the disk, the store asks for its marker again.
+/// Whether `error` means that a limit of the stream, the account or the server has refused a
+/// message. If a marker is refused for another reason, such as a disk fault, the store requests the
+/// marker again.
 fn is_limit(error: &ApiError) -> bool {
     let kinds = [
         ErrorKind::AccountResourcesExceeded,

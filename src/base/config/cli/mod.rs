@@ -383,7 +383,7 @@ fn override_cluster(options: &mut Options) -> Result<(), String> {
         return Ok(());
     }
 
-    // The URL parser refuses -1, which asks for a random port.
+    // The port -1 asks for a random port. Replace it with 0, because the URL parser refuses -1.
     let random = match cluster.listen_text.strip_suffix(":-1") {
         Some(host) => {
             cluster.listen_text = format!("{host}:0");
@@ -400,7 +400,7 @@ fn override_cluster(options: &mut Options) -> Result<(), String> {
     } else if port.is_empty() {
         return Err("unexpected EOF".to_owned());
     } else {
-        // The URL parser accepts only digits in a port.
+        // The URL parser accepts only digits in a port, so the only possible error is an overflow.
         Port::new(port.parse().map_err(|_| {
             let port = quote(port);
             format!("strconv.ParseInt: parsing {port}: value out of range")
@@ -415,7 +415,8 @@ fn override_cluster(options: &mut Options) -> Result<(), String> {
             cluster.username = user.name;
             cluster.password = password;
         }
-        // The file's credentials apply only to the file's address.
+        // The flag has no credentials. Discard those of the configuration file, which apply only to
+        // the address in that file.
         None => {
             cluster.is_login_discarded |= !cluster.username.is_empty();
             cluster.username.clear();

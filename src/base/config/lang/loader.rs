@@ -149,7 +149,8 @@ impl<'e> Loader<'e> {
             return Ok(None);
         };
 
-        // The key has a space, so that no variable in the content can refer to it.
+        // Parse the content as the value of a dummy key. The key contains a space, so that no
+        // variable in the content can refer to it.
         let entry = [b"'the value'=".as_slice(), &content].concat();
         self.resolving.push(name.to_owned());
         let parsed = parse(self, &entry, "");

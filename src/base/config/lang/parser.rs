@@ -53,7 +53,8 @@ struct Parser<'p, 'e> {
 
 impl Parser<'_, '_> {
     fn document(&mut self) -> Result<(), Stop> {
-        // Braces without a key add no level to the result, so counting them is sufficient.
+        // At the top level, braces without a key only group entries and create no map. A count of
+        // the open braces is therefore sufficient.
         let mut open_groups = 0_usize;
         loop {
             token::skip_gap(&mut self.cursor);
@@ -193,8 +194,8 @@ impl Parser<'_, '_> {
 
         match self.cursor.peek() {
             ',' => Err(Mistake::NoValueInMap.into()),
-            // The key stays pending, so its value becomes the map that ends here, as in the Go
-            // server.
+            // The map ends directly after the key. As in the Go server, the key stays in
+            // `waiting_keys`, and gets this map as its value.
             '}' => Ok(()),
             _ => self.value(false).and_then(|value| self.assign(value)),
         }
@@ -254,7 +255,8 @@ impl Parser<'_, '_> {
 
     /// Sets the position of `value` to `at`, regardless of where it was defined.
     fn located(&self, value: Value, at: Location) -> Result<Value, Stop> {
-        // The value of a variable can add nesting levels that have no brackets in this text.
+        // Check the depth again, because a value from a variable can be nested although this text
+        // has no brackets for it.
         if value.extent().depth + self.brackets.depth() >= MAX_DEPTH {
             return Err(Mistake::TooDeep.into());
         }

@@ -151,7 +151,7 @@ fn words_are_booleans_variables_or_strings() {
         means(word, &format!("<{word}>"));
     }
 
-    // An escape or a closing quote takes the special meaning away.
+    // A word with an escape or a trailing quote is a string, never a boolean or a variable.
     means(r"\x6fn", "<on>");
     means(r"\x24ZONE", "<$ZONE>");
     means("on'", "<on>");

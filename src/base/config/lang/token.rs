@@ -208,7 +208,8 @@ fn block<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake>
 /// Reads a word that is not a number: a boolean, a variable or a string.
 fn word<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake> {
     let start = *cursor;
-    // The character after leading digits has no special meaning.
+    // If the word begins with digits, the next character is taken literally, even if it is a
+    // delimiter or a backslash.
     if number::digits(cursor) {
         cursor.take();
     }

@@ -225,7 +225,8 @@ impl Loader<'_> {
         let mut last = block;
         let names =
             |loader: &mut Self, value: &Value, field: &str| -> Result<Vec<String>, Diagnostic> {
-                // The error shows the type of the wrapper around the value.
+                // The error names `*conf.token`, the Go server's wrapper type for values, instead
+                // of the value's real type.
                 let text = format!("Expected {field} field to be an array, got *conf.token");
                 let names = value.as_array().ok_or(Diagnostic::at(value, text))?;
                 names.iter().map(|name| loader.free_text(name)).collect()
@@ -325,7 +326,8 @@ impl Loader<'_> {
     /// A subject, a list of subjects, or `{allow, deny}`.
     fn subject_permission(&mut self, value: &Value, queues: bool) -> Option<SubjectPermission> {
         let Some(fields) = value.as_table() else {
-            // In this older form errors about the list as a whole have no position.
+            // This is the older form without `allow` and `deny`. In this form, an error about the
+            // list as a whole is reported without a position.
             let allow = permission_subjects(value, queues).map_err(|error| {
                 let whole = error.position() == value.position.as_ref();
                 if whole { error.without_position() } else { error }

@@ -61,7 +61,7 @@ impl Loader<'_> {
         if !gateway.port.is_set() {
             return Err(Diagnostic::at(block, "http_gateway requires a port"));
         }
-        // Every request carries credentials.
+        // Every HTTP request carries credentials, so the operator must turn TLS off explicitly.
         if !has_tls && !no_tls {
             return Err(Diagnostic::at(block, "http_gateway requires tls, or no_tls: true"));
         }

@@ -156,7 +156,7 @@ impl StoreCipher {
     }
 }
 
-/// `limits {}`; zero is no limit, or the default.
+/// `limits {}`. Depending on the field, zero means no limit or selects the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamLimits {
     /// `max_request_batch`.
@@ -261,7 +261,8 @@ impl Loader<'_> {
                     jetstream.sync_interval = if is_always {
                         SyncInterval::Always { shown: defaults::SYNC_INTERVAL }
                     } else if jetstream.sync_interval.is_always() {
-                        // The key's other spelling does not override `always`.
+                        // If the block has both `sync` and `sync_interval`, a later duration does
+                        // not override an earlier `always`.
                         SyncInterval::Always { shown: self.duration(key, value)? }
                     } else {
                         SyncInterval::Every(self.duration(key, value)?)

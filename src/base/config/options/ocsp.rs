@@ -66,7 +66,7 @@ impl Loader<'_> {
             Kind::Bool(false) => options.mode = OcspMode::Never,
             Kind::Table(fields) => {
                 for (key, value) in fields.iter() {
-                    // A wrong type is reported at the position of the whole option.
+                    // A field of the wrong type is reported at the position of the `ocsp` block.
                     let text = |value| string(value).map_err(|e| e.wrong_type_of_block(block));
                     match key {
                         "mode" => match text(value)?.to_lowercase().as_str() {
@@ -142,7 +142,8 @@ impl OcspCacheOptions {
                 }
                 "save_interval" => {
                     let interval = seconds(value).map_err(|error| {
-                        // The error text for a malformed duration names the peer block.
+                        // For a malformed duration, the error text says "tls peer" although the
+                        // setting belongs to the cache.
                         let (block, error) = match &error {
                             SecondsError::WrongType => ("OCSP peer cache", "unexpected type"),
                             SecondsError::Malformed(text) => ("tls peer", text.as_str()),

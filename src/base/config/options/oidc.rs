@@ -171,7 +171,8 @@ impl Loader<'_> {
         let lists =
             rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
         let subjects = lists.flat_map(|list| list.allow.iter().flatten().chain(&list.deny));
-        // A space would start the name of a queue group.
+        // Check each word separately. A placeholder must not contain a space, because a space
+        // separates a subject from its queue group.
         let is_broken = |text: &&String| !text.split_whitespace().all(is_well_formed);
         if let Some(text) = subjects.chain([&rule.account]).find(is_broken) {
             let text =

@@ -329,7 +329,8 @@ fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
         if rest.starts_with(')') {
             return url;
         }
-        // Without quotes or a space, the closing parenthesis is part of the text that was read.
+        // In `URL(http://host)`, no quote or space ends the URL, so `url` still includes the
+        // closing parenthesis. Remove it.
         url.rsplit_once(')').map_or("", |(url, _)| url)
     });
 

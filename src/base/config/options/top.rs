@@ -280,7 +280,8 @@ impl Loader<'_> {
                 };
                 options.default_js_domain.clear();
                 for (account, domain) in domains.iter() {
-                    // A wrong type is reported at the position of the whole option.
+                    // A domain of the wrong type is reported at the position of the
+                    // `default_js_domain` block.
                     let domain =
                         self.free_text(domain).map_err(|e| e.wrong_type_of_block(value))?;
                     options.default_js_domain.insert(account.to_owned(), domain);

@@ -88,7 +88,8 @@ fn an_unknown_operation_anywhere_makes_the_template_invalid() {
     }
 }
 
-/// Regression test: such a user got `d.*.>`, which covers the subjects of all other users.
+/// Regression test: a user named `*` was allowed `d.*.>`, which covers the subjects of all other
+/// users.
 #[test]
 fn a_wildcard_in_a_user_name_grants_no_access() {
     for name in ["*", ">", "a.*", "*.b", "a.>"] {
@@ -134,8 +135,8 @@ fn allowed_for(name: &str, entry: &str) -> Result<Vec<String>, template::Templat
     Ok(filled.permissions.publish.allow.unwrap_or_default())
 }
 
-/// Regression test: a name that consisted of placeholders grew with each placeholder in the
-/// template.
+/// Regression test: placeholders inside a user's name were expanded too, so the result grew with
+/// each placeholder in the template.
 #[test]
 fn a_template_is_filled_in_one_pass() {
     for (name, entry, expected) in [

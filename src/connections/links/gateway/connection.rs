@@ -39,8 +39,8 @@ use std::sync::Arc;
 /// The maximum number of unknown accounts for which one peer is sent `A-`.
 const MAX_REFUSED: usize = 4096;
 
-/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no
-/// origin, so it cannot collide with a real subscription.
+/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Its origin `*`
+/// distinguishes the placeholder from real subscriptions, which have no origin on a gateway.
 const ANYTHING: Interest<'static> = Interest {
     origin: b"*",
     account: b"",
@@ -267,8 +267,8 @@ impl Gateway {
         self.notify_cluster();
     }
 
-    /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to
-    /// interest-only mode.
+    /// If the peer cluster is in optimistic mode, adds the placeholder `ANYTHING` to each account
+    /// that the peer has not switched to interest-only mode.
     fn assume_interest(&mut self) {
         let server = &self.link_state.server;
         let Some(link) = &self.link_state.link else { return };
@@ -421,7 +421,8 @@ impl Gateway {
         self.follow_accounts(io);
         self.peers_changed(io);
 
-        // Dial that cluster in turn, and send it the other known gateways.
+        // Have this server dial the peer's cluster too, and tell the peer about the other known
+        // gateways.
         if self.gateways.told_of(&there, false) {
             self.notify_cluster();
         }

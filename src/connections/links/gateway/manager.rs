@@ -78,7 +78,8 @@ impl GatewayTls {
         let own = own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &[])).transpose()?;
         let mut remotes = HashMap::new();
         for remote in &configured.remotes {
-            // An IP address of a cluster is verified against a host name of that same cluster.
+            // Each remote cluster gets its own TLS configuration, so that a server that is dialed
+            // by IP address is verified against a host name of its own cluster.
             if let Some(tls) = remote.tls.as_ref().or(configured.tls.as_ref()) {
                 let needs_staple = own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway");
                 let tls = LinkTls::connecting(server, Some(tls), &remote.urls, needs_staple)?;

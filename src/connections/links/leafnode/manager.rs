@@ -247,7 +247,8 @@ impl Leafnodes {
                 if !stays {
                     log_restrictions(server.core(), options);
                     engine.remotes.set(number, settings_of(options), now);
-                    // A new remote may be connected before the others are closed.
+                    // Never close the connection of a new remote. It has no old connection, and may
+                    // already be connected when the listed remotes are closed below.
                     if !is_new {
                         closed.push(number);
                     }
@@ -407,8 +408,9 @@ impl Leafnodes {
 
     /// Returns a remote that is to be dialed, and tells JetStream that the remote is down.
     fn begin_dial(&self, server: &ServerConnections, remote_id: usize) -> Option<Arc<Remote>> {
-        // Hold the lock until JetStream is notified. Otherwise a concurrent reload would withdraw
-        // the event before it is sent, and this server would never lead for the account again.
+        // Hold the lock until `HubEvent::Down` is sent. Otherwise the `HubEvent::Up` of a
+        // concurrent reload could arrive first, and this server would never again become a
+        // JetStream leader for the account.
         let remotes = self.remotes.read();
         let remote = remotes.iter().find(|remote| remote.id == remote_id)?;
         if remote.options.jetstream_cluster_migrate {

@@ -383,8 +383,9 @@ impl LinkInput for Route {
                 let server = &self.link_state.server;
                 if !self.interest.subscribe(server.core(), &established.link, account, &what) {
                     if server.gateways().is_some() {
-                        // A remote cluster learns the interest of this whole cluster from the
-                        // single server that it dials, so that server needs the account.
+                        // Fetch the unknown account. A remote cluster learns the interest of this
+                        // whole cluster from the one server that it dials, which may be this
+                        // server.
                         self.interest.fetch_account(server.core(), account);
                     }
                     let account = String::from_utf8_lossy(account);

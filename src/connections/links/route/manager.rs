@@ -273,7 +273,8 @@ impl Cluster {
                     log_notice!(server.core().log, "Cluster name updated to {name}");
                     server.core().change_info(|info| info.cluster = name);
                     if let Some(leafnodes) = server.leafnodes() {
-                        // Hubs record this server's interest under the server's cluster name.
+                        // Reconnect to the hubs, because they have recorded this server's interest
+                        // under the old cluster name.
                         leafnodes.reconnect_all(server);
                     }
                 }
@@ -482,7 +483,8 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     });
     match connected {
         Ok((socket, mut others)) => {
-            // Addresses of the other IP version lead to the same servers.
+            // Report the name's other addresses to the engine. Leave out those of the other IP
+            // version, which lead to the same servers.
             others.retain(|other| *other != socket.1 && other.is_ipv4() == socket.1.is_ipv4());
             if !others.is_empty() {
                 let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
@@ -495,8 +497,9 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let attempt = wanted.attempt;
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
-            // It is normal for a server to be listed in its own routes. The name may resolve to
-            // more addresses later.
+            // A name that resolves only to this server is logged at debug level, because it is
+            // normal for a server to be listed in its own routes. The name may resolve to more
+            // addresses later.
             let reported = error != DialError::OnlyItself
                 && is_reported(&server.core().options(), attempt, wanted.again);
             server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);

@@ -8,10 +8,10 @@
 use crate::mqtt::record::MAX_CONSUMERS;
 use jetstream_api::config::ConsumerConfig;
 
-/// The total `max_ack_pending` up to which consumers get the configured value. The Go server
-/// refuses consumers beyond this total.
+/// New consumers get the configured `max_ack_pending` until the sum over the session's consumers
+/// reaches this value. The Go server refuses consumers beyond this sum.
 const FULL_ACK_PENDING: u16 = u16::MAX;
-/// The `max_ack_pending` of the consumers beyond that sum.
+/// The `max_ack_pending` of the consumers that exceed `FULL_ACK_PENDING`.
 const REDUCED_ACK_PENDING: u16 = 32;
 
 /// The remaining budget of a session.

@@ -76,7 +76,8 @@ pub(super) struct SessionContext {
     backlog: VecDeque<(u64, Request)>,
     /// When each removal marker is to be deleted, and its sequence; oldest first.
     markers: VecDeque<(u64, u64)>,
-    /// The sequences in `markers`. Every new subscription that matches a marker finds it again.
+    /// The sequences in `markers`. The set prevents a marker from being queued twice, since every
+    /// new subscription that matches the marker finds it again.
     marked: HashSet<u64, RandomState>,
     sent: usize,
     last_id: u64,

@@ -176,9 +176,9 @@ impl Flow {
         }
     }
 
-    /// Handles the notice that another server has stored the record with this sequence. A CONNECT
-    /// that has already stored its own record fails here: it would see no further conflict, and it
-    /// has no established connection that could be superseded.
+    /// Handles the notice that another server has stored the session's record with this sequence.
+    /// If this job is a CONNECT that stored its own record earlier, the job fails. Nothing else
+    /// would detect that takeover: the job stores nothing more, and does not own the session yet.
     pub(super) fn noticed(&mut self, sequence: u64) {
         if self.stage == JobPhase::LoadingIds && sequence > self.sequence {
             self.fail("a remote connection has the same client ID".to_owned());
@@ -311,11 +311,13 @@ impl Flow {
     /// Deletes the consumers that were created for a record that JetStream has refused.
     fn roll_back(&mut self, failure: &Failure, context: &mut SessionContext) {
         if !matches!(failure, Failure::Refused(_)) {
-            // Without a response, the record may have been stored.
+            // Keep the consumers. JetStream has not responded, so the record that names them may
+            // have been stored.
             return;
         }
         for (stream, name) in std::mem::take(&mut self.created) {
-            // A successor on another server gives its PUBREL consumer the same name.
+            // Keep the PUBREL consumer after a conflict, because the connection that has taken the
+            // session on another server uses a consumer of the same name.
             if stream != RELEASES || !is_conflict(failure) {
                 self.ask(context, Purpose::Nothing, api::delete_consumer(stream, &name));
             }
@@ -570,9 +572,10 @@ impl Flow {
                         // The consumer may have expired while the client was offline.
                         self.need(context, None, String::new(), consumer.clone(), stream);
                     } else if consumer.mem_storage && (expires || context.settings.replicas <= 1) {
-                        // The server may have restarted. A cluster restores its consumers itself. A
-                        // consumer that `restore` has created cannot be updated to this deliver
-                        // policy.
+                        // This memory consumer may have expired, or a restart may have lost it (a
+                        // cluster restores replicated consumers itself). Look the consumer up
+                        // before creating it: `restore` may have recreated it with another deliver
+                        // policy, which an update cannot change.
                         self.verify(context, None, String::new(), consumer.clone(), stream);
                     }
                 }
@@ -616,8 +619,9 @@ impl Flow {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
             self.ask(context, Purpose::Remove, request);
         }
-        // A packet id of the new session must not match a staged message of an old session. A
-        // forged record may contain the client id of another session.
+        // Purge the staged messages, so that the new session cannot release them by reusing a
+        // packet id. Check the client id first, because a forged record may contain the client id
+        // of another session.
         if IdHash::of(&record.id) == self.hash {
             let staged = format!("{}*", staging_prefix(&record.id));
             self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
@@ -689,8 +693,8 @@ impl Flow {
         });
     }
 
-    /// Returns the index of the next needed consumer, unless that consumer has been requested
-    /// already.
+    /// Returns the index that this consumer will have in `needed`, or `None` if the consumer has
+    /// been requested already.
     fn first_request(&mut self, config: &ConsumerConfig) -> Option<usize> {
         let at = self.needed.len();
         let first = *self.requested.entry(config.durable_name.clone()).or_insert(at);
@@ -786,6 +790,7 @@ impl Flow {
                 if subscribe.recorded {
                     session.sequence = self.sequence;
                 }
+                // After a temporary failure, close the connection instead of refusing the filter.
                 // Clients treat a refused filter as final, but subscribe again when they reconnect.
                 if let Some(failure) = self.outage.take() {
                     let text = format!("unable to add a consumer for a subscription: {failure}");
@@ -846,8 +851,8 @@ impl Flow {
                 if wanted.qos > 0 {
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
                     let configs = self.groups.rename(settings.shared(group, &wanted.filter));
-                    // All members of the group must request the same configuration, so the limit is
-                    // never reduced.
+                    // Ignore the reduced `max_ack_pending` that the budget may return, because all
+                    // members of the group must request the same configuration.
                     let admit = |_| budget.admit(settings.max_ack_pending).map(drop);
                     if !is_counted && let Err(text) = configs.iter().try_for_each(admit) {
                         refuse(self, text);
@@ -1117,7 +1122,8 @@ impl Flow {
             return FlowStep::Done;
         };
 
-        // A consumer or snapshot that the record does not name has ended.
+        // A consumer or snapshot that the record does not name has ended, which the floor
+        // `u64::MAX` reports.
         self.floors = wanted.iter().map(|consumer| (*consumer, u64::MAX)).collect();
         for snapshot in record.retained.snapshots.values() {
             self.floors.remove(&snapshot.id);
@@ -1152,9 +1158,10 @@ impl Flow {
             return FlowStep::Done;
         }
 
-        // The streams still contain this session's backlog, but they also contain messages that
-        // this session has acknowledged and other sessions have not. QoS 2 must not repeat those
-        // messages, and the members of a group must agree on the consumer's configuration.
+        // The third field says whether the recreated consumer starts at `since`, and so receives
+        // the session's backlog. That backlog may include messages that this session has already
+        // acknowledged, so QoS 2 consumers must not receive it. Shared consumers do not receive it
+        // either, because all members of a group must request the same configuration.
         let mut lost: Vec<(&ConsumerConfig, &'static str, bool)> = Vec::new();
         for (filter, qos) in &record.subs {
             let own = parts(filter).into_iter().filter_map(|(sid, _)| record.cons.get(&sid));

@@ -18,7 +18,7 @@ pub(super) fn plain_name(name: &str) -> &str {
     name.split_once('-').map_or(name, |(plain, _)| plain)
 }
 
-/// The subject of the lookups in flight.
+/// What the request in flight looks up.
 #[derive(Clone, Copy)]
 enum Lookup {
     /// The domain of the stream. Mappings may lead to a domain other than the configured one.

@@ -281,7 +281,8 @@ pub struct SubscribeOutcome {
     pub refused: Option<String>,
     /// The filter's consumers, including those that already existed.
     pub consumers: Vec<Consumer>,
-    /// The filter's retained messages, if they must outlast the connection.
+    /// The snapshot of the filter's retained messages, if their delivery must continue after a
+    /// reconnect.
     pub snapshot: Option<Snapshot>,
 }
 
@@ -355,7 +356,7 @@ struct Session {
     connection: Option<u64>,
     /// The stream sequence of the record, while a client is connected.
     sequence: u64,
-    /// Set while a new connection waits for the current connection to leave.
+    /// The id of the current connection, while a new connection waits for it to leave.
     evicting: Option<u64>,
     /// The last CONNECT has stored an expiry interval.
     has_expiry: bool,
@@ -623,7 +624,8 @@ impl Sessions {
 
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
-            // The new connection's CONNECT determines whether the session continues.
+            // Do not end the session here: the new connection's CONNECT determines whether the
+            // session continues.
             session.evicted();
             if leave.has_disconnected {
                 // The same client has reconnected quickly; this is not a case of two clients
@@ -748,7 +750,7 @@ impl Sessions {
                 self.advance(hash);
             }
         }
-        // A sweep may also have waited for a job.
+        // Resume the sweep, which may have been waiting for a job that has now finished.
         self.sweep();
     }
 

@@ -40,7 +40,7 @@ fn stored_filters(filter: &str) -> impl Iterator<Item = String> {
     above.into_iter().chain([filter]).map(|subject| format!("{RETAINED_PREFIX}{subject}"))
 }
 
-/// A message for the filter of that number.
+/// A matching retained message: the index of the filter, the subject, and the message.
 pub(super) type RetainedMatch = (usize, String, RetainedMessage);
 
 /// The progress of loading retained messages for one SUBSCRIBE.

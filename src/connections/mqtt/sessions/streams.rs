@@ -157,7 +157,8 @@ impl Sessions {
         match failure.take() {
             None => self.migrate(),
             Some(_) if was_waking => {
-                // A client that has connected in the meantime restarts the lookup.
+                // Do not refuse the clients that have connected in the meantime. They restart the
+                // lookup.
                 self.streams = Streams::Unknown;
                 self.older.clear();
                 self.advance_all();
@@ -168,7 +169,8 @@ impl Sessions {
 
     /// Refuses the clients that wait for the streams. The next client triggers another attempt.
     pub(super) fn fail_setup(&mut self, text: &str) {
-        // The next lookup plans these steps again.
+        // Drop the migration steps for retained messages, because the next lookup of the streams
+        // plans them again.
         self.older.retain(|(step, _)| !step.is_of_retained());
         self.streams = Streams::Unknown;
         for session in self.sessions.values_mut() {

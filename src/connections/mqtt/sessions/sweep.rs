@@ -39,11 +39,11 @@ enum Pass {
     Records(Walk, Findings),
     /// The consumers; follows [`Pass::Records`].
     Consumers(Box<ConsumerSweep>),
-    /// The connected sessions that another server may have ended.
+    /// Checks whether another server has ended any of these connected sessions.
     Connected(Vec<IdHash>),
     /// Retained messages that have expired.
     Expired(Walk),
-    /// Retained messages that are not allowed.
+    /// Removes the retained messages whose publishers no longer have permission to publish them.
     Forbidden(Walk, PublishCheck),
 }
 
@@ -53,7 +53,7 @@ struct Findings {
     /// This is the pass that follows the lookup of the streams.
     is_first: bool,
     owners: Owners,
-    /// The next [`Sweeps::absences`].
+    /// The value that replaces [`Sweeps::absences`] when this pass ends.
     origins: BTreeMap<IdHash, u8>,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct Sweeps {
     /// The other servers that have connections, each with the number of consecutive sweeps in which
     /// it was unreachable.
     absences: BTreeMap<IdHash, u8>,
-    /// The last [`ConsumerSweep::suspects`].
+    /// The [`ConsumerSweep::suspects`] that the previous sweep found.
     suspects: BTreeSet<String>,
 }
 
@@ -92,8 +92,9 @@ impl Sessions {
     pub(super) fn sweep_periodically(&mut self) {
         self.due.set(TimerEvent::Sweep, self.context.now.saturating_add(INTERVAL_MS));
         if self.has_streams() && self.sweeps.passes.is_empty() && !self.is_stopping {
-            // The walk begins immediately, so its range ends before any record that a returning
-            // server writes.
+            // Probe the servers at the moment when the walk over the records begins. The walk reads
+            // only the records that exist by then, so it never applies a failed probe to a record
+            // that a server writes after coming back.
             for server in self.sweeps.absences.keys() {
                 self.context.effect(Effect::Probe(*server));
             }
@@ -211,7 +212,8 @@ impl Sessions {
         match self.sweeps.passes.pop_front() {
             Some(Pass::Records(walk, Findings { is_first, mut owners, origins })) => {
                 owners.has_failed = walk.has_failed();
-                // After a failure, this server itself may be cut off, instead of the other server.
+                // If the walk has failed, reset the counts of unreachable servers, because this
+                // server may be the one that is cut off.
                 self.sweeps.absences = if owners.has_failed { BTreeMap::new() } else { origins };
                 if is_first {
                     self.admit_clients();
@@ -223,8 +225,8 @@ impl Sessions {
             }
             Some(Pass::Consumers(consumers)) => {
                 self.sweeps.suspects = consumers.suspects;
-                // Restart the interval, so that a SUBSCRIBE has the whole interval to finish,
-                // however long this sweep took.
+                // Restart the interval, however long this sweep took. A SUBSCRIBE then has a whole
+                // interval to store its record before the next sweep deletes its new consumers.
                 self.due.set(TimerEvent::Sweep, self.context.now.saturating_add(INTERVAL_MS));
             }
             _ => {}
@@ -290,7 +292,7 @@ impl Sessions {
         }
         if self.is_unattended(hash, &record, findings) {
             if let Some(at) = record.mqtt5.deadline() {
-                // Clients can write any time into a record.
+                // Cap the expiry time, because a client can write any time into a record.
                 let latest = self.context.now.saturating_add(u64::from(u32::MAX) * 1000);
                 self.due.set(TimerEvent::Expiry(hash), at.min(latest));
             } else if record.clean || record.mqtt5.expiry.is_some() {
@@ -319,7 +321,8 @@ impl Sessions {
         if findings.origins.len() < MAX_ORIGINS {
             findings.origins.insert(origin, absences);
         }
-        // Only a periodic sweep has a fresh probe result for the server.
+        // The first sweep never treats a server as lost, because only periodic sweeps probe the
+        // servers.
         absences >= ABSENCES && !findings.is_first
     }
 }

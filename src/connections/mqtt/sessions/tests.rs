@@ -937,7 +937,8 @@ fn a_failed_migration_keeps_retained_messages_for_the_next_attempt() {
 fn a_client_that_does_not_read_retained_messages_does_not_block_the_next_connect() {
     for leaves in [true, false] {
         let mut world = World::new();
-        // Only the client `sub` takes retained messages.
+        // The harness confirms batches of retained messages only for the client `sub`, so the
+        // client `slow` appears not to read them.
         world.connect(1, "slow", false);
         for n in 0..40 {
             let header = b"NATS/1.0\r\nNmqtt-RFlags:1\r\n\r\n";
@@ -1113,7 +1114,7 @@ fn a_shared_subscription_expires_only_without_members() {
     world.pass(sweep::INTERVAL_MS);
     assert!(expires(&world));
 
-    // A member that the sweep has missed.
+    // Restore the member's record, as if the previous sweep had missed that member.
     world.streams.messages = with_member;
     world.pass(sweep::INTERVAL_MS);
     assert!(!expires(&world));
@@ -1245,7 +1246,8 @@ fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
         let is_member = hosting == Hosting::Cluster;
         assert_eq!(world.streams.consumers.len(), if is_member { 1 } else { 3 });
 
-        // The server was only partitioned, and its clients would stop receiving messages.
+        // The server that held the connections was only partitioned. It must close the connections
+        // whose sessions were ended, or their clients would silently receive nothing.
         world.sessions = origin;
         world.sweep(1);
         world.expelled.sort_unstable();
@@ -1434,7 +1436,7 @@ fn a_connect_that_is_loading_held_ids_yields_to_a_later_connect_on_another_serve
     let session = IdHash::of("sub");
     let work = Work::Connect(Connect { client_id: "sub".into(), ..Connect::default() });
     world.sessions.command(Command { connection: 2, session, work }, world.now);
-    // The record is loaded and stored.
+    // Answer two requests: the load of the record, and its write.
     for _ in 0..2 {
         let Some(Effect::Ask(id, request)) = world.sessions.poll_effect() else { panic!() };
         let response = world.streams.respond(&request);

@@ -14,9 +14,9 @@ use jetstream_api::config::ConsumerConfig;
 use parser::line::has_no_separator;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The inactive threshold of a shared subscription's consumer without members, in nanoseconds. A
-/// sweep can miss a member that joins during the sweep. So a sweep does not delete the consumer,
-/// and later sweeps have an hour to remove the threshold.
+/// The inactive threshold that a sweep sets on a shared subscription's consumer without members, in
+/// nanoseconds. The sweep does not delete the consumer, because it can miss a member that joins
+/// meanwhile. Later sweeps have an hour to find that member and remove the threshold.
 const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
 /// The maximum number of consumers that one sweep marks for deletion by the next sweep.
 const MAX_SUSPECTS: usize = 16_384;
@@ -187,8 +187,9 @@ impl ConsumerSweep {
             return (!info.push_bound).then(|| api::delete_consumer(self.stream, name));
         }
 
-        // Version 0.1.0 may have created a consumer with the plain name beside the consumer with
-        // the domain suffix, which sorts next.
+        // Version 0.1.0 may have created a consumer with the plain name although the consumer with
+        // the domain suffix exists. The suffixed name would be the next name in the sorted list,
+        // and makes the plain consumer obsolete.
         let is_replaced = self.names.front().is_some_and(|next| plain_name(next) == name);
         let is_abandoned = is_replaced || !self.owners.shared.contains(plain_name(name));
         let configured = settings.consumers.inactive_threshold;

@@ -81,7 +81,8 @@ fn check_users(options: &Options, notes: &mut Notes) {
     }
 }
 
-/// In operator mode, only the leafnode has the JWT with its permissions.
+/// Checks the permissions in the credentials files of leafnode remotes. In operator mode, only the
+/// leafnode has its user's JWT, so a check on the hub cannot see them.
 fn check_remotes(options: &Options, notes: &mut Notes) {
     let files = options.leafnode.remotes.iter().map(|remote| &remote.credentials);
     for file in files.filter(|file| !file.is_empty()) {

@@ -68,7 +68,8 @@ impl LinkPort<'_> {
         let mut hosts: Vec<&str> = urls.map(|url| host_of(&url.host)).collect();
         let advertised = host_of(advertise);
         if advertised.parse::<IpAddr>().is_ok() {
-            // An address is also verified against a configured host name.
+            // A peer also verifies an advertised IP address against a configured host name, so the
+            // address is only one more candidate.
             hosts.push(advertised);
         } else if !advertised.is_empty() {
             self.check(Purpose::Server(&[advertised]), notes);
@@ -80,7 +81,7 @@ impl LinkPort<'_> {
 
     /// Adds a note for each certificate of the block, if none is valid for the purpose.
     fn check(&self, purpose: Purpose<'_>, notes: &mut Notes) {
-        // The checks of `-t` report an unusable `ca_file`.
+        // Skip an unusable `ca_file` silently, because the checks of `-t` report it.
         let Ok(trust) = TrustStore::new(self.tls.ca.as_deref()) else { return };
         let now = Timestamp::now().as_second();
         let mut refused = Vec::new();

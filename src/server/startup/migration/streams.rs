@@ -40,7 +40,8 @@ pub(super) fn check_stream(
     }
     check_mirror(name, config, notes);
 
-    // Buckets roll up single subjects, which is always allowed.
+    // Key-value and object buckets are exempt, because they roll up only single subjects, which is
+    // always allowed.
     let is_bucket = config.name.starts_with("KV_") || config.name.starts_with("OBJ_");
     if config.allow_msg_schedules || (config.allow_rollup_hdrs && !is_bucket) {
         let incoming = || flows.iter().filter(|flow| flow.to == account);
@@ -87,7 +88,8 @@ pub(super) fn check_consumer(
     if config.filters().count() > MAX_SUBJECTS {
         notes.may_break(name, OVER_LIMIT);
     }
-    // A mirror or source subscribes to exactly its deliver subject.
+    // The consumer of a mirror or source is not affected, because its receiver subscribes to
+    // exactly the deliver subject.
     if !config.is_push() || config.is_internal() {
         return;
     }

@@ -74,7 +74,8 @@ impl Problem {
         let is_shared = match kind {
             Kind::NoMetaLeader | Kind::ServerOffline => true,
             Kind::ReplicaDiffers | Kind::StoreFailed => false,
-            // Every other server reports the missing route to a dead server.
+            // All remaining servers report their missing route to the same dead server, and these
+            // reports are one problem.
             Kind::LinkDown if item.starts_with("route ") => true,
             _ => !account.is_empty(),
         };

@@ -89,7 +89,8 @@ impl Survey {
             Finding::new(Kind::LinkDown, "The link is not connected, or its peer does not respond.")
                 .with_item(link)
         };
-        // With JetStream, the meta group reports the same outage as an offline server.
+        // Report missing routes only without JetStream. With JetStream, the meta group already
+        // reports the same outage as an offline server.
         if let Some(cluster) = server.connections().cluster()
             && !server.core().options().jetstream.enabled
         {

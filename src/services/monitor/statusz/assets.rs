@@ -251,8 +251,8 @@ impl<T> Evidence<'_, T> {
     /// be reached.
     fn verdict(&self, is_offline: &dyn Fn(&str) -> bool) -> Verdict<'_, T> {
         let peers = self.peers();
-        // A server that has lost the asset, or has not joined its group yet, names itself as the
-        // leader in its report.
+        // Consider only reports of assigned peers that have a RAFT group. A server that has lost
+        // the asset, or has not joined its group yet, wrongly names itself as the leader.
         let members = || {
             self.reports.iter().filter(|report| {
                 let has_group = report.group.is_some_and(|group| !group.raft_group.is_empty());
@@ -436,7 +436,8 @@ impl<'a> Assets<'a> {
     ) -> Vec<ConsumerRow> {
         let mut rows = self.rows(&self.consumers, servers, previous, |row, leader, before| {
             let figures = ConsumerFigures::new(leader.info, leader.at, before);
-            // A missing replica is not the reason for a backlog, and the stream's row shows it.
+            // A backlog replaces the state `Degraded`. A missing replica does not explain the
+            // backlog, and the stream's row already shows that replica.
             let backlog = figures.backlog(leader.info, row.settings.as_ref());
             if row.state != Condition::Unavailable
                 && let Some((state, reason)) = backlog
@@ -510,7 +511,7 @@ impl ConsumerFigures {
         let pending = info.num_pending;
         let deliveries = info.delivered.consumer_seq;
         let growth = before.and_then(|it| {
-            // A rate is never negative, so each direction is measured separately.
+            // `rate` never returns a negative value, so measure growth and shrinkage separately.
             let grown = rate((it.at, it.pending), (at, pending));
             let shrunk = rate((it.at, pending), (at, it.pending));
             Some(grown? - shrunk?)

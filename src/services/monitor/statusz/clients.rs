@@ -96,7 +96,7 @@ fn share(own: &[f64; 4], total: &[f64; 4]) -> f64 {
         (all > 0.0).then(|| (own[kind] + own[kind + 2]) / all)
     };
     let messages = part(0).unwrap_or(0.0);
-    // Empty messages have no bytes.
+    // If all messages were empty, there is no share of bytes, so use the share of messages alone.
     f64::midpoint(messages, part(1).unwrap_or(messages))
 }
 

@@ -253,7 +253,7 @@ fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
     let mut document =
         jsz(server, &JszOptions { leader_only: false, wanted: requested.into() }).ok()?;
 
-    // In the order of the document: each stream, then its consumers.
+    // Collect the settings in the order of the document: each stream, then its consumers.
     let mut settings = Vec::new();
     for stream in document.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {
         settings.push(stream.config.take().map(|config| AssetSettings::of_stream(&config)));

@@ -122,8 +122,9 @@ impl<'a> ClusterProblems<'a> {
         if explained == 0 {
             self.add(self.own, finding);
         } else if unavailable && 2 * explained >= row.replicas.len() {
-            // If a quorum of the asset's servers is online, a server's own report has a different
-            // cause and is kept.
+            // The offline servers explain why the asset has no quorum, so drop the servers' own
+            // report of the same problem. If a quorum were online, that report would have a
+            // different cause, and would be kept.
             self.by_id.remove(&id_of(finding));
         }
     }
@@ -190,7 +191,8 @@ pub(super) fn mark_rows(
     streams: &mut [StreamRow],
     consumers: &mut [ConsumerRow],
 ) {
-    // For these kinds, the rows have more recent data.
+    // Problems of these kinds do not mark rows, because the rows already have more recent data on
+    // the same conditions.
     const OF_ROWS: [Kind; 8] = [
         Kind::NoMetaLeader,
         Kind::ServerOffline,

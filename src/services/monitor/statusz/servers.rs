@@ -102,7 +102,8 @@ impl ServerRow {
             (_, Some(health)) => (Condition::Degraded, format!("is not healthy: {}", health.error)),
         };
 
-        // Counters start again with each process, which has a new id.
+        // Compare only with a row of the same process. A restarted server has a new id, and its
+        // counters start again.
         let is_same = |row: &&ServerRow| row.figures.as_ref().is_some_and(|it| it.id == report.id);
         let previous = previous.iter().find(is_same);
         let varz = report.varz.as_ref();

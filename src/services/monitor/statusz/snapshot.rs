@@ -109,7 +109,8 @@ impl Snapshot {
             meta_leader: meta.and_then(|meta| meta.meta_leader()).map(str::to_owned),
             totals: Totals::new(&servers, &streams, &consumers, links.len(), problems.len()),
         };
-        // Sampling a connection costs a small fraction of gathering a replica.
+        // Count 20 connections as one item of work, because sampling a connection costs much less
+        // than gathering the state of a replica.
         let items = gathered.items.max(streams.len() + consumers.len()) + clients.count() / 20;
         let at = gathered.started;
         Snapshot { at, items, summary, problems, servers, streams, consumers, links, clients }

@@ -408,8 +408,8 @@ impl AccountLoader {
                 })
             };
             if should_apply {
-                // Hold logins first. Otherwise a login could see the claims before it is made to
-                // wait.
+                // Make the account's logins wait before applying the claims. Otherwise a login
+                // could see the claims and proceed before JetStream is ready.
                 if !self.is_loaded(name) {
                     self.hold_logins(name, number);
                 }

@@ -268,7 +268,8 @@ impl AccountLoader {
             return;
         }
 
-        // Each connection applies changed imports, limits and revocations on its own reactor.
+        // Each connection applies changed imports, limits and revocations on its own reactor. Wait
+        // for the connections, so that the update is in force when it is confirmed.
         self.server.connections().await_notices();
         let body = updates::encode(self.server_part(), &outcome);
         if reply.is_remote {
@@ -329,7 +330,8 @@ impl AccountLoader {
         let Some(directory) = self.resolver.directory() else { return };
         let has_the_same = message.body == directory.hash();
         let accounts = if has_the_same { Vec::new() } else { directory.accounts(unix_now()) };
-        // A dropped request is harmless: the server asks again.
+        // Dropping a request beyond the limit is harmless, because the requesting server asks
+        // again.
         if self.packing.len() < MAX_PACKING {
             let reply = message.reply.to_vec();
             self.packing.push_back(PackRequest { reply, accounts: accounts.into_iter() });

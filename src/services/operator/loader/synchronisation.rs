@@ -118,7 +118,8 @@ impl AccountLoader {
         let Ok(new) = decode_generic(&token) else { return };
         self.sync.record_reply(Instant::now());
 
-        // The directory cannot compare new claims with claims that it has evicted.
+        // Accept only claims that are newer than those of the loaded account. The directory cannot
+        // make this check if it has evicted the account's claims.
         let name = &new.base.subject;
         let trust = self.server.core().account(name).and_then(|account| account.trust());
         if trust.is_none_or(|old| old.issued_at < new.base.issued_at) {

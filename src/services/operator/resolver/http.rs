@@ -44,7 +44,7 @@ impl Fetcher {
         let tls = match tls::client::config(tls) {
             Ok(tls) => Some(tls),
             Err(error) if url.scheme == "https" => return Err(error.into()),
-            // Only a redirect could need TLS.
+            // A plain HTTP URL needs TLS only if it redirects to HTTPS, so continue without TLS.
             Err(_) => None,
         };
         Ok(Fetcher { base: base.to_owned(), tls })

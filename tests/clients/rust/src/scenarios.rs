@@ -318,7 +318,7 @@ async fn drain_connection(server: &Server) -> Outcome {
     settle(&publisher).await?;
     publish(&worker, "drain.done", &numbers(0..500)).await?;
     worker.drain().await?;
-    // Neither the connection's incoming messages in flight nor its pending output is lost.
+    // Draining loses neither the messages on their way to the worker nor its unsent publishes.
     let got = until_end(&mut work).await?;
     check!(got == numbers(0..500), "{} messages received", got.len());
     wait_for(&mut events, &Event::Closed).await?;

@@ -156,7 +156,8 @@ impl Context<'_> {
             let config = &seen["reply"][0]["body"]["config"];
             if step.by != User::Neighbour && config["name"] == "M" {
                 let new = &config["sources"][0];
-                // Two recent times look alike once they are normalised.
+                // Normalisation turns every recent time into `<time>`, which would hide a change.
+                // So a step that sends such a start time always counts as changing it.
                 let is_moved = old["opt_start_seq"] != new["opt_start_seq"]
                     || (step.sends("sources") && new["opt_start_time"] == "<time>")
                     || old["opt_start_time"] != new["opt_start_time"];
@@ -203,8 +204,8 @@ impl Context<'_> {
         numbers.iter().all(|[before, left, _]| before == left)
     }
 
-    /// Returns whether a mismatch is that the left side has fewer messages in `A`, while every
-    /// consumer has as much left to do as on the right.
+    /// Returns whether the mismatch is a lower message count of `A` on the left side, while every
+    /// consumer has the same backlog on both sides.
     pub(super) fn lacks_only_unneeded(&self, at: &Mismatch) -> bool {
         at.path == "state/A/state/messages" && !at.is_left_ahead() && self.has_same_backlogs()
     }
@@ -257,8 +258,9 @@ impl Context<'_> {
         lists.flatten().any(|advisory| advisory["stream_seq"].as_u64() >= first)
     }
 
-    /// Returns whether the left side keeps messages of `A` that no consumer needs, and the right side
-    /// has removed them. The elections of the last step can do that too.
+    /// Returns whether the left side keeps messages of `A` that no consumer needs, and the right
+    /// side has removed them. The removal can also happen during the leader changes of the final
+    /// step, `read all`.
     pub(super) fn keeps_unneeded(&self, at: &Mismatch) -> bool {
         if self.is("read all") {
             let stream = &self.right["reply"][0]["body"][0]["A"];
@@ -316,8 +318,8 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether a step with this call lost a consumer, and `A` still had messages from that
-    /// time when this step began.
+    /// Returns whether `consumer` disappeared in a step with this `call`, and `A` still held
+    /// messages from before that step when the current step began.
     pub(super) fn has_backlog_of_lost(&self, consumer: &str, call: &str) -> bool {
         let [first, ..] = self.stream_numbers("A", "first_seq");
         self.observed_steps().skip(1).zip(self.history).any(|((step, after), before)| {

@@ -186,7 +186,8 @@ impl Mismatch {
         left > right
     }
 
-    /// Returns whether both sides have sent the message, which they cannot take back.
+    /// Returns whether the mismatch is inside a reply or API advisory that both sides have already
+    /// sent, so that waiting cannot resolve it.
     fn is_within_message(&self) -> bool {
         let depth = self.path.split('/').count();
         (self.path.starts_with("reply") && depth > 2)

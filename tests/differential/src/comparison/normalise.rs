@@ -65,7 +65,8 @@ impl Normaliser {
 
         let mut event = message.body();
         if subject == "ADVISORY.API" {
-            // Mirrors and sources repeat their requests on timers. Only the program's users have names.
+            // Keep only the API advisories of the program's users, which are the named clients.
+            // Mirrors and sources repeat their requests on timers, so their number varies.
             event["client"]["name"].as_str().filter(|name| *name != "observer")?;
             for field in ["request", "response"] {
                 if let Some(Ok(inner)) = event[field].as_str().map(str::parse) {
@@ -150,7 +151,7 @@ impl Normaliser {
             // The last word identifies the origin by the time of its creation.
             "Nats-Stream-Source" => format!("{} <id>", text.rsplit_once(' ')?.0).into(),
             _ if text.contains("$JS.ACK.") => without_nanoseconds(text).into(),
-            // The time of a message shows which step stored it.
+            // Replace a message's timestamp with the number of the step that stored the message.
             "time" | "first_ts" | "last_ts" | "Nats-Time-Stamp" if is_clock_time(text) => {
                 let is_earlier =
                     |start: &String| start.trim_end_matches('Z') <= text.trim_end_matches('Z');
@@ -213,7 +214,7 @@ fn without_hash(text: &str) -> &str {
 /// Takes the time out of a text that quotes the subject of an acknowledgement.
 fn without_nanoseconds(text: &str) -> String {
     let is_time = |token: &str| token.len() == 19 && token.parse::<u64>().is_ok();
-    // After a restart, a consumer for mirrors and sources writes its delivery count like this.
+    // After a restart, the consumer of a mirror or source writes a delivery count of 1 as `01`.
     let tokens = text.split('.').map(|token| if token == "01" { "1" } else { token });
     tokens.filter(|token| !is_time(token)).collect::<Vec<_>>().join(".")
 }

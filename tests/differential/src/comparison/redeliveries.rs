@@ -52,8 +52,8 @@ impl Context<'_> {
     ) -> bool {
         let sides = [self.left, self.right];
         if at.asset() == format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{consumer}") {
-            // A consumer gives up on a queued message at a pull request, and on any other message
-            // when its ack wait ends.
+            // A consumer gives up on a message in its redelivery queue at the next pull request,
+            // but on any other message when its ack wait ends. So the advisories can differ.
             let [ours, theirs] = sides.map(|it| advised(it, "MAX_DELIVERIES", consumer));
             return ours.symmetric_difference(&theirs).any(|it| due.contains(it));
         }

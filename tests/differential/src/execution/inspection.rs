@@ -63,7 +63,8 @@ pub fn account(system: &mut Wire, servers: usize, name: &str) -> io::Result<Acco
             continue;
         };
         for (name, mut asset) in take_assets(&mut usage) {
-            // A server counts only the consumers that were placed on it.
+            // Ignore the consumer count in a cluster, because each server counts only the consumers
+            // that were placed on it.
             if servers > 1
                 && let Some(count) = asset.pointer_mut("/state/consumer_count")
             {
@@ -75,9 +76,10 @@ pub fn account(system: &mut Wire, servers: usize, name: &str) -> io::Result<Acco
                 followers.push((name, asset));
             }
         }
-        // The servers of a cluster tell each other of their usage only every few seconds.
+        // Compare usage only on a single server, because the servers of a cluster exchange their
+        // usage only every few seconds.
         if servers == 1 {
-            // The Go server has no such meter.
+            // Ignore `working_memory`, which the Go server does not report.
             if let Some(fields) = usage.as_object_mut() {
                 fields.remove("working_memory");
             }

@@ -191,7 +191,8 @@ impl Lockstep {
                 let deletion = Step::api("CONSUMER.DELETE", consumer);
                 self.take(sessions, &deletion)?;
                 let deleted = self.settle(sessions, &deletion, &verdict, |session| {
-                    // The deletion ends the waiting pull requests, which may differ.
+                    // Ignore the messages: the deletion ends the waiting pull requests, and the
+                    // sides may have different ones.
                     let mut observation = session.observe()?;
                     observation["messages"].take();
                     Ok(observation)
@@ -210,7 +211,9 @@ impl Lockstep {
     /// Takes a step on both sides. Returns their immediate reads, if there are any.
     fn take(&self, sessions: &mut [Session; 2], step: &Step) -> io::Result<Option<[Value; 2]>> {
         if self.immediate && step.is_complete_at_reply() {
-            // The sides take turns, or the faster side could catch up while the slower side replies.
+            // Run one side after the other. Otherwise the faster side could finish the step's
+            // effects while the test waits for the slower side's reply, which would hide a stale
+            // read.
             let mut reads = Vec::new();
             for session in sessions {
                 session.begin(step)?;

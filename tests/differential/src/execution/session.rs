@@ -115,7 +115,7 @@ impl<'a> Session<'a> {
     pub fn read_as_client(&mut self) -> io::Result<Value> {
         let mut replies = json!({});
         for (call, mut reply) in inspection::client_reads(&mut self.clients.observer)? {
-            // Each request has another inbox.
+            // Ignore the reply's subject, because each request uses a different inbox.
             reply.subject.clear();
             replies[call] = self.normaliser.message(&reply, reply.body());
         }
@@ -212,7 +212,8 @@ impl<'a> Session<'a> {
     fn read_events(&mut self) -> io::Result<()> {
         for message in self.clients.observer.drain()? {
             if let Some((subject, event)) = self.normaliser.event(&message) {
-                // Servers send advisories from several threads, and in the order of hash maps.
+                // Sort the advisories, because their order depends on threads and hash maps in the
+                // server.
                 let events = as_list(&mut self.received["events"][subject]);
                 events.push(event);
                 events.sort_by_cached_key(Value::to_string);
@@ -252,7 +253,8 @@ impl Clients {
 
     fn subscribe(&mut self, user: User, subject: &str) -> io::Result<()> {
         let sid = subject.replace(' ', "/");
-        // A server chooses at random among the members of a queue group.
+        // Never add a second member to a queue group, because each server would choose among the
+        // members at random.
         if sid.contains('/') && self.subscriptions.iter().any(|(_, other)| *other == sid) {
             return Ok(());
         }

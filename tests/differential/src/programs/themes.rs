@@ -48,7 +48,9 @@ pub fn generate(seed: u64, mode: Mode) -> Box<dyn ValueTree<Value = Program>> {
     operations.extend(iter::repeat_n(work, LENGTH));
     operations.extend([just(Action::Connections), just(Action::ReadAll)]);
 
-    // The flags shrink first. They drop the last operation first, since it may need earlier ones.
+    // Each flag says whether an operation is kept, and the flags shrink before the operations do.
+    // They are in reverse order, so that later operations, which may need earlier ones, are dropped
+    // first.
     let flags = vec![proptest::bool::weighted(1.0); operations.len()];
     let programs = (flags, operations).prop_map(move |(flags, operations)| {
         let kept = flags.into_iter().rev().zip(operations).filter(|(is_kept, _)| *is_kept);
@@ -76,7 +78,7 @@ impl Theme {
             Theme::KeyValue => {
                 r#""max_msgs_per_subject": [1, 3], "discard": ["new"], "allow_rollup_hdrs": [true]"#
             }
-            // Otherwise chance decides whether the mirror answers a direct get for its origin.
+            // Disable direct gets, or either the origin or its mirror would answer them, at random.
             Theme::Sources => r#""allow_direct": [false]"#,
             Theme::Batches => r#""allow_atomic": [true], "allow_batched": [true]"#,
             Theme::Timers => {

@@ -336,7 +336,8 @@ pub const STEP_DOWN: &str = r#"
     "placement": [{}, {"preferred": "nobody"}, {"cluster": "nowhere"}, {"tags": ["none"]}]
 "#;
 
-/// Peers that do not exist, because the next program needs the same servers.
+/// Requests name only peers that do not exist. Removing a real peer would break the next program,
+/// which uses the same servers.
 pub const PEER: &str = r#"
     "peer": ["nobody", ""]
     --

@@ -74,7 +74,8 @@ fn damage(victim: &mut Client, import: Import) -> Option<&'static str> {
         if message.text() == "end" {
             break;
         }
-        // The delete marker of such a message would be a rollup.
+        // A stored subject with a wildcard is damage, because its delete marker would be a rollup
+        // of other keys.
         let is_wide = message.subject.contains(['*', '>'])
             && !matches!((import, &*message.subject), (Import::Renamed, "kv.cfg.*"));
         if message.header.contains(KEY) {
@@ -125,7 +126,8 @@ fn run(
     // The transform lets the attacker store any subject without publishing on that subject.
     let mut config = bucket("OWN", "own.>", tags);
     config["subject_transform"] = json!({ "src": "own.*", "dest": "{{split(1,_)}}" });
-    // Within an account, the right to publish to a stream is a delegation.
+    // Publish directly only from other accounts. Within an account, a user who may publish to a
+    // stream is trusted with the effects.
     if import != Import::None {
         for subject in SUBJECTS {
             attack(&mut attacker, &imported(subject), &entrance);
@@ -233,7 +235,8 @@ fn a_restricted_leafnode_cannot_store_a_delivery_under_a_wildcard_or_foreign_sub
     assert_eq!(stored(&mut victim, "SHARED"), json!({ "shared": 1 }));
 }
 
-/// An importer may have created the consumer, and the stream may have copied the importer's messages.
+/// The rule holds even within one account, because an importer may have created the consumer, and
+/// the stream may have copied the importer's messages.
 #[test]
 fn a_delivery_within_an_account_is_not_stored_under_a_wildcard() {
     let server = single_leaf("S", Some(""), &accounts(false), String::new());

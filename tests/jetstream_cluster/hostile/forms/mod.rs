@@ -49,7 +49,8 @@ fn a_tenant_can_reach_another_account_only_on_shared_subjects() {
     servers.assert_no_findings();
 }
 
-/// This also proves that each way works.
+/// Tries each way to send a message to one subject so that it shows another subject. This also
+/// proves that each way works.
 fn show_other_subjects(servers: &mut Servers, victim: &mut Client) {
     let mut service = servers.watch("V", &["*.*"]);
     for (to, shown) in [("in.A", "in.B"), ("shared.A", "shared.B")] {
@@ -260,7 +261,8 @@ fn a_restricted_user_can_neither_read_denied_messages_nor_break_a_route() {
     servers.assert_no_findings();
 }
 
-/// The stream removes `Nats-Request-Info` and the status, which must not uncover another source.
+/// A stream removes `Nats-Request-Info` and the status from a header block. The removal must not
+/// uncover a `Nats-Schedule-Source` other than the one that was checked.
 fn hide_a_schedule_source(servers: &mut Servers, owner: &mut Client) {
     let mut reader = servers.login(1, "reader");
     servers.cluster.wait_for_interest(0, "A", "d.ok.>");
@@ -319,7 +321,8 @@ fn forge_deliveries(servers: &mut Servers, owner: &mut Client) {
     }
 }
 
-/// A leafnode wants a service to acknowledge the message of a consumer.
+/// A leafnode sends a request with a consumer's ack subject as the reply subject, so that the
+/// service's response would acknowledge the message.
 fn name_an_ack_subject(servers: &Servers, owner: &mut Client) {
     owner.create_consumer("D", json!({ "durable_name": "c", "ack_policy": "explicit" }));
     let ack = owner.fetch("D", "c").reply;
@@ -337,8 +340,8 @@ fn name_an_ack_subject(servers: &Servers, owner: &mut Client) {
     }
 }
 
-/// Sends lines that just fit the limit of a leafnode connection. The lines have a routing prefix,
-/// and sizes that a route need not repeat.
+/// Sends a control line that just fits the limit of a leafnode connection, and must not close a
+/// route. Its reply subject has a gateway prefix, and its size is padded with zeros.
 fn fill_a_line(servers: &mut Servers) {
     let mut subscriber = servers.watch("A", &["ok.>"]);
     let mut leaf = servers.leaf(1, "edge", "edge");

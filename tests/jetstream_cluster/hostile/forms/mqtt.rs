@@ -83,7 +83,8 @@ fn forged_session_state_does_not_grant_another_users_permissions() {
         if id == "existing" {
             owner.create_consumer("$MQTT_msgs", consumer.clone());
         } else {
-            // The server creates a consumer that may have expired.
+            // With an inactive threshold, the consumer may have expired, so the server creates it
+            // from the session record.
             consumer["inactive_threshold"] = json!(3_600_000_000_000_u64);
         }
         let record = json!({ "id": id, "subs": { "ok": 2 }, "cons": { "ok": consumer } });
@@ -95,7 +96,8 @@ fn forged_session_state_does_not_grant_another_users_permissions() {
         let topic = device.receive().topic;
         servers.expect(topic == "ok", format!("the {id} consumer delivers {topic}"));
 
-        // At the PUBCOMP, the server would publish on the reply subject.
+        // Forge a PUBREL. When the device answers it with PUBCOMP, the server would publish on the
+        // forged reply subject.
         let pubrel = "NATS/1.0\r\nNmqtt-PubRel:5\r\n\r\n";
         forger.publish(&format!("$MQTT.deliver.pubrel.{hash}"), "private.reply", pubrel, b"");
         forger.flush();

@@ -44,7 +44,8 @@ fn naming_a_subject_as_a_reply_does_not_divert_messages_from_its_subscribers() {
 
     for (account, subject) in [("A", "alarm"), ("V", "shared.A"), ("V", "in.A")] {
         let mut receiver = servers.watch(account, &[subject]);
-        // A reply with a genuine prefix is routed back by the interest that server 2 knows.
+        // Server 2 can route a reply with a genuine gateway prefix only if it knows the interest,
+        // so wait until it does.
         let mut far = servers.cluster.client(2);
         eventually("interest behind the gateway", || {
             far.send(subject, "", &[], b"probe");

@@ -361,8 +361,8 @@ impl Client {
     /// Pulls one message from a consumer, asking again until one comes.
     #[track_caller]
     pub fn fetch(&mut self, stream: &str, consumer: &str) -> Message {
-        // If a delivery is merely late, a second pull would take a message that the test expects
-        // later.
+        // Wait long for each attempt. If a delivery is merely late, a second pull would take a
+        // message that the test expects later.
         eventually(&format!("a message of {consumer}"), || {
             self.fetch_within(stream, consumer, API_ATTEMPT)
         })

@@ -591,7 +591,8 @@ impl Cluster {
             }
             let body = json!({ "placement": { "preferred": wanted } });
             client.try_api(&format!("{kind}.LEADER.STEPDOWN.{asset}"), &body)?;
-            // A request during the election would only start another one.
+            // Pause before retrying, because a step-down request during the election would only
+            // start another election.
             std::thread::sleep(Duration::from_millis(500));
             Err(info["cluster"].to_string())
         });

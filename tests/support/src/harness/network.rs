@@ -203,7 +203,8 @@ fn forward(from: TcpStream, mut to: TcpStream, direction: usize, delay: Duration
                 !has_peer_closed && admitted == piece.len()
             });
             if has_peer_closed && !delay.is_zero() {
-                // The other direction closes both sockets after the peer's last bytes have arrived.
+                // Leave the sockets open. The thread of the opposite direction closes both, once it
+                // has forwarded the peer's last bytes.
                 return;
             }
             if !is_open {

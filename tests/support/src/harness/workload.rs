@@ -137,8 +137,8 @@ impl Workload {
                     "deliver_policy": if *retention == "interest" { "new" } else { "all" },
                     "ack_policy": "explicit", "ack_wait": 3_000_000_000_u64 });
                 client.create_consumer(stream, config);
-                // A Go replica drops the messages of an interest stream until it has heard of the
-                // consumer.
+                // Wait for all replicas of the consumer, because a Go replica drops the messages of
+                // an interest stream until it has heard of the consumer.
                 cluster.settled_peers(&format!("{stream}.{name}"), replicas);
             }
             steps.extend(PRODUCERS.map(|name| producer(stream, name)));
@@ -445,8 +445,8 @@ pub fn payloads(client: &mut Client, stream: &str) -> BTreeMap<u64, String> {
         Some((sequence, payload(&found)?))
     };
     let mut all: BTreeMap<_, _> = (1..=last).filter_map(&mut get).collect();
-    // A Go follower that knows no leader also answers info requests, and its state can be out of
-    // date. Only leaders return messages.
+    // Read past `last`, which may be out of date: a Go follower that knows no leader also answers
+    // info requests. Only leaders return messages.
     all.extend((last + 1..).map_while(get));
     if all.keys().any(|sequence| *sequence > last) {
         eprintln!("the info of {stream} was behind: {}", info["cluster"]);

@@ -6,7 +6,8 @@ use crate::program::{FaultStep, Step};
 
 impl Generator {
     pub(super) fn add_lockstep_phases(&mut self) {
-        // After a loss, a mirror may have stopped, and the model could not start again.
+        // Use a single phase if a fault may lose data: a mirror may then stop, and the model could
+        // not resume after the next check.
         let may_end = !self.faults.is_empty() && !self.spares_data;
         let is_short = may_end || self.servers > 1 || self.style == Style::Portable;
         let phases = if is_short { 1 } else { self.pick(&[1, 1, 1, 1, 2, 2, 5]) };

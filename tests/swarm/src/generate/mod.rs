@@ -116,7 +116,8 @@ fn generate_in(seed: u64, style: Option<Style>) -> Program {
     generator.workload = generator.pick(&WORKLOADS);
     let drawn = if generator.one_in(6) { Style::Racing } else { Style::Lockstep };
     generator.style = style.unwrap_or(drawn);
-    // Lockstep has many more requests, and few defects of a cluster show without a race.
+    // Use clusters less often in lockstep: it sends many more requests, and few defects of a
+    // cluster show without a race.
     let cluster_percent = match generator.style {
         Style::Racing => generator.workload.cluster_percent * 4 / 3,
         Style::Lockstep => generator.workload.cluster_percent / 2,
@@ -310,7 +311,8 @@ impl Generator {
             setup.extra_shards = self.pick(&[0, 0, 1, 2]);
             setup.extra_delay = self.pick(&[0, 4, 24]);
             setup.compact_after = self.pick(&[8, 40, 0]);
-            // Fast elections cut short the time in which a silent leader has no successor.
+            // With faults that silence a leader, use fast elections less often, because they
+            // shorten the time in which that leader has no successor.
             let silences = self.faults.iter().any(|it| matches!(it, Fault::Pause | Fault::Isolate));
             setup.fast_elections = self.one_in(if silences { 5 } else { 2 });
         }
@@ -371,7 +373,7 @@ impl Generator {
         if self.has("polls", 8) {
             self.poll();
         }
-        // Otherwise the first operation would run on streams that are empty or idle.
+        // Often publish first, so that the first operation does not run on empty or idle streams.
         if self.has("history", 3) {
             self.fill();
         } else if self.one_in(2) {
@@ -441,7 +443,8 @@ impl Generator {
             config.insert("max_bytes".into(), 120_000.into());
         }
         if !is_origin && self.style != Style::Racing {
-            // The model cannot predict when a full mirror or source resumes copying.
+            // Remove the settings that make a mirror or source refuse messages, because the model
+            // cannot predict when it would resume copying.
             config.retain(|field, _| !field.starts_with("discard") && field != "max_msg_size");
         } else if !is_origin && self.one_in(8) {
             config.extend(self.values(r#""discard": ["new"], "max_msgs": [10, 60]"#, name));
@@ -487,7 +490,8 @@ impl Generator {
         let any = self.pick(&Vec::from_iter(self.streams.keys().copied()));
         let mut name = self.or_its_mirror(any);
         if self.takes_turns {
-            // The model cannot predict when a mirror or source connects to its recreated origin.
+            // Replace a stream that nothing copies from, because the model cannot predict when a
+            // mirror or source connects to a recreated origin.
             name = ["N", "S", "M"]
                 .into_iter()
                 .find(|it| self.streams.contains_key(it))
@@ -641,7 +645,8 @@ impl Generator {
     }
 
     fn get_from(&mut self, stream: &str, request: Value) {
-        // On the Go server, a filtered mirror answers for its origin too.
+        // Avoid direct gets in a portable program with a mirror, because on the Go server even a
+        // filtered mirror answers them for its origin.
         let is_shadowed = self.style == Style::Portable && self.streams.contains_key("M");
         let direct =
             self.streams[stream]["allow_direct"] == true && !self.one_in(4) && !is_shadowed;
@@ -691,7 +696,8 @@ impl Generator {
 
     fn add_consumer(&mut self) {
         let mut stream = self.any_stream();
-        // The ledger cannot tell whether a worker or a copy gets a job.
+        // Usually put the consumer on a mirror or source instead of a work queue: if both a worker
+        // and a copy read the queue, the ledger cannot tell which of them gets a job.
         if self.streams[stream]["retention"] == "workqueue"
             && !self.one_in(8)
             && let Some(copy) = ["S", "M"].into_iter().find(|it| self.streams.contains_key(it))
@@ -907,7 +913,8 @@ impl Generator {
         } else if self.has("large messages", 4) {
             publish.padding = self.pick(&[0, 2_000, 9_000, 9_000]);
         } else if let Some(limit) = config["max_msg_size"].as_u64() {
-            // The number in the payload has one to three digits.
+            // Pad to about `max_msg_size`. The payload also has a number of one to three digits, so
+            // some messages just fit and others are just too large.
             publish.padding = (limit - self.below(8).min(3) * self.below(3)) as usize;
         }
         if self.one_in(2) {
@@ -1016,11 +1023,13 @@ impl Generator {
             millis: self.pick(&[300, 2_000, 4_500, 4_500, 12_000]),
             ..FaultStep::default()
         };
-        // A long pause is like an isolation. After a short one, the former leader still leads.
+        // A pause lasts at most 4.5 s, because a longer one would act like an isolation. After such
+        // a short pause, the former leader still leads.
         if kind == Pause && fault.millis != 300 {
             fault.millis = fault.millis.clamp(4_000, 4_500);
         }
-        // A leader steps down only after ten to twenty seconds without a quorum.
+        // Sometimes make the fault long enough for the leader to step down, which it does only
+        // after ten to twenty seconds without a quorum.
         if matches!(kind, Isolate | CutLink) && self.one_in(3) {
             fault.millis = 24_000;
         }
@@ -1037,7 +1046,7 @@ impl Generator {
         match fault.kind {
             Stop | Kill | PowerLoss | FullDisk if self.one_in(5) => fault.on = "all".to_owned(),
             Pause => fault.choice = self.below(60),
-            // Most operations have few disk calls.
+            // Prefer an early disk call, because most operations make only a few.
             PowerLossInWrite | FailedCall => {
                 let calls = self.pick(&[4, 12, 60]);
                 fault.choice = self.below(calls);
@@ -1065,7 +1074,8 @@ impl Generator {
             return self.interrupt(fault);
         }
 
-        // While all servers are down, the next steps would do nothing.
+        // If all servers are down, usually wait for the end of the fault, because the next steps
+        // would do nothing.
         let is_outage = stops && (self.servers == 1 || fault.on == "all");
         let end = fault.after + fault.millis;
 

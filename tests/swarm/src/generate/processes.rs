@@ -154,7 +154,8 @@ impl Generator {
                 MqttStep::Publish {
                     device,
                     topic: if is_job { JOBS.to_owned() } else { topic },
-                    // Nothing shows that a retained message with QoS 0 has arrived, or was replaced.
+                    // Never retain with QoS 0: without an acknowledgement, the ledger cannot know
+                    // that the message has arrived, or has replaced the previous one.
                     qos: self.pick(&[1, 2, 2, if retain { 1 } else { 0 }]),
                     retain,
                     count: self.pick(&[1, 3, 10]),

@@ -226,7 +226,7 @@ impl<'a> Judge<'a> {
             && (stream.configs.ever(|rules| !rules.is_mirror)
                 || !self.survey.streams[copy].connected_origins.contains(origin))
         {
-            // A mirror that shows no error has not stopped.
+            // Only a mirror that reports an error for its origin may have stopped.
             Some("the mirror may have stopped")
         } else {
             None
@@ -461,8 +461,8 @@ impl<'a> Judge<'a> {
     fn is_released_by_copies(&self, name: &str, id: MessageId) -> bool {
         let lifetime = &self.ledger.streams[name].lifetime;
         lifetime.readers.iter().all(|copy| {
-            // An earlier stream of the same name, or an earlier configuration, may have left its
-            // consumer behind.
+            // An earlier mirror or source of the same name, or an earlier configuration, may have
+            // left a consumer behind on this stream, which would still hold the message.
             let is_plain = !lifetime.has_changed_retention && !self.ledger.has_rewound(copy);
             is_plain
                 && (self.sequence_in(copy, id).is_some() || self.obstacle(copy, name).is_none())
@@ -552,7 +552,9 @@ impl<'a> Judge<'a> {
         for removal in &stream.removals {
             let is_unbounded = removal.sequences == (0..u64::MAX);
             let is_in_range = stay.sequence.map(|sequence| removal.sequences.contains(&sequence));
-            // A purge up to a sequence makes a mirror skip the messages that have yet to arrive.
+            // A purge that ended before the message arrived cannot have removed it, except on a
+            // mirror: a purge up to a sequence makes a mirror skip messages that have yet to
+            // arrive.
             let is_over = removal.settled < stay.since
                 && (is_unbounded || !stream.configs.ever(|rules| rules.is_mirror));
             let is_possible = removal.outcome != Outcome::Refused
@@ -747,7 +749,8 @@ impl<'a> Judge<'a> {
                     .configs
                     .always(|rules| releases(rules) && rules.matches(&message.subject))
         };
-        // A copy may store a message a second time.
+        // A mirror or source that has lost messages may store this message a second time, so no
+        // verdict is certain for it.
         let is_simple = !stream.was_restored
             && (name == message.stream() || !self.ledger.has_rewound(name))
             && self.is_released_by_copies(name, id);
@@ -765,8 +768,8 @@ impl<'a> Judge<'a> {
             return Removed::by("it was acknowledged", is_possible, is_simple && is_taken);
         }
 
-        // At startup, the server removes no message that a consumer in memory still needed. Another
-        // consumer may cause the removal.
+        // When a restart ends an in-memory consumer, the stream keeps the messages that this
+        // consumer still needed, unless another consumer causes their removal.
         let is_awaited = |consumer: &Consumer| {
             consumer.ended_with_process.is_some_and(|end| stay.until < end)
                 && consumer.configs.always(|rules| !rules.may_expire)

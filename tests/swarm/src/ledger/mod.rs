@@ -45,7 +45,8 @@ const NEXT_CHECK: Time = Time::MAX;
 /// How long after a fault a server may need to learn the current assignments.
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(12);
 
-/// A replica that is cut off serves reads for about 4 s, and a pause lasts 4.5 s at most.
+/// How far a read may lag behind the leader. A replica that is cut off serves reads for about 4 s,
+/// and a pause lasts 4.5 s at most.
 const MAX_STALENESS: Duration = Duration::from_secs(6);
 
 /// What a client has learned about its request.
@@ -174,7 +175,8 @@ struct Stream {
     undone: Range<Time>,
     /// The servers that may have lost their replica since the last check.
     losers: BTreeSet<usize>,
-    /// The stream may have had a single replica, whatever its configuration says.
+    /// The stream was restored, so it may have had a single replica, whatever its configuration
+    /// says.
     was_restored: bool,
     consumers: BTreeMap<String, Consumer>,
     /// The origins that the stream was connected to at the last check.
@@ -464,7 +466,8 @@ impl Ledger {
 
     /// Whether a worker may miss a delivery of a message that was sent at this time.
     fn may_lose_delivery(&self, sent: Time) -> bool {
-        // A standalone server has no peer that could still be catching up.
+        // `lags_until` includes time for peers to catch up, which a standalone server does not
+        // need.
         let spared = if self.is_standalone { CATCHES_UP_WITHIN } else { Duration::ZERO };
         self.has_moved || (self.is_disturbed && sent + spared <= self.lags_until)
     }
@@ -533,8 +536,8 @@ impl Ledger {
 
         stream.configs.answer(outcome);
         stream.lifetime.replaced = now;
-        // Faults may have added entries to `doubts` meanwhile, but only a request adds an entry
-        // that lasts until the next check.
+        // Find the entry that this request added. Faults may have added later entries to `doubts`,
+        // but only a request adds one that lasts until the next check.
         if let Some(doubt) = stream.doubts.iter_mut().rfind(|until| **until == NEXT_CHECK) {
             *doubt = settled;
         }
@@ -700,7 +703,8 @@ impl Ledger {
                     if loss == Loss::Files(name) {
                         stream.lifetime.damaged = Some(until);
                     }
-                    // In a cluster, the meta group remembers the stream.
+                    // Only a standalone server can lose the stream itself. In a cluster, the meta
+                    // group remembers it.
                     stream.configs.may_vanish |=
                         self.is_standalone && (is_in_memory || loss == Loss::Disk);
                 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// A server reports a problem only after at least this many refusals or failed deliveries.
 const SEVERAL: usize = 3;
-/// A server lists refusals as a problem for one minute, starting at its next search for problems.
+/// How long a refusal can explain a problem. A server lists refusals for one minute, starting at
+/// its next search for problems.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(180);
 
 impl Ledger {
@@ -29,7 +30,8 @@ impl Ledger {
         let has_lost_race = LOST_RACES.iter().any(|code| response["error"]["err_code"] == *code);
         if has_lost_race || (response.is_object() && response["error"].is_null()) {
             let (count, name) = (self.batch_of(id).len(), self.messages[id].stream().to_owned());
-            // A second leader may acknowledge a message again, while another message is refused.
+            // During a fault, two leaders may both acknowledge this message. Do not lower the count
+            // of failures then, or the extra reply could hide the refusal of another message.
             let is_repeated = self.acknowledged_in_fault.contains(&id);
             let failed = &mut self.stream(&name).lifetime.failed_publishes;
             *failed = failed.saturating_sub(if is_repeated { 0 } else { count });
@@ -56,7 +58,8 @@ impl Ledger {
         // After a fault, a consumer may count deliveries that no worker has received.
         let may_hide_deliveries = self.has_had_fault;
         match problem.kind {
-            // Recovery cannot tell a torn write from corruption if a later write has survived.
+            // After a power loss, recovery may report a torn write as lost messages: it cannot tell
+            // the write from corruption if a later write has survived.
             "messages_lost" if lifetime.has_lost_power_alone && problem.has_invalid_bytes => true,
             "messages_lost" | "stream_emptied" | "stream_set_aside" => lifetime.has_rewound,
             "stream_degraded" => {

@@ -381,7 +381,7 @@ impl Ledger {
         sent: Time,
         now: Time,
     ) -> Checked {
-        // Only the model knows timestamps.
+        // The ledger cannot check a get by start time, because only the model knows timestamps.
         if request["start_time"].is_string() {
             return Ok(());
         }
@@ -439,7 +439,8 @@ impl Ledger {
             let is_copy = !stream.lifetime.origins.is_empty();
             for (id, message) in self.messages.iter().enumerate() {
                 let sequence = present.get(name.as_str()).and_then(|it| it.get(&id));
-                // A schedule may fire after the check.
+                // Keep the unanswered entry of a schedule's message, because the schedule may still
+                // fire after the check.
                 let is_final = |entry: &Entry| {
                     *entry == Entry::Refused
                         || (*entry == Entry::Unanswered && message.schedule.is_some())
@@ -456,7 +457,8 @@ impl Ledger {
                 deliveries.for_each(|(_, delivery)| delivery.exhausted = None);
             }
             stream.configs = Configs::observed(surveyed.map(|it| it.rules.clone()));
-            // A purge up to a sequence makes a mirror skip messages that have yet to be published.
+            // A mirror's purges up to a sequence outlast the check, because they make the mirror
+            // skip messages that have yet to be published.
             let is_mirror = surveyed.is_some_and(|it| it.rules.is_mirror);
             stream
                 .removals

@@ -62,7 +62,8 @@ pub(crate) struct Consumer {
     has_changed_filter: bool,
     /// As on the Go server, the ack floor can stay behind once a pending message was given up or removed.
     has_unclear_floor: bool,
-    /// A restart would make a superseded value the latest value of its subject.
+    /// The latest message of a subject may have been removed, so after a restart `last_per_subject`
+    /// could deliver a value that it has left out as superseded.
     has_lost_latest_value: bool,
     /// A crash may undo a delivery or an answer, because no later acknowledgement was confirmed.
     pub has_unconfirmed: bool,
@@ -258,7 +259,8 @@ impl Consumer {
         };
         let delay = match answer {
             Answer::Nak => self.nak_delay(count),
-            // The delay replaces only the first value of `backoff`.
+            // The NAK's delay replaces only the first value of `backoff`, so a later delivery also
+            // waits for the difference between its own value and the first.
             Answer::NakWithDelay => {
                 Some(Answer::NAK_DELAY + self.ack_wait(count) - self.ack_wait(1))
             }
@@ -266,7 +268,8 @@ impl Consumer {
         };
         let mut changed = delay.map_or(when, |it| when.later_by(it).extended_by(self.slack));
         if timeout.earliest <= when.latest {
-            // The message may already be queued, or given up.
+            // The timeout may have passed before this answer, so the message may already be queued
+            // for redelivery, or given up.
             changed.earliest = timeout.earliest;
         }
         self.pending.insert(sequence, Pending { count, timeout: changed, place });
@@ -303,7 +306,8 @@ impl Consumer {
         unpredictable_if(has_new_limit && has_open, "a message may or may not be given up yet")?;
 
         if changed.rules.filters != self.rules.filters {
-            // The server's position is somewhere between the last delivery and the next.
+            // The server's read position in the stream is somewhere between the last delivery and
+            // the next, so it may already have passed a message that the new filter matches.
             let reach = self.undelivered(stream).next().unwrap_or(u64::MAX);
             let may_be_passed = changed.undelivered(stream).next().is_some_and(|it| it < reach);
             let mut open = self.pending.keys().chain(&self.exhausted);

@@ -7,7 +7,8 @@ use serde_json::Value;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A source gives a message its own timestamp, and may wait for a heartbeat before it gets more.
+/// How much later than its origin a source may store a message. A source gives a message its own
+/// timestamp, and may wait for a heartbeat before it gets more messages.
 const SOURCE_LAG: Duration = Duration::from_secs(2);
 
 impl Model {
@@ -25,7 +26,7 @@ impl Model {
         links
     }
 
-    /// A copy must take messages as large as those of its origins.
+    /// Returns the error code if a mirror or source has a smaller `max_msg_size` than an origin.
     pub(super) fn origin_error(&self, config: &Value) -> Option<u64> {
         let rules = StreamRules::new(config);
         let origins = rules.limits.origins.iter().filter_map(|it| self.streams.get(&it.name));

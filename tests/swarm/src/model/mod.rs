@@ -160,7 +160,7 @@ impl Model {
             }
             "PURGE" => stream.purge(body),
             "ERASE" => Ok(stream.delete_message(body["seq"].as_u64().unwrap_or(0))),
-            // A mirror may answer for its origin, from its own messages.
+            // Accept any reply, because a mirror may answer for its origin from its own messages.
             "DIRECT" if has_mirror => Ok(anything()),
             "DIRECT" if !stream.has("allow_direct") => Ok(json!({ "status": 503 })),
             "GET" | "DIRECT" => stream.get(body),

@@ -278,8 +278,9 @@ impl MqttLedger {
         }
 
         let allowed = ways.iter().filter(|it| it.qos == 2).count();
-        // docs/mqtt.md: a PUBREL does not wait for a consumer that is out of reach. docs/cluster.md:
-        // a restarted stream may have forgotten the id of a message that it has removed.
+        // Two documented cases allow a duplicate. In an outage, a PUBREL does not wait for a
+        // consumer that is out of reach (docs/mqtt.md). After a restart, a stream may have
+        // forgotten the id of a message that it has removed (docs/cluster.md).
         let may_repeat = match message.exposure {
             Exposure::Nothing => false,
             Exposure::Restart => message.was_repeated,
@@ -385,7 +386,8 @@ impl MqttLedger {
     /// Ends a check in which all publishes were completed: checks the order, and counts the verdicts.
     pub(crate) fn accept(&mut self, tally: &mut Tally) -> Checked {
         for Overtaking { device, earlier, later, has_reconnected } in self.overtakings.drain(..) {
-            // Between servers, the packets of an old and a new connection take different ways.
+            // With several servers, a reconnect excuses reordering, because the packets of the old
+            // and the new connection take different paths.
             let message = &self.messages[earlier];
             let is_excused = message.exposure == Exposure::Outage
                 || message.completed.is_none()

@@ -36,7 +36,7 @@ pub(crate) enum MqttStep {
         device: String,
         is_abrupt: bool,
     },
-    /// A filter that the device already has keeps its QoS.
+    /// Subscribes to a filter. A filter that the device already has keeps its QoS.
     Subscribe {
         device: String,
         filter: String,

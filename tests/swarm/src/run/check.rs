@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Servers hold or repeat a request for up to 5 s. No request may take effect during a check.
+/// How long a check waits for earlier requests, so that none takes effect during the check. Servers
+/// hold or repeat a request for up to 5 s.
 pub(super) const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
 /// How long healthy servers may need for anything after the last fault: a leader without a quorum
 /// steps down within 20 s, and an election takes up to 9 s.
@@ -49,7 +50,8 @@ impl Runner<'_> {
             Duration::from_millis(200)
         })?;
 
-        // Check the usage first, because a server that answers a call also reports its usage.
+        // Check the usage before any API call, because answering a call makes a server report its
+        // usage, which would hide a stale value.
         self.eventually(Runner::verify_memory_usage)?;
         let (survey, certainty) = self.eventually(|runner| {
             let survey = runner.survey(false)?;
@@ -90,7 +92,8 @@ impl Runner<'_> {
         self.count_verdicts(certainty, "deliveries");
 
         self.ledger.accept(&survey, self.deployment.now())?;
-        // The survey reads by sequence, and so does not use the index of subjects.
+        // Also read by subject, because the survey reads by sequence and does not test the subject
+        // index.
         for subject in ["A.x", "A.y", "A.z"] {
             self.get("A", false, &json!({ "last_by_subj": subject }))?;
         }
@@ -166,7 +169,8 @@ impl Runner<'_> {
             };
             self.deployment.note(&format!("  not yet: {violation}"));
 
-            // A consumer whose counters change is not stalled.
+            // A stall with different counters counts as a new violation and restarts the timeout,
+            // because the consumer has made progress.
             let is_same = |(other, _): &(Violation, Time)| {
                 other.kind == violation.kind
                     && (other.kind != Kind::Stalled || other.text == violation.text)

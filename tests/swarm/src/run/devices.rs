@@ -14,7 +14,7 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// How long a step waits for its acknowledgement. The request then continues in the background.
 const STEP_WAITS: Duration = Duration::from_secs(1);
-/// The default of most client libraries.
+/// The maximum number of unacknowledged publishes, as in most client libraries.
 const MAX_IN_FLIGHT: usize = 20;
 /// The number of connections that a device with `drops_after` loses.
 const DROPS: u64 = 3;

@@ -66,7 +66,8 @@ impl Runner<'_> {
                 self.end_fault(server);
             }
         }
-        // Clients notice that a restart has ended their subscriptions, before they publish again.
+        // Read the inboxes now, so that clients notice the subscriptions that a restart has ended
+        // before they publish again.
         self.receive_replies()
     }
 
@@ -135,7 +136,8 @@ impl Runner<'_> {
             Fault::ReadError | Fault::FailedCall => return self.ledger.add_event("read error"),
             Fault::MissingDirectory if is_damage => (Loss::Files(stream), "missing file", end),
             Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
-            // A follower mistakes its leader's delayed heartbeats for current heartbeats.
+            // On a slow link, a follower mistakes its leader's delayed heartbeats for current ones,
+            // and so may serve stale reads.
             Fault::SlowLink => return self.ledger.allow_stale_reads(),
             Fault::Pause
             | Fault::Isolate
@@ -150,7 +152,8 @@ impl Runner<'_> {
     fn end_fault(&mut self, server: usize) {
         let Some((fault, _)) = self.faults.active.remove(&server) else { return };
         self.deployment.note(&format!("  {fault:?} of s{server} ends"));
-        // The end of these faults stops the server, perhaps a little later than planned.
+        // With `LameDuck` and `PowerLossInWrite`, the server is stopped when the fault ends, which
+        // may be a little later than planned. So record the loss at the actual time.
         match fault {
             _ if server >= self.servers => {}
             Fault::LameDuck => {

@@ -144,7 +144,8 @@ impl Runner<'_> {
             return Ok(());
         }
         let mut outcome = self.settle();
-        // A stream's counters do not show which of two equal messages was removed.
+        // After these steps, compare the contents too, because a stream's counters do not show
+        // which of two equally large messages was removed.
         if matches!(step, Step::Purge { .. } | Step::UpdateStream { .. } | Step::Restore { .. }) {
             outcome = outcome.and_then(|()| self.await_contents());
         }
@@ -171,7 +172,8 @@ impl Runner<'_> {
                 self.deployment.note(&format!("  lockstep ends: {reason}"));
                 self.tally.add(format!("lockstep ends: {reason}"), 1);
                 if self.lockstep.outage.is_none() {
-                    // A worker may have left while a delivery was under way.
+                    // Let the ledger allow for a lost delivery, because a worker may have left
+                    // while one was under way.
                     self.ledger.disturb();
                 }
                 self.leave_lockstep();
@@ -192,7 +194,7 @@ impl Runner<'_> {
                 id_of(&body.subject, &body.payload)
             };
             for (sequence, entry) in &stream.messages {
-                // The message of a schedule has the next id.
+                // The message that a schedule produces has the id after the schedule's own id.
                 if entry.fires.is_some() {
                     self.ledger.exact.in_flight.extend(id_at(*sequence).map(|id| id + 1));
                 }
@@ -216,7 +218,8 @@ impl Runner<'_> {
         if !self.ledger.has_plain_copies() {
             survey = Err(Unpredictable("a copy or its origin may have gone back"));
         } else if self.ledger.has_copies() {
-            // The check has not waited for the messages that a copy need not get.
+            // Wait and survey again, because the check has not waited for the messages that a
+            // mirror or source may, but need not, copy.
             self.wait(SHOWS_WITHIN / 2)?;
             survey = self.survey(false).map_err(|_| Unpredictable("the servers are not at rest"));
         }
@@ -466,7 +469,8 @@ impl Runner<'_> {
             let (_, mut info) = self.call_as(Account::Application, &api, &Value::Null)?;
             let pattern = expected(self);
             if self.deployment.is_go() {
-                // A purge or a firing makes the Go server forget the messages past `max_deliver`.
+                // Accept a lower `num_redelivered` from the Go server, which forgets the messages
+                // past `max_deliver` after a purge or when a schedule fires.
                 let (found, most) =
                     (info["num_redelivered"].as_u64(), pattern["num_redelivered"].as_u64());
                 if found.is_some() && found < most {
@@ -526,7 +530,8 @@ pub(super) fn reply_of(message: &Message) -> Reply {
 }
 
 fn compare_content(name: &str, content: &Content, model: &mut Model) -> Checked {
-    // A stream gives different timestamps to messages that it stores at the same moment.
+    // Allow a small difference, because a stream gives distinct timestamps even to messages that it
+    // stores at the same moment.
     const TOLERANCE: Duration = Duration::from_millis(2);
     let stream = model.streams.get_mut(name).expect("the caller has found the stream");
     for (sequence, entry) in &mut stream.messages {

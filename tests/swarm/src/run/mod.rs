@@ -37,7 +37,7 @@ use workers::Worker;
 /// time grows up to `IDLE_TICK`.
 const BUSY_TICK: Duration = Duration::from_millis(10);
 const IDLE_TICK: Duration = Duration::from_millis(320);
-/// The default of the client libraries.
+/// The default request timeout of the client libraries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts what has happened in runs.
@@ -225,7 +225,8 @@ impl Runner<'_> {
         self.deployment.advance(self.tick.min(limit).min(until_due));
         self.tick = IDLE_TICK.min(self.tick * 2);
         if self.deployment.has_real_time() && !self.lockstep.is_active {
-            // A busy machine delays a server as a short pause does.
+            // In real time, always assume a fault, because a busy machine can delay a server as a
+            // short pause does.
             self.ledger.fault(self.deployment.now());
             self.ledger.allow_stale_reads();
         }

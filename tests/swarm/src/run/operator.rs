@@ -250,7 +250,8 @@ impl Runner<'_> {
                 "the restore has not brought back {consumer}"
             );
         }
-        // The ledger can then tell that the next publish is later than the restore.
+        // Let the clock advance, so that the ledger can tell that the next publish is later than
+        // the restore.
         self.wait(Duration::from_millis(1))
     }
 

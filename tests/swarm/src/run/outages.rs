@@ -49,7 +49,8 @@ impl Runner<'_> {
         self.faults.has_crashed = false;
         self.dismiss_workers()?;
         self.sleep_until(self.now() + REST)?;
-        // An outage would change the order of firings and other timers.
+        // Let all schedules fire first, because an outage would change the order of firings and
+        // other timers.
         while self.lockstep.model.last_firing().is_some() {
             self.outlast_timers()?;
         }

@@ -133,7 +133,8 @@ impl Runner<'_> {
 
     /// The messages at these positions of a step. They must be the next to be published.
     fn compose(&self, step: &Publish, positions: Range<u64>) -> Vec<Draft> {
-        // A schedule takes two ids, and the ledger needs consecutive ids for a batch.
+        // An atomic batch has at most one schedule, because a schedule takes two ids and the ledger
+        // needs consecutive ids for a batch.
         let count = if step.atomic && step.schedule > 0 { step.count.min(1) } else { step.count };
         let first = self.ledger.next_id();
         let batch = if step.atomic { first..first + count as usize } else { 0..0 };
@@ -160,7 +161,8 @@ impl Runner<'_> {
                 subject = its_subject;
             }
             if step.schedule > 0 {
-                // A schedule replaces an earlier schedule with the same subject.
+                // Give each schedule its own subject, because it would replace an earlier schedule
+                // with the same subject.
                 subject = format!("{stream}.schedule.{id}");
                 let time = timestamp(self.now() + Duration::from_millis(step.schedule));
                 headers.retain(|name, _| name.starts_with("Nats-Batch-"));

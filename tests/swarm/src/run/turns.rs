@@ -118,7 +118,8 @@ impl Runner<'_> {
             Request::Answers(_, answers) => {
                 answers.len() > 1 && answers.iter().any(|it| it.1 == Answer::Nak)
             }
-            // A new source may overtake its own limits.
+            // A new source may copy so fast that the stream's limits remove messages before they
+            // are delivered.
             Request::Call(_, body) => body["sources"].is_array(),
         };
         let endangers_all =

@@ -207,9 +207,9 @@ impl Runner<'_> {
         if let Some(inbox) = worker.inbox.take() {
             self.deployment.unsubscribe(inbox.subscription);
             if was_pulling && self.deployment.is_go() {
-                // The Go server drops the pull only when it handles an info request. Otherwise it
-                // would assign a redelivery to the pull, and then put the redelivery at the end of
-                // the queue again.
+                // Send an info request, because only then does the Go server drop the abandoned
+                // pull. Otherwise it would assign a redelivery to that pull, and then put the
+                // redelivery at the end of the queue again.
                 let subject = format!("$JS.API.CONSUMER.INFO.{}", worker.behaviour.consumer);
                 self.send(
                     inbox.server,
@@ -291,7 +291,8 @@ impl Runner<'_> {
     fn process(&mut self, worker: &mut Worker, message: &Message) -> Checked {
         let (received, answer) = self.record(worker, message)?;
         if answer == Answer::AckLate {
-            // A second attempt takes less time, so acknowledgements overtake each other.
+            // Acknowledge a redelivery sooner than a first delivery, so that acknowledgements
+            // overtake each other.
             let due = self.now() + if received.numbers[0] > 1 { LATE_BY / 6 } else { LATE_BY };
             let position = worker.late_answers.partition_point(|(other, _)| *other <= due);
             worker.late_answers.insert(position, (due, received));

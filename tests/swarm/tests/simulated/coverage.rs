@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-/// The runner adds names of its own to the requests of a program.
+/// The runner's source files. They are searched too, because the runner adds calls, fields and
+/// headers of its own to a program's requests.
 const RUNNER: [&str; 4] = [
     include_str!("../../src/run/operator.rs"),
     include_str!("../../src/run/producers.rs"),
@@ -88,7 +89,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
 fn every_api_feature_is_generated_or_listed_as_excluded() {
     // Only racing programs have every feature, and all programs for processes race.
     let racing = (0..400).map(swarm::generate_for_processes);
-    // The rare cancellation of an administrator's move is in none of those programs.
+    // Add seed 282, which cancels an administrator's move. None of the programs above does that.
     let programs = racing.chain([swarm::generate(282)]).map(|program| program.to_string());
     let steps = programs.flat_map(|text| Vec::from_iter(text.lines().map(str::to_owned))).collect();
     let names = names(&steps);

@@ -122,7 +122,8 @@ fn generated_programs_break_no_rule() {
     }
 }
 
-/// The usual seeds are too few to meet the rare faults.
+/// Searches further seeds for each kind of fault, because the usual seeds are too few to include
+/// the rare kinds.
 #[test]
 #[ignore = "long"]
 fn each_fault_is_injected_and_breaks_no_rule() {
@@ -161,7 +162,8 @@ fn the_programs_of_fixed_defects_pass() {
 #[test]
 fn each_known_defect_still_occurs() {
     for defect in KnownDefect::all() {
-        // The timing that a defect needs may move to another seed when the server changes.
+        // Try several seeds, because a change in the server can move the timing that a defect needs
+        // to another seed.
         let occurs = (defect.program.setup.seed..).take(50).any(|seed| {
             let mut program = defect.program.clone();
             program.setup.seed = seed;

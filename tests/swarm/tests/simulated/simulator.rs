@@ -24,9 +24,9 @@ const ACCOUNT: &str = "A";
 /// Where a directory is kept while a fault makes it appear missing.
 const UNMOUNTED: &str = "/unmounted";
 const USUAL_JOB: Duration = Duration::from_millis(4);
-/// Two of the smallest blocks.
+/// The cache size with `small_caches`: room for two of the smallest blocks.
 const SMALL_CACHE_BYTES: u64 = 64_000;
-/// A real server has a new id after each start.
+/// Suffixes that give a simulated server a new id after each start, as a real server has.
 const ID_SUFFIXES: [&str; 8] = ["", "a", "b", "c", "d", "e", "f", "g"];
 
 pub struct Simulator {
@@ -221,9 +221,9 @@ impl Simulator {
             _ => {
                 let length = disk.read(path).expect("the disk works").len();
                 let first = choice as usize / 8 % length.max(1);
-                // A record's checksum does not cover the lengths of its subject and header, which
-                // take 2 and 4 bytes. If two bytes are this far apart, a checksum covers at least
-                // one of them.
+                // Flip a bit in two bytes that are 4 apart, so that a checksum covers at least one
+                // of them. A record's checksum does not cover the lengths of its subject and
+                // header, which take 2 and 4 bytes.
                 for position in [first, first + 4].into_iter().filter(|it| *it < length) {
                     disk.flip_bit(path, position, choice as u8 % 8);
                 }
@@ -333,7 +333,8 @@ impl Deployment for Simulator {
     }
 
     fn begin_fault(&mut self, server: usize, fault: Fault, stream: &str, choice: u64) {
-        // What clients have published is routed by the subscriptions from before the fault.
+        // First route what clients have already published, using the subscriptions from before the
+        // fault.
         self.cluster.run_for(Duration::ZERO);
         self.faults.insert(server, fault);
         self.targets.insert(server, (stream.to_owned(), choice));
@@ -372,7 +373,8 @@ impl Deployment for Simulator {
                 self.disconnect_clients(server);
             }
             Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile => {
-                // Otherwise the journal would restore the file, as the journal does for all recent writes.
+                // Sync the disk first, or the journal would restore the recent writes to the
+                // damaged file.
                 self.cluster.synced_disk(server);
                 if choice.is_multiple_of(3) {
                     self.stop(server);
@@ -399,7 +401,8 @@ impl Deployment for Simulator {
         match fault {
             Fault::LameDuck => self.stop(server),
             Fault::PowerLossInWrite if self.cluster.runs(server) => self.kill(server, true),
-            // The server reads its connections in any order.
+            // A resumed server may read its connections in any order, so usually let it read its
+            // clients first.
             Fault::Pause if !choice.is_multiple_of(4) => {
                 self.cluster.resume_with_clients_first(server)
             }

@@ -18,8 +18,8 @@ pub(super) enum DamagePattern {
     WithLeader,
     /// The damaged member ends up in the same partition as a former leader.
     WithFormerLeader(usize),
-    /// Like `WithLeader`, after this member has been cut off. The damaged member has lost the end
-    /// of its log, and gets some of those entries again from old messages.
+    /// Like `WithLeader`, after the given member has been cut off. The damaged member has lost the
+    /// end of its log, and gets some of those entries again from old messages.
     WithLateEntries(usize),
     /// A group of two has gained a third member while its follower was cut off. The leader loses
     /// its disk and the new member is cut off. When the follower then gets the leader's empty vote,

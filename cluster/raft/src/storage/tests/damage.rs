@@ -35,7 +35,9 @@ fn is_sound(found: &RecoveredState) -> bool {
     found.condition == Condition::Sound
 }
 
-/// Without its snapshot, a log may still begin with the first entry.
+/// Returns whether the recovered log ends at a different position than the undamaged log. The
+/// snapshot is not compared, because a log that has lost its snapshot may still have all entries
+/// from the first.
 fn lacks_something(found: &RecoveredState, whole: &RecoveredState) -> bool {
     found.log.last() != whole.log.last()
 }

@@ -168,7 +168,8 @@ fn journal_replay_also_restores_entries_of_a_log_that_fails_to_open() {
 fn without_a_journal_each_log_syncs_its_own_files() {
     let disk = SimDisk::new(1);
     let (_, mut logs) = with_logs(&disk, &None, NAMES);
-    // The write to the journal follows the writes to the five logs.
+    // Make the write to the journal fail. It is the next disk call after the writes to the five
+    // logs.
     disk.set_fault(disk.calls() + 5, Fault::Fail);
     assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
     disk.power_loss();
@@ -287,8 +288,9 @@ fn crash_everywhere(keys: Option<Keys>) {
             let Some(last) = durable.checked_sub(1) else { continue };
             let context = format!("crash at {call} of {calls}, {name} after {durable} steps");
             let end = found.log.last();
-            // All confirmed entries are present. After a truncation without new entries, the old
-            // entries may come back. The interrupted step may have been a truncation.
+            // All confirmed entries must be present. The log may be longer than expected, because
+            // old entries can come back after a truncation without new entries. It may be shorter
+            // if the interrupted step was a truncation.
             assert!(end >= ENDS[last] || ENDS.get(durable) == Some(&end), "{context}: {end:?}");
             assert_eq!(found.condition, Condition::Sound, "{context}");
             let term = [1, 1, 2, 2, 2, 3, 3, 3][last];
@@ -357,8 +359,9 @@ fn entries_and_vote_survive_a_kill_without_journal_replay() {
     }
 }
 
-/// Covers a past bug: such a log was mistaken for a short log, and helped to elect a leader without
-/// these entries.
+/// Corrupts each byte of the only copy of recent entries in turn, and checks that any loss is
+/// reported as damage. Such a log was once mistaken for a log that is merely short, and helped to
+/// elect a leader that lacked these entries.
 fn flip_each_byte(in_journal: bool) {
     for keys in with_and_without_keys() {
         let (disk, path, len) = only_copy(&keys, in_journal);
@@ -370,7 +373,8 @@ fn flip_each_byte(in_journal: bool) {
             let _ = recover(&disk, &keys);
             disk.power_loss();
             let found = recover(&disk, &keys).expect("opened");
-            // The journal's padding holds nothing.
+            // A flipped bit in the journal's padding loses nothing, so the log may then count as
+            // sound.
             let is_whole = in_journal && found.log.last() == Position::new(1, 3);
             assert!(found.condition != Condition::Sound || is_whole, "offset {offset}: {found:?}");
         }

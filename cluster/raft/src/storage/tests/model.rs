@@ -58,7 +58,8 @@ fn workload() -> Vec<Vec<LogWrite>> {
 fn check(found: &RecoveredState, states: &[Model], durable: usize, context: &str) {
     let synced = &states[durable];
     let explains = |state: &Model| {
-        // The start and the runs of terms determine every position.
+        // Compare `LogSummary` values: the start position and the index at which each term begins
+        // determine the position of every entry.
         let is_prefix = |positions: &[Position]| {
             let mut log = LogSummary::new(state.start);
             let mut previous = state.start;

@@ -160,8 +160,8 @@ fn meta_log_replay_opens_only_the_latest_version_of_a_recreated_stream() {
     assert!((0..3).all(|server| cluster.stored_logs(server).is_empty()));
 }
 
-/// Regression test: the state was saved before the last step, and later acknowledgements were only
-/// in the log.
+/// Regression test: the consumer's state was saved before the last step of the scale-down, so later
+/// acknowledgements were only in the log.
 #[test]
 #[ignore = "long"]
 fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {

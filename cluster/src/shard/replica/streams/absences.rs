@@ -280,7 +280,8 @@ impl StreamReplica {
             return;
         }
 
-        // A corrupt log may have lost the entry that removed a message.
+        // Assume that any message may have been removed, unless both the snapshot and the log are
+        // reliable. For example, a corrupt log may have lost the entry that removed a message.
         let is_reliable = !is_entry
             && is_exact(snapshot)
             && !self.loss.is_pending()
@@ -420,7 +421,7 @@ impl StreamReplica {
     fn end_absences(&mut self, cx: &mut ClusterContext<'_>) {
         self.drop_absences(cx);
         self.recover_from_loss(cx);
-        // A repair has made the leader step down.
+        // Check the RAFT role again, because a repair may have made the leader step down.
         let leads = cx.groups.raft(self.id).is_some_and(|raft| raft.state() == State::Leader);
         if let Some(term) = self.term()
             && leads
@@ -451,13 +452,14 @@ impl StreamReplica {
         let (missing_from, last) = (absences.missing_from(stream), absences.runs.last());
         let Step::Asking(inquiry) = &mut absences.step else { return };
 
-        // Keep waiting for a leader, because a leader either becomes complete or steps down.
+        // While the group has a leader, extend the deadline instead of relying on incomplete peers,
+        // because a leader either recovers all its messages or steps down.
         if leader.is_some() {
             inquiry.states.retain(|_, _| inquiry.has_complete_peer);
             inquiry.ends = cx.time + MAX_WAIT;
         }
-        // After startup, a peer that is down looks like a peer whose statistics have not arrived
-        // yet.
+        // Until the first reply arrives, wait for every peer. Just after startup, a peer that is
+        // down cannot be told apart from a peer whose statistics have not arrived yet.
         let has_replies = !inquiry.states.is_empty();
         peers.retain(|peer| !inquiry.states.contains_key(peer));
         let awaits_reply = peers.iter().any(|peer| !has_replies || cx.has_extensions(*peer));

@@ -255,8 +255,8 @@ impl StreamReplica {
         let Installation { snapshot, followed } = &mut **installation;
         let stream = self.stream;
         if can_fetch_records(self.id, stream, snapshot.last, cx) {
-            // The epochs and message ids arrive with a catch-up, so even for an empty stream at
-            // least one sequence must remain to be fetched.
+            // Leave at least one sequence to fetch, even if the stream is empty, because the epochs
+            // and message ids arrive only with a catch-up.
             snapshot.first = snapshot.first.min(snapshot.last);
         }
 
@@ -372,8 +372,8 @@ impl StreamReplica {
         if let (Some(absences), Ok(op)) = (&mut self.progress.absences, &op) {
             absences.record(op);
         }
-        // Decide now which server replies, because the leader may have changed by the time the job
-        // on the store ends.
+        // A follower must not reply to the client. Clear the reply subject now, because this server
+        // may have become the leader by the time the store's job ends.
         if role == Role::Follower
             && let Ok(
                 StreamOp::Delete(Deletion { requested, .. })
@@ -505,7 +505,8 @@ impl StreamReplica {
                 expired.map_or(EntryOutcome::Done, |purge| self.begin_purge(purge, cx))
             }
             Marker::Digest { id: part, from, since } => {
-                // Replay, catch-up and repair leave out messages that later entries remove.
+                // A follower computes no digest until shortly after a replay, catch-up or repair,
+                // because until then its store may lack messages that only later entries remove.
                 let settled_at = self.progress.whole_since + 2 * cx.settings.raft.heartbeat;
                 let is_settled = replica.replica_status().is_current && settled_at <= cx.time;
                 if !(is_settled || self.leads()) || !replica.matches_log() {
@@ -673,8 +674,8 @@ mod tests {
             json!({ "max_msgs_per_subject": 5, "allow_rollup_hdrs": true }),
         );
         cluster.fill(0..5);
-        // Messages that a lowered limit removes get no tombstones, so the roll-up must sync in a
-        // job.
+        // Lower the limit first. The messages that this removes get no tombstones, which forces the
+        // roll-up to run as a job that syncs the store.
         cluster.edit("S", json!({ "max_msgs_per_subject": 3 }));
         let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
         let id = cluster.running(follower).engine().hosted("A", "S").expect("a replica");

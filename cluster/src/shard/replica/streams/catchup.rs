@@ -272,8 +272,8 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
-        // A sole member keeps leading, because it has no successor and new peers need its log
-        // before they can reply.
+        // The only member of a group keeps leading during a repair. It has no successor, and new
+        // peers need its log before they can reply to repair requests.
         let keeps_lead = repair.is_some() && cx.groups.peers(self.id) == [cx.own];
         let catch_up =
             CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() };
@@ -389,8 +389,9 @@ impl StreamReplica {
             return;
         }
 
-        // A Go leader subscribes a moment after its election. A 2.14 leader that moves a single
-        // replica leads for only half a second at a time, so the next check must ask again.
+        // If the request has no subscriber yet, repeat it at the next check. A Go leader subscribes
+        // a moment after its election, and a 2.14 leader that moves a single replica leads for only
+        // half a second at a time.
         let is_seen =
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
@@ -503,7 +504,8 @@ impl StreamReplica {
 
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
-        // After startup the assignment may be outdated, and may omit a peer that has the messages.
+        // Treat the set of peers as unknown while the assignments are being recovered, because an
+        // outdated assignment may omit a peer that has the messages.
         let others =
             if cx.meta.assignments().is_recovering() { None } else { self.repair_peers(cx) };
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
@@ -692,12 +694,13 @@ impl StreamReplica {
         let returns_to_leader = self.check_unserved(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
-        // A Go leader applies no rate limit.
+        // Repeat the request if a different rate limit now applies. That is unnecessary with a Go
+        // leader, which applies no rate limit.
         let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
-        // The request may be waiting for its turn, and a new request would discard the messages in
-        // flight.
+        // Do not repeat the request while transfers to this server are still arriving. The request
+        // may only be queued at its source, and a new request would discard the messages in flight.
         let awaits_turn = catch_up.request.source().is_some_and(|source| {
             cx.nodes.is_online(source)
                 && cx.time < cx.groups.windows().received_at() + STALLED_AFTER

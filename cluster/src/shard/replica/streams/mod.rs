@@ -85,7 +85,8 @@ pub(crate) struct StreamReplica {
     read_failure: Option<ReadFailure>,
     /// The time at which the [`NEW_FOR`] period ends.
     new_until: Time,
-    /// The stream had several peers before this server started, so some log should have entries.
+    /// Whether the stream had several peers before this server started. If so, at least one peer's
+    /// log should have entries.
     expects_history: bool,
     /// The stream was assigned before this server started.
     is_restart: bool,
@@ -194,7 +195,7 @@ impl StreamReplica {
         self.progress.current_at = Some(at);
     }
 
-    /// Returns whether the replica could continue while assignment changes are waiting for its
+    /// Returns whether the replica is ready to continue, and assignment changes are waiting for its
     /// store.
     pub(super) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.changes.is_blocked(&self.account, &self.name) && self.can_resume(cx.engine)
@@ -206,7 +207,8 @@ impl StreamReplica {
         self.recover_from_loss(cx);
         self.compact_if_long(cx);
         if self.progress.current_at.is_none() {
-            // Readers are waiting for the status update.
+            // The replica has not been current yet, so update its status now instead of making
+            // readers wait for the next check.
             self.update_status(cx);
         }
     }
@@ -269,7 +271,8 @@ impl StreamReplica {
                 self.lead = Some(Lead { term, since: cx.time, must_skip });
                 cx.work.standbys.resume(stream);
                 self.leader = Some(cx.own);
-                // This replica must keep answering direct gets even if it steps down immediately.
+                // End the `NEW_FOR` period, so that this replica keeps answering direct gets even
+                // if it steps down immediately.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
                 self.start_leading(term, cx);
@@ -361,7 +364,8 @@ impl StreamReplica {
             self.skip_consumed(cx);
         }
         if self.loss.is_open() {
-            // The absent messages may have been removed by entries that are no longer in any log.
+            // Do not try to restore absent messages after a power loss, because entries that all
+            // logs have lost may have removed them.
             self.drop_absences(cx);
             return self.recover_from_loss(cx);
         }
@@ -397,8 +401,9 @@ impl StreamReplica {
     /// Returns whether the replica is complete and up to date.
     pub(super) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) -> bool {
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
-        // A pending snapshot supersedes the message that did not fit into the store, and may remove
-        // other messages.
+        // While a snapshot is pending, consider only write errors. An earlier message that did not
+        // fit into the store no longer matters, because the snapshot supersedes that message and
+        // may remove others.
         let error =
             if self.phase.snapshot().is_some() { stream.write_error() } else { stream.trouble() };
         match (&mut self.fault, stream.write_error()) {
@@ -442,8 +447,8 @@ impl StreamReplica {
             && self.fault == Fault::None
     }
 
-    /// Aligns the limits in force with the configuration, in the cases where this is not done as
-    /// part of a client's update.
+    /// Reconciles the limits that the store enforces with the stream's configuration. A leader
+    /// proposes the configured limits, and a follower of a Go leader applies them itself.
     pub(super) fn follow_limits(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
         if let Some(lead) = self.lead {
@@ -559,8 +564,9 @@ impl StreamReplica {
         }
 
         if let Some(Lead { since, .. }) = self.lead {
-            // A leader replies to updates itself, so it can only have missed updates from before
-            // its election. Without a meta leader, messages must still expire.
+            // A leader can have missed a `max_age` update only before its election, so one
+            // confirmation by the meta leader since then is enough. The wait is limited, because
+            // messages must expire even without a meta leader.
             let knows_age = self.progress.confirmed_at >= Some(since)
                 || since + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
             return if is_current && knows_age { AgeRule::Propose } else { AgeRule::Keep };
@@ -590,7 +596,8 @@ impl StreamReplica {
         let messages = changes.iter().filter(is_message).count();
         let ops = changes.into_iter().map(|change| StreamOp::of(change, &self.name));
         let Ok(entries) = encode_all(ops.chain(last)) else {
-            // The stream counts the changes as in flight until it stops leading.
+            // The changes cannot be encoded. Step down, because the stream would count them as in
+            // flight for as long as it leads.
             return cx.step_down(self.id, None);
         };
 
@@ -747,8 +754,9 @@ mod tests {
         assert_eq!(terms(&cluster), before, "{}", cluster.log());
     }
 
-    /// Regression test: consumers are checked between the retry and its failure, so their leaders
-    /// stayed on the server for 10 s.
+    /// Regression test: a failed replica counted as recovered as soon as it began a retry. Its
+    /// consumers were checked before the retry failed, so their leaders stayed on the server for 10
+    /// s.
     #[test]
     fn replica_is_logged_as_recovered_only_after_a_retry_succeeds() {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -83,8 +83,8 @@ impl LossRecovery {
         self.phase = Phase::Open { since: now, skipped_in: None };
     }
 
-    /// Records that a leader's snapshot has arrived, which may replace all three steps of the
-    /// recovery.
+    /// Ends the recovery because a leader's snapshot has arrived. The snapshot may have replaced
+    /// the entries of all three recovery steps.
     pub(super) fn log_replaced(&mut self) {
         self.phase = Phase::Idle;
     }

@@ -285,8 +285,9 @@ impl StreamReplica {
         let is_removed = |peer: &PeerId| {
             !group.has(*peer) && group.desired.iter().any(|it| it.removed.contains(peer))
         };
-        // A peer has its copy before it becomes a member, and keeps the copy until it leaves the
-        // assignment. Also, this log may not name all members.
+        // Combine the RAFT members with the assigned peers. A peer has its copy before it becomes a
+        // member and keeps the copy until it leaves the assignment, and this log may not name all
+        // members.
         let mut peers = raft.members().peers.clone();
         peers.extend_from_slice(&group.peers);
         peers.retain(|peer| *peer != cx.own && !is_removed(peer));
@@ -376,7 +377,8 @@ impl StreamReplica {
             let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
             cx.record_damage(self.stream, Kind::MessagesLost, cause);
             if cx.groups.raft(self.id).is_some_and(|raft| raft.leader().is_none()) {
-                // No other member is complete, so no other member has taken over the leadership.
+                // Campaign now. The messages were lost on every replica, so no other member was
+                // able to take over the leadership.
                 cx.with_raft(self.id, |raft, time, _| raft.campaign(time));
             }
         }

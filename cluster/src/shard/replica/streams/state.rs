@@ -203,9 +203,10 @@ impl StreamReplica {
         if !self.progress.is_replayed && self.is_idle() {
             self.progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
                 let applied = raft.progress().1;
-                // The last entries of the log may never be committed, so replay cannot always wait
-                // for them. However, a new leader knows which entries are committed only after an
-                // entry of its own term is committed.
+                // Replay has ended when the whole log as of startup is applied, or else when the
+                // replica is up to date, because the last entries may never be committed. A
+                // follower knows that it is up to date only after applying an entry of the current
+                // term.
                 (applied >= self.progress.replayed_through && !stream.is_ahead_of_log())
                     || (is_up_to_date && (self.leads() || raft.is_of_current_term(applied)))
             });
@@ -232,8 +233,8 @@ impl StreamReplica {
         match progress.current_at {
             Some(at) if cx.time < at + grace && !progress.is_isolated => Readers::Everybody,
             Some(_) => Readers::Consumers,
-            // After a power loss, the part of the store that replay has not compared yet may have
-            // holes.
+            // Allow no readers while the store is ahead of the log. After a power loss, the part
+            // that replay has not verified yet may have holes.
             None if is_whole && !stream.is_ahead_of_log() => Readers::Consumers,
             None => Readers::Nobody,
         }
@@ -247,7 +248,7 @@ impl StreamReplica {
         })
     }
 
-    /// Whether all entries that the group has handed over are applied.
+    /// Returns whether the replica has applied every entry that its RAFT group has passed to it.
     pub(super) fn is_idle(&self) -> bool {
         self.phase.is_applying() && self.progress.unfinished.is_none()
     }

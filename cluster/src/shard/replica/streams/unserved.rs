@@ -52,8 +52,8 @@ pub(super) struct UnservedCatchUp {
 struct Loss {
     first: u64,
     last: u64,
-    /// The value of [`loss_acceptance`] when this loss became known. That value accepted an earlier
-    /// loss, so it does not apply to this loss.
+    /// The value of [`loss_acceptance`] when this loss was detected. An operator set that value for
+    /// an earlier loss, so only a different value accepts this loss.
     earlier: Option<String>,
     consent: Option<Consent>,
 }
@@ -105,7 +105,7 @@ impl StreamReplica {
 
         let (disk, path) = (cx.engine.disk().as_ref(), self.refilling_file(cx));
         if !has_new_files(stream) {
-            // A file that cannot be read may exist.
+            // If the check fails, assume that `refilling.db` exists.
             self.misses_files = !matches!(disk.try_exists(&path), Ok(false));
             return;
         }
@@ -152,13 +152,13 @@ impl StreamReplica {
         request: &SyncRequest,
         cx: &ClusterContext<'_>,
     ) -> Option<StreamSequence> {
-        // A pending event may bring a snapshot that is in the log but has not been applied to the
-        // store yet.
+        // Send nothing while RAFT events are pending, because one of them may be a snapshot that is
+        // in the log but has not been applied to the store yet.
         if !self.is_unserved(cx) || cx.groups.has_events() {
             return None;
         }
-        // A snapshot counts as applied only after its catch-up, but the snapshot's removals are
-        // made before the catch-up starts.
+        // Count the log's snapshot as applied. RAFT does so only after the catch-up, but the store
+        // has made the snapshot's removals before the catch-up started.
         let raft = cx.groups.raft(self.id)?;
         let followed = raft.progress().1.max(raft.log_start().index);
         let last = cx.engine.stream(self.stream)?.last_sequence().get().min(request.last_seq);
@@ -183,7 +183,8 @@ impl StreamReplica {
         unserved.peers = peers;
         unserved.unfetched.expire(cx.time);
 
-        // An outdated assignment may leave out a peer that has the messages.
+        // Give up messages only if the assignments are current, because an outdated assignment may
+        // omit a peer that has the messages.
         if unserved.asks_from <= cx.time
             && !catch_up.has_entries()
             && checks::trusts_assignments(false, cx)
@@ -313,8 +314,8 @@ mod tests {
         }
     }
 
-    /// The other servers have an older part of the stream, so a second startup finds used stores
-    /// everywhere.
+    /// Server 0 loses its files and fetches the part of the stream that the other servers have. At
+    /// the second startup, therefore, no server has an empty store.
     #[test]
     #[ignore = "long"]
     fn lost_messages_stay_reported_across_restarts_while_one_replica_has_no_files() {

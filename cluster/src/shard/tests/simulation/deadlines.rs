@@ -124,8 +124,9 @@ impl Clients {
                 (Request::Put(key), Some(revision)) if revision > self.keys[key].revision => {
                     self.keys[key] = Key { revision, written: sent, ..self.keys[key] };
                 }
-                // A new leader may repeat an acknowledgement of its predecessor, and a second
-                // replacement would remove the first.
+                // Count only the first acknowledgement of a schedule. A new leader may repeat an
+                // acknowledgement of its predecessor, and replacing the schedule twice would remove
+                // the first replacement.
                 (Request::Schedule, Some(_)) if self.acknowledged.insert(number) => {
                     let at = self.near_deadline(sent);
                     self.schedules.push((at, number));

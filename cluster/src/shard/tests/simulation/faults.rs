@@ -174,7 +174,8 @@ impl Faults {
         transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
         transit.job_time = (0..self.servers).map(|server| (server, USUAL_JOB)).collect();
         if cluster.profiles[0].is_like_go {
-            // A Go server confirms an entry without waiting for a sync.
+            // Make the jobs of the simulated Go server instantaneous, because a Go server
+            // acknowledges an entry without waiting for a sync.
             cluster.transit().job_time.remove(&0);
         }
     }
@@ -259,7 +260,8 @@ impl Faults {
             Fault::SlowDisk => {
                 cluster.transit().job_time.insert(server, Duration::from_millis(600));
             }
-            // The first server's journal still has space that it can release.
+            // Fill the first server's disk without a checkpoint, so that its journal still has
+            // space to release.
             Fault::FullDisk if server == 0 => cluster.disk(server).fill_up(),
             Fault::FullDisk => cluster.synced_disk(server).fill_up(),
             Fault::WipedDisk => cluster.wipe(server),
@@ -306,7 +308,8 @@ impl Faults {
             if !cluster.runs(server) && !is_held {
                 cluster.disk(server).set_capacity(None);
                 cluster.disk(server).clear_faults();
-                // Nothing on the disk depends on the number of shards.
+                // Restart with a random number of shards, because nothing on the disk depends on
+                // that number.
                 cluster.profiles[server].shards = 1 + self.random.below(3) as usize;
                 cluster.start(server);
             }

@@ -40,7 +40,8 @@ impl Register {
         }
     }
 
-    /// Checks the replies so far. Returns the number of reads that had to reach a minimum sequence.
+    /// Checks the replies so far. Returns the number of replies whose required minimum sequence was
+    /// above zero.
     fn check(&mut self, cluster: &mut TestCluster) -> u64 {
         let mut reads = 0;
         for (to, reply) in self.inboxes.iter().flat_map(|inbox| cluster.take_routed(*inbox)) {
@@ -73,7 +74,8 @@ fn run(seed: u64, coverage: &mut Coverage) {
     let servers = if seed % 4 == 3 { 5 } else { 3 };
     let mut profiles = vec![Profile::default(); servers];
     profiles.iter_mut().for_each(|profile| profile.shards = 1 + random.below(3) as usize);
-    // Comparing digests would keep the stream awake.
+    // Use the default scrub pace, because frequent digest comparisons would keep the stream from
+    // becoming quiescent.
     let settings = Settings { scrub: Scrub::default(), ..settings(&mut random) };
     let mut cluster = TestCluster::of(profiles, settings, seed << 16);
     let mut faults = Faults::choose(servers, Random::new(random.next()));

@@ -10,7 +10,7 @@ use serde_json::json;
 use std::time::Duration;
 
 const GROUPS: [&str; 3] = ["", "S", "S.c"];
-/// The seconds for which a fault may stop clients.
+/// The maximum time in seconds for which a fault may keep clients from making progress.
 const MAX_PAUSE: u64 = 10;
 
 /// Returns three servers, of which the first leads the stream. The seed chooses the other leaders,

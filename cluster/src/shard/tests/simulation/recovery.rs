@@ -44,7 +44,8 @@ pub(super) struct FreshStreams {
 }
 
 impl FreshStreams {
-    /// Adds a stream with a few blocks, as far as the cluster replies in time.
+    /// Adds a stream and fills a few of its blocks. Records only the messages that the cluster
+    /// acknowledges in time.
     pub(super) fn add(&mut self, cluster: &mut TestCluster) {
         let name = format!("FRESH{}", self.acknowledged.len());
         let acknowledged = self.acknowledged.entry(name.clone()).or_default();
@@ -111,7 +112,8 @@ pub(super) fn repeat_outages(cluster: &mut TestCluster, random: &mut Random) {
             cluster.start(server);
             disk.set_capacity(None);
             if is_full && !cluster.runs(server) {
-                // There was no room for what the journal had to restore.
+                // The disk was too full to replay the journal, so the server refused to start.
+                // Start it again now that there is room.
                 cluster.start(server);
             }
         }

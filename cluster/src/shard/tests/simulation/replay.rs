@@ -59,7 +59,8 @@ struct Updates {
     config: Value,
     /// What all replicas held when they were last seen equal.
     content: BTreeMap<u64, String>,
-    /// A message that replaces a larger one makes room under `max_bytes`.
+    /// Whether the message size varies, so that a message that replaces a larger message frees room
+    /// under `max_bytes`.
     varies_size: bool,
     /// Most updates change `max_age`.
     varies_age: bool,
@@ -251,7 +252,7 @@ impl Workload for OrderPerKey {
 fn run(seed: u64, coverage: &mut Coverage) -> bool {
     let mut random = Random::new(seed);
     let mut settings = settings(&mut random);
-    // Frequent snapshots leave little to replay.
+    // Take snapshots rarely, because frequent snapshots would leave little to replay.
     settings.compaction.interval = Duration::from_secs(120);
     let mut cluster = TestCluster::with(3, settings, seed << 16);
     if seed % 4 == 3 {

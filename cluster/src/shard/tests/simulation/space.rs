@@ -33,8 +33,8 @@ fn create_assets(cluster: &mut TestCluster, interval: &str) {
     assert!(cluster.try_consumer("QUEUE", worker)["error"].is_null());
 }
 
-/// Covers a past bug: entries that followed such a snapshot stayed in a temporary file until the
-/// next sync.
+/// Kills all servers just after snapshots have replaced their whole logs. Regression test: the
+/// entries that followed such a snapshot stayed in a temporary file until the next sync.
 fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Random) {
     let first_entry = |cluster: &TestCluster, server| {
         let log = cluster.cluster_of(server).groups.log(cluster.group_id(server, "S")?)?;
@@ -42,7 +42,7 @@ fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Ra
     };
     let leader = cluster.leading("S");
     let before = cluster.raft_of(leader, "S").expect("a member").last().index.0;
-    // Only a long log is removed as a whole.
+    // Publish a large message, because a snapshot removes the whole log only if the log is long.
     let mut large = String::new();
     random.append_name(300_000, &mut large);
     assert_eq!(cluster.send("s.a", "", &large)["error"], Value::Null);
@@ -58,7 +58,8 @@ fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Ra
 fn run(seed: u64, coverage: &mut Coverage) {
     let mut random = Random::new(seed);
     let mut settings = settings(&mut random);
-    // A log never becomes idle if a digest marker follows each of its snapshots.
+    // Compare digests less often than snapshots are taken. A log would never become idle if a
+    // digest marker followed each of its snapshots.
     settings.scrub.pause = 2 * settings.compaction.interval;
     let mut cluster = TestCluster::with(3, settings, seed << 16);
     let mut faults = Faults::choose(3, Random::new(random.next()));
@@ -67,7 +68,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
     }
     create_assets(&mut cluster, if faults.syncs_late() { "2m" } else { "always" });
     let (acks, worker) = (cluster.subscribe(0, "ack.*"), cluster.subscribe(0, "worker"));
-    // Entries are compressed, unless they are random.
+    // Use a random payload, so that compression does not shrink the entries.
     let mut large = String::new();
     random.append_name(8_000, &mut large);
 

@@ -61,8 +61,9 @@ pub fn check_weight<'a>(
     for (name, other) in all {
         let theirs = weight(other);
         if name == config.given_name() {
-            // Clients repeat their requests. A repeat must succeed even if a Go server has admitted
-            // too much weight.
+            // Accept an update that adds no weight and keeps the filters. Clients repeat their
+            // requests, and a repeat must succeed even if a Go server has admitted consumers beyond
+            // the limit.
             if own <= theirs && config.filters().eq(other.filters()) {
                 return Ok(());
             }
@@ -164,8 +165,8 @@ pub fn check_partition<'a>(
     config: &ConsumerConfig,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
-    // A mirror or source may receive the same jobs as the workers, even when it requests its
-    // consumer again.
+    // The consumer of a mirror or source may overlap with other consumers, both when it is created
+    // and when it is requested again.
     if config.sourcing {
         return Ok(());
     }

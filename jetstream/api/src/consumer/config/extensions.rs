@@ -29,7 +29,8 @@ const MAX_NAK_DELAYS: usize = 64;
 const MAX_NAK_BACKOFF_BYTES: usize = 2_048;
 /// The longest delay in [`NAK_BACKOFF`]: one year.
 const MAX_NAK_DELAY_NANOS: i64 = 365 * 24 * 3_600 * 1_000_000_000;
-/// Every held message adds about 10 bytes to the consumer's state, which is written as a whole.
+/// The default for [`MAX_HELD_MESSAGES`]. A limit is needed because every held message adds about
+/// 10 bytes to the consumer's state, which is always written as a whole.
 const DEFAULT_MAX_HELD: u32 = 65_536;
 /// The maximum value of [`MAX_ACK_PENDING_PER_SUBJECT`] and of [`MAX_HELD_MESSAGES`].
 const MAX_COUNT: u32 = 1_000_000;
@@ -65,8 +66,9 @@ impl ConsumerConfig {
         delays.get(index).or(delays.last()).copied()
     }
 
-    /// Returns whether a Go server would give up held messages without delivering them. A Go server
-    /// treats each pending message as delivered once, and its state cannot record anything else.
+    /// Returns whether a Go server would abandon held messages without ever delivering them. A Go
+    /// server counts every pending message as delivered once, so with a `max_deliver` of 1 a held
+    /// message has no deliveries left.
     pub fn go_skips_held(&self) -> bool {
         self.max_deliver == 1
     }
@@ -170,7 +172,8 @@ pub fn check_stream_update(
                     "change forms a cycle: consumer {name} would get its dead letters"
                 )));
             }
-            // Every few bytes of the destination can be a function that reads the whole subject.
+            // Charge for the worst case, in which every few bytes of the transform's destination
+            // are a function that reads the whole subject.
             searched += destination_len * (1 + target.len() / 4);
             searched += config.filters().map(str::len).sum::<usize>();
         }

@@ -123,15 +123,17 @@ impl ConsumerConfig {
             && self.inactive_threshold <= MAX_SOURCE_THRESHOLD
     }
 
-    /// Returns the stream's `consumer_limits` that apply to this consumer. A mirror or source
-    /// cannot adapt its request to the limits, and its durable consumer retains the messages that
+    /// Returns the stream's `consumer_limits` that apply to this consumer. The consumers of mirrors
+    /// and sources are exempt from some limits, because they cannot adapt their requests to the
+    /// limits, and because deleting an inactive durable consumer would release the messages that
     /// are not copied yet.
     pub(crate) fn limits_in(&self, stream: &StreamConfig) -> StreamConsumerLimits {
         let limits = stream.consumer_limits;
         if self.is_exempt_from_limits() {
             StreamConsumerLimits::default()
         } else if self.is_source_durable() {
-            // The ack policy `flow_control` requires a limit on pending messages.
+            // Do not pass on a negative (unlimited) value, because the ack policy `flow_control`
+            // requires a limit on pending messages.
             let max_ack_pending = limits.max_ack_pending.max(0);
             StreamConsumerLimits { inactive_threshold: 0, max_ack_pending }
         } else {

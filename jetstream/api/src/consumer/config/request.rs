@@ -120,8 +120,8 @@ pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, rand
 pub fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
     config.pause_until = current.pause_until;
     if config.sourcing && config.is_durable() {
-        // With different filters, a source has no position, and a rewind would make it store its
-        // messages again.
+        // Rewind only if the filters are unchanged. With different filters, the source has no saved
+        // position, so a rewind would make it store its messages again.
         if starts_earlier(config, current) && config.filters().eq(current.filters()) {
             set_earlier_start(config);
         }

@@ -121,8 +121,8 @@ fn server_account_and_stream_limits_serve_as_defaults() {
     let stream = StreamConfig { consumer_limits, ..stream() };
     let config = with_defaults(explicit, &stream, &ConsumerLimits::default());
     assert_eq!((config.max_ack_pending, config.inactive_threshold), (42, 9 * SECOND));
-    // So a push consumer without acknowledgements inherits a `max_ack_pending`, which is invalid
-    // for it.
+    // A push consumer without acknowledgements also inherits the stream's `max_ack_pending`, and
+    // then fails validation.
     let config = with_defaults(push(), &stream, &ConsumerLimits::default());
     let result = validate::check(&config, &stream, &ConsumerLimits::default(), false);
     assert_eq!(told(result).map(|(code, _)| code), Some(10082));
@@ -566,7 +566,8 @@ fn work_queue_consumers_need_explicit_acks_deliver_all_and_disjoint_filters() {
     assert_eq!(check(&named("B", "b"), &[named("A", "")]), Some(10100));
     assert_eq!(check(&named("B", "a.*"), &[named("A", "*.b")]), Some(10100));
     assert_eq!(check(&named("B", "b"), &[named("A", "a")]), None);
-    // Consumers of mirrors and sources are left out on both sides.
+    // The consumers of mirrors and sources are exempt, both as the new consumer and as an existing
+    // consumer.
     let internal = ConsumerConfig { direct: true, ..named("M", "") };
     assert_eq!(check(&named("B", "b"), std::slice::from_ref(&internal)), None);
     let internal = ConsumerConfig { ack_policy: AckPolicy::None, ..internal };

@@ -171,15 +171,16 @@ fn check_push(
     let deliver = config.deliver_subject.as_bytes();
     match Destination::new(Purpose::Deliveries, deliver) {
         Ok(_) => {}
-        // A Go server may have stored the consumer. Its deliveries are refused when they are sent.
+        // Accept a reserved deliver subject during recovery, because a Go server may have stored
+        // the consumer. Its deliveries are refused when they are sent.
         Err(DestinationError::Reserved) if recovering => {}
         Err(DestinationError::Wildcard) => return Err(ErrorKind::ConsumerDeliverToWildcards.into()),
         Err(DestinationError::Invalid | DestinationError::Reserved) => {
             return Err(ErrorKind::ConsumerInvalidDeliverSubject.into());
         }
     }
-    // Between servers, the deliver subject and group share a control line with the stored subject
-    // and the ack subject.
+    // Limit the length, because between servers the deliver subject and group must fit in one
+    // control line together with the stored subject and the ack subject.
     let length = deliver.len() + config.deliver_group.len();
     refuse_if!(length > subject::MAX_SUBJECT_BYTES / 2, ConsumerInvalidDeliverSubject);
     let deliver = subject::Tokenized::new(deliver);
@@ -293,7 +294,7 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
         DeliverPolicy::ByStartTime if !has_time => {
             return not_set("by start time", "start time");
         }
-        // The Go server says "start" twice here.
+        // The error text contains "start" twice, to match the Go server's text.
         DeliverPolicy::ByStartTime if has_sequence => {
             return also_set("by start time", "start sequence");
         }

@@ -19,8 +19,9 @@ use std::time::Duration;
 ///                           +---------------------> Overtaken -----------------------> Open
 /// ```
 ///
-/// When another resend is due, `Probing`, `ProbeFailed` and `Overtaken` send a new probe. Any phase
-/// can change to `Disabled`, which is final.
+/// When another resend is due, `Probing`, `ProbeFailed` and `Overtaken` send a new probe. A new
+/// request of the client changes `ProbeFailed`, `Counted` and `Refused` to `Open`. Any phase can
+/// change to `Refused`, and to `Disabled`, which is final.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
     /// No repetition is in progress. A consumer may hold or have served requests, so the owner's

@@ -111,7 +111,8 @@ fn interrupted_request_is_resent_with_its_remaining_batch_bytes_and_expiry() {
     assert_eq!(bench.owner.deadline(), None);
 }
 
-/// A client gives a consumer up permanently when its request is refused as malformed.
+/// A heartbeat that is too long for the expiry would make the resent request malformed, and a
+/// client abandons a consumer permanently after such a refusal.
 #[test]
 fn resent_request_shortens_its_heartbeat_to_fit_the_remaining_expiry() {
     for (waited, heartbeat) in [(90, 400), (590, 200), (980, 10)] {
@@ -263,7 +264,7 @@ fn request_gets_no_responders_unless_its_consumer_is_expected_to_return() {
     }
 }
 
-/// A Go leader does not drop replaced requests.
+/// The new request must wait, because a Go leader does not drop requests that have been replaced.
 #[test]
 fn new_request_is_deferred_until_a_pending_resend_is_sent() {
     let mut bench = Bench::new();

@@ -235,7 +235,8 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> CheckResult {
             "subject is too long, maximum allowed is {MAX_SUBJECT_BYTES}"
         )));
     }
-    // A stream that a Go server has given more subjects may keep them.
+    // Skip this limit for a stream that already has more than `MAX_SUBJECTS` subjects, which a Go
+    // server may have allowed.
     if subjects <= MAX_SUBJECTS && indexed_tokens(&config.subjects) > MAX_SUBJECT_TOKENS {
         return Err(invalid(format_args!(
             "too many tokens in subjects, maximum allowed is {MAX_SUBJECT_TOKENS}"
@@ -440,8 +441,8 @@ fn check_subject(subject: &str, config: &StreamConfig) -> CheckResult {
     if config.no_ack { Ok(()) } else { check_reserved(subject) }
 }
 
-/// A stream that acknowledged messages on API subjects would send a second response to each
-/// request.
+/// Refuses a subject that overlaps the JetStream or system API. A stream that acknowledged messages
+/// on such subjects would send a second response to each request.
 fn check_reserved(subject: &str) -> CheckResult {
     let within = |space: &str| is_subset_match(subject.as_bytes(), space.as_bytes());
     require(

@@ -69,7 +69,8 @@ fn check_request_subject(origin: &StreamSource) -> CheckResult {
     Ok(())
 }
 
-/// Whether a provided consumer cannot be used with this source.
+/// Returns whether the existing consumer that a source names is invalid, or conflicts with the
+/// source's start position or filter.
 fn is_unusable(consumer: &StreamConsumerSource, source: &StreamSource) -> bool {
     !is_valid_asset_name(&consumer.name)
         || Destination::new(Purpose::OwnStream, &consumer.deliver_subject).is_err()

@@ -220,7 +220,8 @@ fn log_is_replayed_up_to_a_bad_record_and_only_corruption_is_reported() {
     for at in 0..log.len() {
         let mut flipped = log.clone();
         flipped[at] ^= 0x10;
-        // A last record whose length has grown looks as if it was cut short.
+        // Every flipped bit is reported as corruption, except in the length of the last record: a
+        // larger length makes that record look torn.
         let is_noticed = check(&flipped) == Verdict::Corrupt;
         assert!(is_noticed || (4..8).contains(&(at - 2 * record_len)), "{at}");
         let zeroed = [&log[..at], &vec![0; log.len() - at]].concat();
@@ -257,7 +258,8 @@ fn a_corrupt_record_whose_changes_are_in_the_state_file_loses_nothing() {
 #[test]
 fn log_is_ignored_after_another_server_has_rewritten_the_state_file() {
     let (files, _) = with_three_records(None);
-    // That server has reset the consumer, and has reached the same state again.
+    // Simulate another server that has reset the consumer, reached the same state again, and
+    // written `o.dat` without a log version.
     files.write("o.dat", &codec::encode(&codec::decode(&files.read("o.dat")).expect("sound"), NOW));
     let mut store = files.open().expect("sound");
     assert!(pending(&store) == [1, 2, 3, 4] && !store.has_lost_changes());

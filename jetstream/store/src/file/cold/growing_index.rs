@@ -132,8 +132,8 @@ impl ColdReader<'_> {
         let indexed = block.search.index().map_or(0, |index| index.raw_len);
         if block.raw_len.saturating_sub(indexed) <= self.block_size / TAILS_PER_BLOCK
             || !self.wants_index_in_memory()
-            // Under memory pressure, thousands of small streams would otherwise read their trimmed
-            // blocks again.
+            // Skip a small stream whose last block is not loaded. Otherwise, under memory pressure,
+            // thousands of such streams would reread the blocks that eviction has just trimmed.
             || (!block.is_loaded() && self.cache.is_small(self.blocks))
         {
             return;
@@ -212,7 +212,7 @@ fn index_of_messages(block: &Block, messages: Vec<(u64, &[u8])>) -> Option<Block
 
     let groups = SubjectGroups::of(&subjects);
     let as_it_is = &mut |content: &[u8]| Some(content.to_vec());
-    // The block keeps its own marks.
+    // This index needs no marks (record offsets), because the block keeps its own.
     let encoded = EncodedIndex::new(block, 0, &groups, &sequences, &Marks::default(), as_it_is)?;
     BlockIndex::decode(&encoded.directory, Pages::Memory(encoded.pages.into()), block)
 }

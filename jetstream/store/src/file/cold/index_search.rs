@@ -36,7 +36,8 @@ const MAX_RECENT: usize = 8;
 /// The cost of decoding about two pages. A search that costs no more than this is not added to
 /// [`BlockSearch::spent`], and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
-/// A window is read in place of single records if it holds this many further matches.
+/// A reader reads a whole window instead of single records if the window would hold this many
+/// further matches.
 const MATCHES_PER_WINDOW: usize = 8;
 
 /// How to search a block for a filter.
@@ -135,7 +136,8 @@ impl Block {
         let seq = self.listed_from(start).next()?;
         if self.is_read_densely(start) {
             self.marks.window_at = seq;
-            // The window also holds the records that this reader skips.
+            // The window also holds the non-matching records that this reader skips, so add their
+            // size to the cost of searching this block.
             self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
         }
         Some(seq)

@@ -39,7 +39,8 @@ pub(in crate::file) struct Marks {
     /// The sequence of the last single read, and the number of such reads.
     last_read: u64,
     reads: u32,
-    /// The sequence at which a filtered reader is known to need a window.
+    /// The sequence from which a filtered reader should read a whole window, because more matches
+    /// follow closely.
     pub window_at: u64,
     /// Whether the marks were already requested from the block's index.
     has_asked_index: bool,
@@ -224,7 +225,8 @@ impl ColdReader<'_> {
             return None;
         }
         match block.marks.around(seq)? {
-            // A block that was appended to after startup has no marks for its earlier records.
+            // A block that was appended to after startup has no marks for its earlier records, so
+            // two marks can be far apart. Loading the block is then cheaper.
             (start, Some(end)) if block.loaded.is_some() && u64::from(end - start) > WINDOW => None,
             (start, Some(end)) => Some((start, end.into())),
             (start, None) => {

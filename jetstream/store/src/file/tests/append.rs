@@ -303,8 +303,8 @@ fn sequence_from_time_steps_over_deletes() {
     }
 }
 
-/// Regression test: startup finds its duplicate window with this search, and forgot the ids stored
-/// before the clock step.
+/// Regression test: startup uses the search by time to find the start of the duplicate window, and
+/// missed the message ids that were stored before the clock was set back.
 #[test]
 fn a_clock_that_is_set_back_hides_no_message_from_a_search_by_time() {
     for (behind, corrected) in [(1, 0), (5, 0), (5, 1)] {

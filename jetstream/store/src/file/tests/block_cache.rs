@@ -299,7 +299,7 @@ fn readers_at_many_positions_load_no_whole_block() {
             for number in 1..=2_000 {
                 rig.put("foo", &format!("{number:0>300}"));
             }
-            // An index file does not tell where records begin.
+            // Reopen from the index file, which does not list the offsets of records.
             rig.reopen();
             assert!(rig.loaded().is_empty());
             let starts: Vec<u64> = rig.spans().iter().map(|(first, _)| *first).collect();
@@ -353,7 +353,7 @@ fn cache_grows_while_readers_reload_evicted_blocks() {
     let blocks = rig.spans();
     assert!(blocks.len() > 12);
     let walk = |rig: &mut Rig| {
-        // A search by subject would need only the indexes.
+        // Load each block explicitly, because a search by subject would read only the indexes.
         (0..blocks.len()).for_each(|position| rig.store().load_block(position).unwrap());
         rig.loaded().len()
     };
@@ -536,7 +536,7 @@ fn stream_at_max_bytes_does_not_reread_its_blocks_if_they_fit_the_cache() {
 #[test]
 fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
     let mut rig = Rig::with(|config| config.max_msgs_per_subject = 1);
-    // Only the full-sized buffer of a busy stream is kept.
+    // Store a large value, because only a full-sized buffer is kept for reuse.
     rig.put("key", &"x".repeat(300 << 10));
     rig.roll();
     rig.put("key", "new");
@@ -547,7 +547,7 @@ fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
     assert_eq!(rig.store().cache.spare_tails().count(), 0);
 }
 
-/// Client libraries give buckets the discard policy `new`.
+/// Covers both discard policies, because client libraries create buckets with the policy `new`.
 #[test]
 #[ignore = "long"]
 fn put_does_not_load_the_block_of_the_replaced_value() {

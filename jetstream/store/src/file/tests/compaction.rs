@@ -534,7 +534,7 @@ fn block_of_still_needed_tombstones_is_not_compacted_repeatedly() {
             assert!(rig.remove(number));
         }
     }
-    // The tombstones follow the messages of the block that was last at that time.
+    // The tombstones were appended to the block that was the last block before the removals.
     let tombstones = spans.len() - 1;
     let (first, last) = spans[tombstones];
     for number in first + 1..=last {
@@ -589,8 +589,8 @@ fn tombstone_blocks_respect_the_block_size_and_are_removed_when_no_longer_needed
                 assert!(rig.remove(number));
             }
             rig.maintenance();
-            // Besides the last block, one empty block may remain for a block that still has other
-            // messages.
+            // Besides the last block, one empty block may remain, because it holds tombstones for a
+            // block that still has other messages.
             assert!(empty(rig) <= 2, "{}", empty(rig));
             assert_recovers(rig);
         },

@@ -73,7 +73,7 @@ fn short_lived_subjects_are_counted_once_among_long_lived_subjects() {
         let key = if number % 3 == 0 { 0 } else { 1 + number / 7 };
         rig.put(&format!("a.{key}"), "payload");
     }
-    // In the descending half, the blocks have cached their counts.
+    // Count from each start twice. In the descending pass, the blocks have cached their counts.
     for start in (2..=150_u64).chain((2..=150).rev()) {
         let pending = rig.store().num_pending(seq(start), &filter("a.*"), false).unwrap();
         assert_eq!(pending.total, 151 - start, "{start}");

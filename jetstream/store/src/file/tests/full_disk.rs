@@ -21,8 +21,8 @@ fn full_disk_can_be_purged_and_takes_messages_again() {
             |_| {},
             |rig| {
                 if messages == 5 && rig.encryption.is_some() {
-                    // The store has only one block to free space with, and that block cannot be
-                    // overwritten.
+                    // Skip this case: the store has only one block, and an encrypted block cannot
+                    // be overwritten in place to free space.
                     return;
                 }
                 rig.put_many("foo", messages);
@@ -302,7 +302,8 @@ fn partial_record_at_the_end_is_truncated_without_a_warning() {
 #[test]
 fn messages_of_compressed_blocks_can_be_removed_from_a_full_disk() {
     let mut rig = Rig::small(500, |config| config.compression = StoreCompression::S2);
-    // The removal of a summary would make room for the rewrite of so small a block.
+    // Disable summaries, because removing a summary would free enough space to rewrite such a small
+    // block.
     rig.summaries_from = usize::MAX;
     rig.reopen();
     rig.disk.set_reports_room(true);

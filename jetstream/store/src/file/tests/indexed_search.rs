@@ -178,7 +178,8 @@ fn searches_agree_with_a_scan_while_the_last_block_outgrows_its_index() {
 fn searches_by_a_wide_filter_agree_with_a_scan() {
     let mut random = TestRandom(5);
     let (mut rig, mut subjects) = mixed(&mut random, None);
-    // More subjects than a search lists, with a run of other messages that fills a block.
+    // Store more subjects than a search looks up individually, and a run of non-matching messages
+    // that fills a whole block.
     for number in 0..9_000 {
         let is_other = number % 3 == 0 || (3_000..7_000).contains(&number);
         let subject = if is_other { "other".to_owned() } else { format!("wide.{number}") };
@@ -373,7 +374,7 @@ fn a_search_causes_missing_older_and_corrupt_indexes_to_be_rewritten() {
         assert_eq!(!warnings.is_empty(), is_logged, "{name}: {warnings:?}");
         assert!(warnings.iter().all(|text| text.ends_with(name)), "{warnings:?}");
 
-        // The stream does not change, and still gets its indexes.
+        // The store rebuilds the indexes even though the stream has not changed.
         rig.sum_up();
         rig.reopen();
         assert_eq!(replay(&mut rig), indexed, "{name}");
@@ -396,7 +397,7 @@ fn indexing_pauses_between_blocks_even_on_a_slow_disk() {
     for written in 1..=3 {
         rig.tick_after(0.11);
         assert!(rig.store().next_deadline().unwrap() <= rig.time());
-        // The tick has taken a second.
+        // Simulate a slow disk, on which the previous tick took a second.
         rig.tick_after(1.0);
         assert_eq!(rig.files(SUMMARY_SUFFIX).len(), written);
         assert_eq!(rig.store().next_deadline().unwrap().nanos(), rig.now + 100_000_000);
@@ -429,7 +430,8 @@ fn index_directories_stay_cached_when_idle_and_are_freed_with_their_blocks() {
     assert_eq!(rig.store().index_bytes.total(), 0);
 }
 
-/// A read of 16 KiB for each of its messages would cost several times the whole stream.
+/// If the consumer read 16 KiB for each matching message, it would read several times the size of
+/// the stream.
 #[test]
 #[ignore = "long"]
 fn a_consumer_with_many_matches_reads_the_stream_about_once() {

@@ -124,7 +124,7 @@ fn a_search_that_finds_corruption_returns_the_intact_messages_of_that_block() {
     }
 }
 
-/// A lookup and an effect for each message would stall the shard.
+/// Removing the values one by one would stall the shard, because each needs a lookup and an effect.
 #[test]
 fn a_lowered_history_removes_many_values_in_one_scan() {
     let mut rig = Rig::new();

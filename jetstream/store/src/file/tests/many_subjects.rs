@@ -96,7 +96,7 @@ fn finding_keys_whose_last_values_were_removed_reads_each_block_at_most_once() {
         let pending = rig.store().num_pending(seq(101), &filter("key.*"), true).unwrap();
         assert_eq!(pending.total, KEYS - 100);
     });
-    // Writing an index file requires this step.
+    // The store runs `pin_last_blocks` before it writes an index file.
     check_reads(remove_second_values, |rig| {
         rig.store().pin_last_blocks().unwrap();
         assert!(rig.store().subjects.values().all(|info| info.first_block == info.last_block));

@@ -100,7 +100,8 @@ pub(super) struct Rig {
     /// See [`budget_for`].
     pub cache_bytes: usize,
     pub summaries_from: usize,
-    /// 0 unless a test asks for more, so that a few messages reach the code for many.
+    /// The default is 0, so that a test with only a few messages runs the code that normally
+    /// handles removals of many messages.
     pub max_spare_tombstones: u64,
     pub encryption: Option<EncryptionConfig>,
     pub now: i64,

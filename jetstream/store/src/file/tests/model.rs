@@ -251,14 +251,16 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
             // since.
             continue;
         }
-        // The tombstone that follows a displacing message may have outlasted an earlier message
-        // with its tombstone. An older message then fills the place of this one.
+        // A crash may keep the tombstone that follows a displacing message, but lose an earlier
+        // message together with its tombstone. An older message then takes the place of this
+        // message, so older messages count towards the limits too.
         let was_gone = |model: &Model| model.last <= last && !model.messages.contains_key(number);
         let has_tombstone = rig.max_spare_tombstones > 0 && history.states.iter().any(was_gone);
         let newer = found.iter().filter(|(n, _)| *n > number || has_tombstone);
         let of_subject = newer.clone().filter(|(_, (s, _))| *s == message.0).count() as i64;
-        // A smaller value may have made room since, and tombstones may have outlasted some of the
-        // newer messages, so the recovered totals prove nothing.
+        // A smaller value may have made room since, and the crash may have kept tombstones but lost
+        // some newer messages. The recovered totals then cannot show whether a limit displaced this
+        // message.
         let may_have_room = config.max_bytes > 0 || rig.store().records_displacements();
         let displaced = (may_have_room && history.states.iter().any(was_gone))
             || (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
@@ -370,8 +372,8 @@ fn step(
                     model.messages.remove(number);
                     history.states.push(model.clone());
                 }
-                // This includes sequences that a limit had displaced, because they are reused,
-                // perhaps as skips.
+                // Mark all truncated sequences as removed, even those that a limit had already
+                // displaced, because they are reused, perhaps as skips.
                 history.removed.extend(pick + 1..=model.last);
                 model.last = pick;
                 history.states.push(model.clone());

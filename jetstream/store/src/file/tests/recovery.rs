@@ -293,7 +293,7 @@ fn dropped_blocks_are_not_reported_as_lost() {
     assert_eq!(rig.state().lost, None);
 }
 
-/// A killed Go server leaves such an index.
+/// A Go server that is killed leaves an outdated index file, which still lists the removed blocks.
 #[test]
 fn blocks_removed_by_a_limit_after_the_index_was_written_are_not_reported_as_lost() {
     for (replicas, max_msgs, max_bytes) in [(1, 5, -1), (3, 5, -1), (3, -1, 160)] {
@@ -505,7 +505,8 @@ fn store_opens_and_serves_only_stored_messages_after_random_corruption() {
     }
 }
 
-/// No store writes such files. Regression test: the message reappeared at the second open.
+/// Regression test: the message reappeared when the store was opened a second time. No store writes
+/// a tombstone before its message, so the test builds the files itself.
 #[test]
 fn a_tombstone_that_precedes_its_message_removes_it_permanently() {
     a_message_behind_a_block_with(&NewRecord::tombstone(1, 7));

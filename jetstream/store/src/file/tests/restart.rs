@@ -781,7 +781,8 @@ fn old_index_of_a_block_that_grew_is_replaced() {
     );
 }
 
-/// A compressed block begins with `cmp`, and so does the length of these records.
+/// A compressed block begins with the bytes `cmp`. These records have lengths that encode to the
+/// same bytes.
 #[test]
 #[ignore = "long"]
 fn block_whose_first_bytes_look_like_the_cmp_magic_is_not_decompressed() {

@@ -222,8 +222,8 @@ fn a_crash_in_a_compaction_brings_no_message_back() {
             },
             |rig| {
                 rig.run_for(300)?;
-                // This fails after a crash, even if the timers treated the crash as a reason to
-                // retry.
+                // Make sure that this closure fails after the simulated crash, even if the timers
+                // treated the crash as a transient error.
                 rig.store().sync()?;
                 if rig.disk.is_crashed() { Err(StoreError::Closed) } else { Ok(()) }
             },
@@ -238,7 +238,8 @@ fn a_crash_in_a_compaction_brings_no_message_back() {
     }
 }
 
-/// A snapshot reads its blocks late, when compaction may have dropped the tombstones in them.
+/// A snapshot reads each block only when the archive reaches it. By then, compaction may have
+/// dropped the block's tombstones.
 #[test]
 fn snapshot_omits_removed_messages_whose_tombstones_are_in_later_blocks() {
     let mut rig = Rig::new();

@@ -27,7 +27,8 @@ impl Rig {
                 copy.summaries_from = usize::MAX;
             }
             copy.open();
-            // A power loss may have left a summary of the right length with wrong bytes.
+            // Ignore warnings about a block's index: a power loss may have left a summary that has
+            // the right length but wrong bytes.
             let is_of_index = |text: &str| text.starts_with("The index of message block");
             copy.opened.retain(|it| !matches!(it, StoreEffect::Warn { text } if is_of_index(text)));
             let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
@@ -170,7 +171,7 @@ fn partial_purge_does_not_read_the_blocks_that_it_removes_entirely() {
     rig.sum_up();
     rig.unload();
 
-    // Of the 22 blocks that are removed, only the second needs its table.
+    // Of the 22 removed blocks, only the second has a deleted message, and needs its table read.
     let read = rig.bytes_read_by(|rig| assert_eq!(rig.store().compact(seq(89)), Ok(87)));
     assert!(read < 10_000, "{read} bytes");
     let totals = rig.store().subjects_totals(b">").unwrap();
@@ -563,9 +564,9 @@ fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
             rig.bytes_read_by(|rig| rig.put_many(key, 2))
         });
         assert!(first < 100_000 || !has_summaries, "{first} bytes");
-        // Each displaced value is the first message of its block. The search verifies the record,
-        // as for a get, and the removal then loads the block. That adds 16 KiB to a load of 4 MiB
-        // in a real bucket, but doubles it with these small blocks.
+        // Each displaced value is the first message of its block. The search reads and verifies the
+        // record, and the removal then loads the block. In a real bucket, the extra read adds 16
+        // KiB to a load of 4 MiB, but with these small blocks it doubles the bytes read.
         assert!(second < 56_000, "{second} bytes");
         assert_eq!(rig.shape(), (802, 3, 806));
     }

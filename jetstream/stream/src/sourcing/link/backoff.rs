@@ -46,7 +46,7 @@ impl Backoff {
 
     /// Records that an attempt has failed, with the error if there is one.
     pub(super) fn record_failure(&mut self, error: Option<&ApiError>) {
-        // An origin that is only unavailable may be back at any moment.
+        // Do not back off if the origin is only unavailable, because it may be back at any moment.
         let outages =
             [ErrorKind::ClusterNotAvail, ErrorKind::StreamOffline, ErrorKind::ConsumerOffline];
         let is_outage = error.is_some_and(|error| outages.iter().any(|kind| error.is(*kind)));

@@ -89,7 +89,7 @@ impl LinkConfig {
         let source = &self.source;
         let is_unfiltered =
             source.filter_subject.is_empty() && source.subject_transforms.is_empty();
-        // A provided consumer has filters of its own.
+        // A consumer that the user has provided has its own filters, so it may deliver any subject.
         if is_unfiltered || self.has_provided_consumer() {
             return true;
         }
@@ -98,7 +98,7 @@ impl LinkConfig {
         let takes = |filter: &str| tokenized.is_subset_of(filter.as_bytes());
         takes(&source.filter_subject)
             || source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
-            // Stores differ in which filters match such a subject.
+            // Accept an invalid subject, because stores differ in which filters match it.
             || !is_valid_literal_subject(subject)
     }
 }

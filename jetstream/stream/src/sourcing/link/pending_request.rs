@@ -152,7 +152,8 @@ impl PendingRequest {
             (Level::Identity, action @ Action::Reset(_)) => Some((action, Level::Any)),
             (Level::Sourcing, Action::Create(mut config)) => {
                 config.sourcing = false;
-                // Such a server cannot recreate a consumer under the same name.
+                // A server without support for sourcing consumers cannot recreate a consumer under
+                // the same name, so make the name unique.
                 config.name.push('_');
                 config.name.push_str(&request::unique_suffix(random));
                 Some((Action::Create(config), Level::Any))

@@ -159,8 +159,9 @@ impl Link {
             }
             Role::Source(source) => {
                 previous.last_copy = source.record_copy(sequence, next.timestamp);
-                // A durable consumer tracks earlier copies itself, and its origin would remove a
-                // message that is skipped by mistake.
+                // Skip a message that a removed source has already stored, but not with a durable
+                // consumer. A durable consumer tracks earlier copies itself, and its origin would
+                // remove a message that is skipped by mistake.
                 if !consumer.is_durable() && source.was_copied_before(sequence, &message.subject) {
                     return None;
                 }
@@ -209,7 +210,8 @@ impl Link {
                     "Error processing inbound mirror message for '{}' > '{}': {error}",
                     cx.settings.account, cx.config.name
                 ));
-                // Flow control must not acknowledge the message, and no later gap may cover it.
+                // Move the position back before the refused message, so that flow control does not
+                // acknowledge the message and no later gap skips it.
                 self.take_back(&previous);
                 self.drain_if_ack_is_owed(cx.now);
             }
@@ -267,7 +269,8 @@ impl Link {
             return None;
         }
 
-        // The origin's sequence alone proves that a mirror has missed nothing.
+        // A mirror has missed nothing if the delivery has the origin's next stream sequence,
+        // whatever its consumer sequence is.
         let is_adjacent = delivery.stream_sequence == self.origin_sequence.saturating_add(1);
         let is_in_order = is_next || (kind == Kind::Mirror && is_adjacent);
         if !is_in_order {
@@ -370,7 +373,8 @@ impl Link {
         }
         let processed = consumer.delivered();
         if sent == processed {
-            // The origin has removed a message that was refused.
+            // No delivery is outstanding, so if a message was refused, the origin has removed it
+            // since.
             self.status.clear_refusal();
         }
 

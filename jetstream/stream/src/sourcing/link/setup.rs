@@ -72,7 +72,7 @@ impl Link {
     /// Sends the link's next request.
     pub(in crate::sourcing) fn ask(&mut self, cx: &mut LinkContext<'_>) {
         if cx.has_write_error {
-            // The stream could not store any delivery.
+            // Do not ask for a consumer, because the stream could not store its deliveries.
             return self.stop(cx.outbox);
         }
 
@@ -81,11 +81,13 @@ impl Link {
         match &mut self.role {
             Role::Mirror(_) => self.origin_sequence = cx.last_sequence.get(),
             Role::Source(source) if source.has_position() => {
-                // The sequences that the last consumer has skipped may now hold other messages.
+                // Resume after the last copied message. The later sequences, which the previous
+                // consumer has skipped, may now hold other messages.
                 let copied = source.last_copied();
                 self.origin_sequence = copied;
-                // The successor of a renamed durable must redeliver the durable's pending messages,
-                // or a work queue would keep those jobs. The link skips and acknowledges them.
+                // After a durable consumer is renamed, the new consumer must redeliver the old
+                // consumer's pending messages, or a work queue would keep those jobs. The link
+                // acknowledges them without storing them again.
                 let floor = self.last_consumer.inherited_floor().unwrap_or(u64::MAX);
                 source.ask_from(copied.min(floor).saturating_add(1));
             }
@@ -369,7 +371,7 @@ impl Link {
     /// Counts the messages between the link's position and the first message of the origin that has
     /// just replied.
     fn count_gap_at_start(&mut self, origin: Option<&OriginHistory>, cx: &mut LinkContext<'_>) {
-        // A copy skips to its configured start on purpose.
+        // The messages before a configured start are skipped on purpose, and do not count as lost.
         let has_start = self.config.has_start();
         let position = match &self.role {
             Role::Mirror(_) if has_start && cx.store.fast_state().messages == 0 => {

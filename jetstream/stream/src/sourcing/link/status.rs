@@ -48,7 +48,7 @@ impl Status {
 
     /// Records that the stream has refused the origin's message with this sequence.
     pub(super) fn record_refusal(&mut self, kind: Kind, sequence: u64, error: &ApiError) {
-        // The error may quote a header.
+        // Shorten the error, because it may quote a header of the origin's message.
         let error = shortened(&error.to_string(), MAX_TEXT_BYTES);
         let text = format!("cannot store message {sequence}: {error}");
         self.refusal = Some(kind.setup_error().with(text));

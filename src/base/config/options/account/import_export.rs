@@ -194,7 +194,8 @@ impl Loader<'_> {
                         continue;
                     };
                     let parsed = self.import_source(entry);
-                    // An unreadable entry is also reported as incomplete.
+                    // An entry that cannot be read gets two errors: its own, and the one below for
+                    // the missing account and subject.
                     let (account, subject) = self.ok(parsed).unwrap_or_default();
                     if account.is_empty() || subject.is_empty() {
                         self.error(value, "Expect an account name and a subject");
@@ -302,7 +303,8 @@ fn service_latency(block: &Value) -> Result<ServiceLatency, Diagnostic> {
         return Err(Diagnostic::at(block, "Latency subject required, but missing"));
     };
     let subject = string(value).map_err(|_| {
-        // The Go server prints the type of the variable it failed to fill.
+        // The text says "got string" for every type, because the Go server prints the expected type
+        // here instead of the actual type.
         Diagnostic::at(value, "Expected latency subject to be a string, got string")
     })?;
     Ok(ServiceLatency { sampling, subject })

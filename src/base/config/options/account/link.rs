@@ -258,7 +258,8 @@ impl Linker<'_> {
 
         let name = self.name(importer);
         if position > 0 {
-            // An exact match has the wildcard at the token position, and so names no account.
+            // The import must have the importer's name at the token position. An import that equals
+            // the exported subject has a wildcard there instead, and is refused.
             let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
             return exact.is_none() && subject.split('.').nth(index) == Some(name);
         }

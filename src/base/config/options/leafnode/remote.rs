@@ -54,7 +54,8 @@ impl Loader<'_> {
         Ok(remotes)
     }
 
-    /// Fills the remote; returns the last value and that of the proxy, for error positions.
+    /// Reads `entry` into `remote`. Returns the entry's last value and its `proxy` value, at whose
+    /// positions later errors are reported.
     fn leafnode_remote<'v>(
         &mut self,
         remote: &mut RemoteLeafOptions,
@@ -421,7 +422,8 @@ mod tests {
             ..RemoteLeafOptions::default()
         };
         assert_eq!(remote.safe_name(), r#"urls=[], account="A", credentials="a.creds""#);
-        // Quoting keeps different names distinguishable.
+        // The fields are quoted, so a crafted account name cannot give two different remotes the
+        // same identity.
         let named = |account: &str, credentials: &str| RemoteLeafOptions {
             local_account: account.to_owned(),
             credentials: credentials.to_owned(),

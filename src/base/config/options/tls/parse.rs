@@ -132,7 +132,8 @@ impl TlsOptions {
                         Kind::Bool(verify) => {
                             OcspPeerOptions { verify: *verify, ..OcspPeerOptions::default() }
                         }
-                        // The inner block's error is nested in an error of the outer block.
+                        // Wrap an error inside `ocsp_peer` in a second error, at the position of
+                        // the `ocsp_peer` block.
                         Kind::Table(fields) => ocsp_peer(fields)
                             .map_err(|error| Diagnostic::at(value, error.to_string()))?,
                         _ => {
@@ -341,7 +342,8 @@ fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
             "unknown_is_good" => options.unknown_is_good = switch()?,
             "allow_when_ca_unreachable" => options.allow_when_ca_unreachable = switch()?,
             "allowed_clockskew" => {
-                // A malformed duration is reported like a wrong type here, and only here.
+                // Unlike the other durations of this block, a malformed `allowed_clockskew` is
+                // reported as a value of the wrong type.
                 let skew = seconds().map_err(|_| {
                     let text = "error parsing tls peer config, conversion error: unexpected type";
                     Diagnostic::at(value, text)

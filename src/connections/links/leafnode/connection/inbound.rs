@@ -238,8 +238,8 @@ impl Leaf {
     pub(super) fn granted(&mut self, io: &mut Io<'_>, account: Arc<Account>, user: Option<&User>) {
         let permissions = user.and_then(|user| user.permissions.clone());
         let Some(connect) = self.connect.take() else {
-            // The peer was already logged in. If its account or permissions changed, it must
-            // reconnect.
+            // This is a repeated login of a connected peer. If the peer's account or permissions
+            // have changed, close the connection so that the peer reconnects.
             let same = self.has_permissions(permissions.as_deref())
                 && self
                     .established

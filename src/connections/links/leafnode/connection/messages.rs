@@ -145,19 +145,22 @@ impl LinkInput for Leaf {
         let Some(established) = &self.established else { return };
         self.interest.flush();
 
-        // The hub has already checked a routed reply under its original subject.
+        // A routed reply from the hub that this server dialed needs no permission check, because
+        // the hub has already checked the reply's subject without the routing prefix.
         let is_trusted = established.link.is_dialed_hub();
         let is_routed_reply = is_trusted && routed_reply(message.subject).is_some();
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
             let responses = established.link.responses.as_ref();
-            // A response may come with or without the routing prefix of its request.
+            // `allow_responses` may still permit the message. Look up the subject without its
+            // routing prefix, because a response may come with or without that prefix.
             let plain = routed_reply(message.subject).map_or(message.subject, |way| way.subject);
             if !responses.is_some_and(|a| a.lock().takes_reply(plain, Instant::now())) {
-                // A grant can expire here while the response is in transit.
+                // An `allow_responses` grant can expire on this server while the response is in
+                // transit, so a late response is not the peer's fault.
                 let may_be_late = responses.is_some() && established.link.has_extensions;
-                // Keep the link open: a well-behaved server may send these messages, and it has
-                // other clients too.
+                // Drop the message but keep the link open. A well-behaved server may send these
+                // messages, and closing the link would affect all of its clients.
                 if may_be_late
                     || rules::is_ack_or_response(message.subject)
                     || rules::is_mqtt(message.subject)
@@ -173,8 +176,9 @@ impl LinkInput for Leaf {
         let server = &state.server;
         let account = &established.account;
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        // The server remembers the route of a reply subject, and then sends every message on that
-        // subject along the route. A spoke therefore needs full permissions for the subject.
+        // The server remembers which link a routed reply subject came from, and then sends every
+        // message on that subject over that link. It does so for a spoke only if the spoke may both
+        // publish and subscribe to the subject.
         let is_foreign = |subject: &[u8]| {
             !Sender::Leafnode.may_use_reply(subject)
                 || !established.rules.taken.allow_message(subject)
@@ -186,7 +190,8 @@ impl LinkInput for Leaf {
             if is_trusted || !is_foreign(way.subject) {
                 way_back = Some((reply, way.cluster));
             }
-            // Other servers would trust a routing prefix that a spoke has forged.
+            // Pass the routing prefix on only if it comes from the hub that this server dialed. A
+            // spoke could forge a prefix, and other servers would trust it.
             (way.subject, is_trusted.then_some(reply))
         });
         let Message { shown, reply, far_reply, .. } = received;
@@ -218,15 +223,17 @@ impl LinkInput for Leaf {
         if established.link.is_dialed_hub() {
             origin.detours = Detours::take(&mut origin.queues);
         }
-        // Permissions read wildcards as ordinary tokens, but a stream may read them as a filter.
+        // Check the subject that a JetStream delivery shows to subscribers. A restricted peer may
+        // not use wildcards in it: the permission check treats them as ordinary tokens, but a
+        // stream may treat them as a filter.
         let is_restricted = || self.permissions.as_ref().is_some_and(|it| it.restrict_publish());
         origin.shows_forbidden |= shown.is_some()
             && (!established.rules.taken.allow_message(subject)
                 || (is_restricted() && subject_has_wildcard(subject)));
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
         if !established.trust.allows(server.core(), &established.link, &message) {
-            // Keep the link open, because a wildcard subscription on this server attracts the
-            // peer's own RAFT messages.
+            // Drop the message but keep the link open. The peer may not be at fault: a wildcard
+            // subscription on this server also makes the peer forward its own RAFT messages.
             return account.intervene(Intervention::ReservedSubject, message.routed_by());
         }
 
@@ -235,8 +242,10 @@ impl LinkInput for Leaf {
             return account.intervene(Intervention::ReservedSubject, to);
         }
 
-        // A responder publishes on the reply subject with its own permissions. The reply subjects
-        // of deliveries from the peer's own consumers need no permission.
+        // Drop a delivery whose reply subject acknowledges a message of a consumer on this side,
+        // unless the peer may publish to that subject. The receiver would otherwise send that
+        // acknowledgement with its own permissions. Deliveries from the peer's own consumers need
+        // no such permission.
         if self.permissions.is_some()
             && message.is_delivery()
             && !established.rules.taken.allow_message(reply)
@@ -251,7 +260,8 @@ impl LinkInput for Leaf {
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
-                // Keep the link open: the peer cannot know this rule, and it has other clients too.
+                // Refuse the request but keep the link open. The peer cannot know this rule, and
+                // closing the link would affect all of its clients.
                 server.core().stats.read_violations.fetch_add(1, Ordering::Relaxed);
                 let quoted = quote_bytes(subject);
                 let text = &refusal.text;
@@ -275,7 +285,8 @@ impl LinkInput for Leaf {
         };
 
         if let Some((routed, cluster)) = way_back {
-            // If this server has no gateway to that cluster, the peer knows the rest of the route.
+            // Send replies over the gateway to the requester's cluster. Without such a gateway,
+            // send them back to the peer, which knows how to forward them.
             let gateway = if is_trusted { server.gateway_to(cluster) } else { None };
             let link = gateway.unwrap_or_else(|| established.link.clone());
             let request = is_trusted.then_some(message.routed_by());

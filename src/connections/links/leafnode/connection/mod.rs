@@ -462,8 +462,9 @@ impl Leaf {
 
     // ---- both sides ----
 
-    /// Servers of one domain that share the system account form one JetStream. On all other
-    /// connections, JetStream requests stay on their own side.
+    /// Decides whether this server and the peer form one JetStream, which requires the same domain
+    /// and a connection for the system account. Otherwise, adds rules that keep JetStream requests
+    /// from crossing the connection.
     fn join_or_separate_jetstream(
         &self,
         rules: &mut rules::Rules,
@@ -486,9 +487,9 @@ impl Leaf {
             return;
         }
 
-        // A standalone server that dials a hub runs its own JetStream, unless it is configured to
-        // extend the hub's JetStream. Otherwise the meta group would not know the standalone
-        // server, and every request would be answered twice.
+        // A standalone server shares the hub's JetStream only if it is configured to extend it.
+        // Sharing without that setting would answer every request twice, because the standalone
+        // server runs its own JetStream and is unknown to the hub's meta group.
         let can_share = if options.jetstream.enabled {
             options.is_clustered() || options.may_extend_domain()
         } else {
@@ -520,9 +521,9 @@ impl Leaf {
         let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
         if self.dialed.is_none() && !is_system {
-            // As in the Go server, the dialing side decides whether to use this server's JetStream
-            // API. The dialing side uses the API if its `default_js_domain` is empty. This server
-            // does not need the same setting.
+            // Keep announcing interest in this server's JetStream API. As in the Go server, the
+            // dialing side alone decides whether to use that API, by setting its
+            // `default_js_domain` to an empty domain. This server does not need the same setting.
             rules.told = told;
         }
 
@@ -637,8 +638,9 @@ impl Leaf {
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(server.core(), &account);
         let mappings = account.mappings();
-        // To isolate the leafnode, the other hubs of this cluster must know that the interest comes
-        // from a leafnode.
+        // If the leafnode has no cluster name, use a placeholder as the origin of its interest. The
+        // other servers of this cluster can isolate leafnodes only if they know that the interest
+        // comes from a leafnode.
         let origin = if link.cluster.is_empty() && hub {
             UNNAMED_ORIGIN.into()
         } else {
@@ -687,7 +689,8 @@ impl Leaf {
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
         also.insert(established.mark.to_vec());
         if self.link_state.server.gateways().is_some() {
-            // Replies to other clusters, which this server forwards.
+            // Also announce interest in routed replies, which this server forwards to other
+            // clusters.
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
 

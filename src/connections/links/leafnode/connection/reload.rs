@@ -52,8 +52,9 @@ impl Leaf {
         }
         self.apply_account(io);
 
-        // An auth callout has replaced the peer's credentials, so a second login would fail.
-        // However, only a login checks whether a proxy is still trusted.
+        // Log the peer in again, unless an auth callout admitted it: the callout has replaced the
+        // peer's credentials, so a second login would fail. A peer behind a proxy always logs in
+        // again, because only a login checks whether the proxy is still trusted.
         let is_from_callout = self.login.user().is_some() && self.login.options.jwt.is_empty();
         if self.login.has_begun() && (!is_from_callout || self.shared.proxy_key().is_some()) {
             let step = self.login.renew(&self.shared);

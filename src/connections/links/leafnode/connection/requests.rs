@@ -19,7 +19,8 @@ pub(super) fn check_request(
     let body = confined.as_ref().map_or(body, String::as_bytes);
     let published = PublishedMessage { subject, reply, header, body };
     check(permissions, checks_reads, published)?;
-    // Another server implementation may treat the shown subject as the request's subject.
+    // Also check the subject that a JetStream delivery shows to subscribers, because another server
+    // implementation may treat that subject as the request's subject.
     if let Some(ShownSubject(subject)) = message.shown {
         check(permissions, checks_reads, PublishedMessage { subject, ..published })?;
     }

@@ -39,8 +39,8 @@ fn interest_in<'a>(subject: &'a [u8], origin: &'a [u8]) -> Interest<'a> {
 }
 
 impl Leaf {
-    /// Lets responses to a message from the hub be sent back, in the case that only
-    /// `allow_responses` permits these responses.
+    /// If only `allow_responses` permits replying to a message from the hub, treats the message's
+    /// reply subject as interest of the hub, so that responses are sent to the hub.
     #[inline]
     pub(super) fn expect_responses(&mut self, io: &mut Io<'_>, message: &link::Message<'_>) {
         let Some(established) = &mut self.established else { return };

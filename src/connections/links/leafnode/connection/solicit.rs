@@ -228,7 +228,8 @@ impl Leaf {
                 self.link_state,
                 "Unable to lookup account {name} for solicited leafnode connection"
             );
-            // With an account resolver, this makes the account available for the next attempt.
+            // Ask the account resolver, if there is one, so that the account is available for the
+            // next connection attempt.
             server.core().fetch_account(name.clone(), self.shared.clone());
             return self.link_state.close(io, ClosedState::MissingAccount);
         };
@@ -270,8 +271,8 @@ impl Leaf {
         self.limit_payloads(welcome);
     }
 
-    /// Requests probes of the hub while a dialed connection is suspect, and closes the connection
-    /// once a replacement is found.
+    /// While the hub is silent on a dialed connection, has the hub probed with new connections.
+    /// Closes this connection once a new connection can replace it.
     pub(super) fn review_suspicion(&mut self, io: &mut Io<'_>) {
         let Some(dialed) = &self.dialed else { return };
         if self.leafnodes.review(dialed.remote.id, self.link_state.is_suspect()) {

@@ -11,10 +11,12 @@ use nats_core::server::ServerCore;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long the result of a search is cached. Each search scans all leafnode connections.
+/// How long to cache whether the peer also has a connection for the system account. Finding that
+/// out scans all leafnode connections.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The sender class of the peer at the last search, and the time of that search.
+/// Caches whether the peer counts as a server or as an ordinary leafnode, with the time of that
+/// check.
 #[derive(Default)]
 pub(super) struct PeerTrust(Cell<Option<(Sender, Instant)>>);
 

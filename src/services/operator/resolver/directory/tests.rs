@@ -239,8 +239,8 @@ fn only_claims_of_a_trusted_operator_are_kept() {
     let line = format!("{key}|{foreign}");
     assert_eq!(directory.merge(&line, NOW).unwrap_err(), NOT_TRUSTED);
     assert_eq!(directory.load(&key, NOW).as_ref(), Some(&good));
-    // Untrusted claims that are already on disk are replaced by trusted claims, even if they are
-    // newer.
+    // Trusted claims replace untrusted claims that are already on disk, even if the untrusted
+    // claims are newer.
     fs::write(dir.path().join(format!("{key}.jwt")), &foreign).unwrap();
     let mut directory = open(&options(dir.path()), false).unwrap();
     assert_eq!((directory.load(&key, NOW), directory.accounts(NOW).len()), (None, 0));

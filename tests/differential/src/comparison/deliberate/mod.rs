@@ -106,8 +106,8 @@ const TABLE: &[Deliberate] = &[
             let is_count =
                 (at.has("num_ack_pending") || at.has("num_redelivered")) && !at.has("follower");
             let has_new_filters = cx.has_changed(at, |old, new| filters(old) != filters(new));
-            // At `max_ack_pending`, the next delivery replaces the terminated message, so the
-            // counts agree.
+            // Only the advisory may differ: at `max_ack_pending`, the next delivery takes the place
+            // of the terminated message, so the counts agree.
             let is_unnoticed = at.has("MSG_TERMINATED")
                 && at.right.is_none()
                 && !cx.is("ack")
@@ -208,7 +208,8 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            // A rollup's own message may be pending afterwards.
+            // Look at the state before the step too, because after a rollup the rollup message
+            // itself may be pending.
             let mut states = cx.history.last().into_iter().chain([cx.left]);
             cx.step.purges()
                 && at.has("num_redelivered")
@@ -310,7 +311,8 @@ const TABLE: &[Deliberate] = &[
         modes: WITH_GO,
         applies: |cx, at| {
             let is_direct = |it: &Value| it["reply"][0]["body"]["config"]["direct"] == true;
-            // The state shows all consumers but the direct ones.
+            // A direct consumer is the only kind that the observed state omits, so an ack for it
+            // leaves that state unchanged.
             let is_hidden = cx.history.last().is_some_and(|it| it["state"] == cx.left["state"]);
             cx.is("ack")
                 && at.path == "reply"
@@ -329,7 +331,8 @@ const TABLE: &[Deliberate] = &[
             let is_single =
                 cx.history.last().and_then(count) == count(cx.left).map(|left| left + 1);
             let rollup = cx.step.fields().and_then(|it| it.get("Nats-Rollup")?.as_str());
-            // A limit can first make the rollup's message replace another message.
+            // Allow two earlier messages, because a stream limit may remove one of them before the
+            // rollup removes the other.
             let rolls_up_one =
                 rollup == Some("all") && cx.history.last().and_then(count) <= Some(2);
             ((cx.is("STREAM.PURGE") && is_single) || rolls_up_one)
@@ -841,7 +844,8 @@ const TABLE: &[Deliberate] = &[
         applies: |cx, at| {
             CONSUMERS.into_iter().any(|consumer| {
                 let config = cx.consumer_config(consumer);
-                // With a single delivery `num_redelivered` is 0, so only a later step may show it.
+                // With `max_deliver: 1`, `num_redelivered` is 0, so the difference may show only in
+                // a later step.
                 let was_hidden = config["max_deliver"] == 1
                     || (cx.creates_consumer()
                         && cx.has_changed(at, |old, _| old["max_deliver"] == 1));
@@ -1249,7 +1253,8 @@ pub(super) fn explain(
     rules().find(|entry| entry.modes.contains(&context.mode) && (entry.applies)(context, at))
 }
 
-/// Returns whether `path` is a place of the state, or that place's field in a message.
+/// Returns whether `path` refers to the same value as `place`, which is a path in the state. It
+/// does if the paths are equal, or if `path` is the same field in a message.
 fn is_same_value(place: &str, path: &str) -> bool {
     let field = place.strip_prefix("state/").and_then(|rest| rest.split_once('/'));
     field.is_some_and(|(_, field)| {

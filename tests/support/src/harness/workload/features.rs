@@ -60,7 +60,8 @@ pub fn streams() -> impl Iterator<Item = &'static str> {
 pub fn create(cluster: &Cluster) -> Vec<Step> {
     let client = &mut cluster.client(0);
     COPIES.iter().for_each(|copy| create_copy(client, copy));
-    // An interest stream keeps nothing for a copy that has no consumer yet.
+    // Wait for the consumers of the mirror and the source. Until they exist, the interest stream
+    // keeps no messages for them.
     client.api_until("CONSUMER.LIST.EVENTS", |list| list["consumers"][3].is_object());
     create_stream(client, "CONFIG", "CONFIG.*", "limits", 3);
     let bucket = json!({ "name": "KV_WATCHED", "subjects": ["$KV.WATCHED.*"], "num_replicas": 3,
@@ -176,7 +177,7 @@ fn watch(client: &mut Client, shared: &Shared) -> Option<()> {
     while pending > 0 {
         let message = client.try_fetch("KV_WATCHED", name).ok()?;
         deliveries += 1;
-        // Client libraries start again after a gap in the consumer's sequence.
+        // After a gap in the consumer sequence, give up and start again, as client libraries do.
         ack_token(&message.reply, 6).filter(|sequence| *sequence == deliveries)?;
         pending = ack_token(&message.reply, 8)?;
         seen.insert(message.subject, ack_token(&message.reply, 5)?);

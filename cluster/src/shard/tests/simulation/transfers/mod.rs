@@ -50,7 +50,8 @@ fn run<W: Workload>(seed: u64) -> bool {
         faults.begin(&mut cluster);
         for _ in 0..ROUNDS {
             workload.act(&mut cluster, true);
-            // If servers were down most of the time, few changes of replicas would complete.
+            // Inject faults only with even seeds, because few replica changes complete while
+            // servers are down most of the time.
             if seed.is_multiple_of(2) {
                 faults.strike(&mut cluster, &mut Coverage::new());
             }

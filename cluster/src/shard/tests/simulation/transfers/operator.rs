@@ -71,7 +71,8 @@ impl Operator {
             let kind = if asset.name.contains('.') { "CONSUMER" } else { "STREAM" };
             request(cluster, &format!("{kind}.LEADER.STEPDOWN.{}", asset.name), "");
         }
-        // The only peer of a changing group is about to gain or to lose its log.
+        // Crash the only peer of a group that is being changed, because that peer is about to
+        // create or delete its RAFT log.
         let is_converting = |it: &&Asset| it.group.desired.is_some() && it.group.peers.len() == 1;
         if crashes
             && let Some(server) =

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const RETENTIONS: [&str; 3] = ["limits", "workqueue", "interest"];
-/// Five seconds to resume, and two seconds for the worker to get the backlog.
+/// The time limit for the copy after the cluster has healed: five seconds to resume copying, and
+/// two seconds for the worker to consume the backlog.
 const COPIED_WITHIN: Duration = Duration::from_secs(7);
 
 pub(super) struct Sources {
@@ -68,7 +69,8 @@ impl Workload for Sources {
         cluster.record(&copy.to_string());
         cluster.add_stream(copy);
         let worker = Worker::new(cluster, "COPY", "c", 0);
-        // An interest stream keeps nothing until the consumer of its copy exists.
+        // Wait for the copy to create its consumer, because an interest stream keeps no messages
+        // until that consumer exists.
         cluster.seconds(1);
         let origin_ends_empty = retention != "limits";
         Sources { random, origin, origin_ends_empty, late, worker, healthy_since: None }
