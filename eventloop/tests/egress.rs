@@ -324,7 +324,7 @@ fn small_pending_messages_are_coalesced() {
 }
 
 #[test]
-fn output_of_other_connections_waits_behind_a_fence_until_the_owners_output_is_sent() {
+fn a_fence_holds_back_output_from_other_connections_until_the_owner_has_sent_its_own() {
     let (egress, mut peer) = egress(LIMITS);
     egress.raise_fence();
     give(&egress, b"b".to_vec(), 0);

@@ -541,7 +541,7 @@ fn a_connection_whose_handshake_is_on_another_thread_writes_nothing_and_can_be_c
 /// Regression test: one full queue held back every connection that had staged for any queue in the
 /// same pass, such as the publishers of another shard, or a route with RAFT traffic.
 #[test]
-fn a_full_queue_stalls_only_the_connections_that_filled_it() {
+fn a_full_queue_pauses_only_the_connections_that_write_to_that_queue() {
     let running = run(None, true);
     let [mut filler, mut other] = [&b"full"[..], b"roomy"].map(|queue| {
         let mut stream = connect(running.address);

@@ -230,7 +230,7 @@ fn filled(dir: &Path, kind: &str) -> FileStore {
 /// left there, for another server to read.
 #[test]
 #[ignore = "long"]
-fn directories_written_here_have_the_expected_content() {
+fn store_directories_written_by_this_server_reopen_with_the_expected_content() {
     let scratch = tempfile::tempdir().unwrap();
     let target = std::env::var_os("FILESTORE_SAMPLES")
         .map_or_else(|| scratch.path().to_path_buf(), PathBuf::from);
@@ -327,7 +327,7 @@ fn snapshot(store: &mut FileStore, check_messages: bool) -> Vec<u8> {
 /// Takes snapshots, and restores them again. With `FILESTORE_SNAPSHOTS` set they are left there,
 /// for another server to read.
 #[test]
-fn snapshots_taken_here_are_restored() {
+fn snapshots_taken_by_this_server_can_be_restored() {
     let scratch = tempfile::tempdir().unwrap();
     let target = std::env::var_os("FILESTORE_SNAPSHOTS")
         .map_or_else(|| scratch.path().to_path_buf(), PathBuf::from);

@@ -98,7 +98,7 @@ fn stream_states_of_the_go_server_are_decoded() {
 }
 
 #[test]
-fn metadata_is_written_back_byte_for_byte() {
+fn meta_inf_files_of_the_go_server_round_trip_byte_for_byte() {
     for name in ["stream-full.inf", "stream-min.inf"] {
         let written = gojson::to_vec(&json::<StreamMeta>(name)).expect("plain");
         assert_eq!(String::from_utf8(written), String::from_utf8(bytes(name)), "{name}");

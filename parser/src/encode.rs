@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn no_responders_includes_the_subject_in_the_header_and_its_size() {
+    fn a_no_responders_message_has_a_nats_subject_header_that_counts_in_its_sizes() {
         assert_eq!(
             built(|out| no_responders(out, b"_INBOX.1", b"7", b"foo.bar")),
             "HMSG _INBOX.1 7 39 39\r\nNATS/1.0 503\r\nNats-Subject: foo.bar\r\n\r\n\r\n"

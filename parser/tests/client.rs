@@ -360,7 +360,7 @@ fn an_unexpected_byte_fails_immediately_and_reports_the_parser_state() {
 }
 
 #[test]
-fn argument_errors_close_without_an_error_line() {
+fn malformed_arguments_give_the_go_log_text_and_no_err_line_for_the_client() {
     for (input, log) in [
         ("PUB job\r\n", r#"processPub Parse Error: "job""#),
         ("PUB a b c 1\r\n", r#"processPub Parse Error: "a b c 1""#),
@@ -531,7 +531,7 @@ fn control_line_errors_have_the_same_precedence_as_in_the_go_server() {
 }
 
 #[test]
-fn hpub_needs_negotiated_headers_and_hmsg_does_not() {
+fn without_negotiated_headers_hpub_is_an_error_but_hmsg_is_parsed() {
     let limits = Limits { headers: false, ..LIMITS };
     let (log, wire) = error_with(b"HPUB foo 1 2\r\nok\r\n", &limits);
     assert_eq!(log, "message headers not supported");
@@ -554,7 +554,7 @@ fn only_connect_is_accepted_while_authentication_is_pending() {
 }
 
 #[test]
-fn refused_command_can_be_parsed_after_implicit_authentication() {
+fn a_command_refused_before_login_is_not_consumed_and_parses_after_login() {
     let limits = Limits { auth_pending: true, ..LIMITS };
     let mut parser = Parser::new();
     let mut pos = 0;
@@ -608,7 +608,7 @@ fn a_pub_line_is_reported_before_the_error_for_a_bad_payload_terminator() {
 }
 
 #[test]
-fn a_publish_is_flagged_as_announced_if_its_line_was_reported_early() {
+fn a_publish_has_the_announced_flag_only_if_its_control_line_was_reported_before_its_payload() {
     let limits = Limits { announce: true, ..LIMITS };
     let mut parser = Parser::new();
     let mut pos = 0;

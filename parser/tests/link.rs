@@ -170,7 +170,7 @@ fn route_lines_parse_to_the_expected_commands() {
 }
 
 #[test]
-fn a_peer_without_origin_support_omits_the_origin_only_in_unsubscribes() {
+fn an_unsubscribe_from_a_peer_that_sends_no_origin_cluster_in_it_is_parsed() {
     let rules = Rules { origin_in_unsubscribe: false, ..rules(LinkKind::Route) };
     let (ops, error) = run(b"LS+ ln1 $G foo\r\nLS- $G foo\r\n", &rules);
     assert_eq!(error, None);
@@ -350,7 +350,7 @@ fn only_command<'a>(bytes: &'a [u8], rules: &Rules) -> Op<'a> {
 }
 
 #[test]
-fn the_raw_tail_of_a_message_is_reused_only_if_it_matches_the_validated_line() {
+fn the_raw_bytes_of_a_message_are_forwarded_only_if_they_match_its_validated_fields() {
     for (reply, header_len, tail, is_written) in [
         ("", 0, "2", true),
         ("r", 0, "r 2", true),

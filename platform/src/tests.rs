@@ -107,7 +107,7 @@ fn portable_fallbacks_report_unsupported_features() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn the_fallback_finds_the_memory_that_linux_reports() {
+fn the_portable_fallback_reports_the_same_total_memory_as_linux() {
     assert_eq!(portable::memory_bytes(), crate::memory_bytes());
 }
 

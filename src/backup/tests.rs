@@ -256,7 +256,7 @@ fn a_snapshot_that_omits_messages_is_retried_and_then_marked_incomplete() {
 }
 
 #[test]
-fn a_backup_is_complete_if_earlier_points_have_the_messages_dropped_meanwhile() {
+fn a_backup_is_complete_if_messages_removed_during_it_are_in_an_earlier_backup_point() {
     let world = World::with_messages(50);
     world.0.borrow_mut().removed_meanwhile = (1..40).rev().collect();
     assert_eq!(world.save(INCREMENTAL).name.kind, Kind::Complete);

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn uptime_drops_leading_units_and_keeps_inner_ones() {
+    fn uptime_omits_leading_zero_units_but_keeps_inner_zero_units() {
         let table = [
             (0, "0s"),
             (48, "48s"),

@@ -336,7 +336,7 @@ fn a_response_cannot_reach_the_jetstream_api_through_any_subject() {
 }
 
 #[test]
-fn an_import_of_a_single_token_wildcard_does_not_forward_a_published_full_wildcard() {
+fn a_service_import_of_a_star_wildcard_does_not_forward_a_publish_to_a_full_wildcard() {
     let mut rig = Rig::new(
         r#"accounts {
             V { users: [{ user: v, password: p }], exports: [{ service: "one.*" }, { service: "all.>" }] }
@@ -761,7 +761,7 @@ mod full_inboxes {
     }
 
     #[test]
-    fn a_paused_client_resumes_after_its_own_messages_although_others_keep_the_inbox_full() {
+    fn a_paused_client_resumes_once_its_own_messages_are_processed_even_if_the_inbox_is_full() {
         let (mut rig, inbox) = rig_with_shard("");
         fill(&rig, "orders", INBOX_HOLD_BYTES);
         let client = rig.client("PUB orders 0\r\n\r\n");

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_inboxes_are_tracked_until_too_many_have_literal_subscriptions() {
+    fn prefix_matching_stops_for_all_custom_inboxes_while_too_many_have_literal_subscriptions() {
         let list = Sublist::with_cache();
         let is_uniform = |subject: &str| list.match_inbox(subject.as_bytes(), &mut Matches::new());
         let all: Vec<_> = (0..=MAX_CUSTOM).map(|n| plain(&format!("c{n}.x"))).collect();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_is_valid_for_a_whole_inbox_unless_a_subscription_has_a_literal_last_token() {
+    fn one_match_covers_all_subjects_of_an_inbox_unless_a_subscription_names_a_last_token() {
         let list = Sublist::with_cache();
         list.insert(plain("_I.a.*")).expect("valid");
         let matched = || {

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_tokens_and_early_full_wildcards_are_invalid_everywhere() {
+    fn empty_tokens_and_a_full_wildcard_before_the_last_token_are_invalid() {
         for bad in ["", ".", ".hall", "hall.", "hall..lamp", "yard..gate.2", "..", ">.", "*."] {
             assert_eq!(shape(bad), None, "{bad}");
             assert!(!is_valid_subject(bad.as_bytes()), "{bad}");
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn white_space_is_invalid_in_subjects_but_not_in_literals_or_subscriptions() {
+    fn white_space_fails_subject_and_publish_validation_but_passes_the_literal_check() {
         for spaced in ["a b", " ", "a.\t", "a\nb", "\r.a", "a.\u{c}b"] {
             assert!(!is_valid_subject(spaced.as_bytes()), "{spaced:?}");
             assert!(!is_valid_publish_subject(spaced.as_bytes()), "{spaced:?}");

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_entry_is_kept_until_all_readers_that_knew_it_have_read_the_removal_or_left() {
+    fn a_removed_entry_is_kept_until_every_reader_has_seen_the_removal_or_unregistered() {
         let mut tally = Tally::default();
         let (here, away) = (tally.add_reader(), tally.add_reader());
         let a = plain("a");
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_with_new_rules_reads_all_entries_again() {
+    fn read_again_makes_a_reader_see_all_entries_again() {
         let mut tally = Tally::default();
         let reader = tally.add_reader();
         tally.change(&plain("a"), Part::Own, 0, 1);

@@ -290,7 +290,7 @@ fn reopening_the_log_keeps_the_size_limit_file_count_and_log_levels() {
 }
 
 #[test]
-fn reopening_is_ignored_for_other_destinations() {
+fn reopening_the_log_is_ignored_if_the_destination_is_not_a_file() {
     let (logger, out) = captured();
     logger.reopen().expect("nothing is opened");
     assert_eq!(out.take(), "[INF] File log re-open ignored, not a file logger\n");
@@ -475,7 +475,7 @@ fn a_line_formatted_during_a_reconfiguration_obeys_the_new_log_levels() {
 }
 
 #[test]
-fn a_message_that_logs_while_it_is_rendered_does_not_block() {
+fn logging_from_inside_the_formatting_of_a_log_message_does_not_deadlock() {
     struct Logs<'a>(&'a Logger);
 
     impl std::fmt::Display for Logs<'_> {

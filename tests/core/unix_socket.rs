@@ -4,7 +4,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use support::{Server, Wire, connect_line};
 
 #[test]
-fn the_socket_replaces_a_stale_one_accepts_logins_and_is_removed_on_shutdown() {
+fn a_unix_socket_replaces_a_stale_socket_file_serves_clients_and_is_removed_on_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let config = format!("unix_socket: {path:?}\nauthorization {{ token: secret }}");

@@ -67,7 +67,7 @@ fn account_info_shows_the_configured_jetstream_limits() {
 /// Data that must be encrypted is never stored in plaintext. `tests/tpm/run` tests the feature.
 #[test]
 #[cfg(not(feature = "tpm"))]
-fn a_key_in_a_trusted_platform_module_is_refused() {
+fn tpm_options_fail_startup_without_tpm_support_or_together_with_a_key() {
     let store = tempfile::tempdir().expect("a directory");
     for (more, text) in [
         ("", "TPM functionality is not supported on this platform"),
@@ -142,7 +142,7 @@ fn reload_keeps_streams_and_their_clients() {
 }
 
 #[test]
-fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
+fn account_directories_directly_in_store_dir_are_moved_into_its_jetstream_subdirectory() {
     let store = tempfile::tempdir().expect("a directory");
     let mut server = start(store.path(), "", "");
     let mut wire = client(&server, "");

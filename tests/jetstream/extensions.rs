@@ -49,7 +49,7 @@ fn a_terminated_message_moves_from_a_work_queue_to_the_dead_letter_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_dead_letter_that_waits_for_its_stream_survives_a_kill() {
+fn a_dead_letter_whose_target_stream_does_not_exist_yet_survives_a_kill() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -108,7 +108,7 @@ fn per_subject_order_survives_a_kill() {
 }
 
 #[test]
-fn invalid_settings_are_refused_by_name() {
+fn an_invalid_extension_setting_is_refused_with_an_error_that_names_the_metadata_key() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");

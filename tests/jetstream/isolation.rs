@@ -107,7 +107,7 @@ fn symlinked_data_is_served_and_readiness_fails_while_the_target_is_missing() {
 
 /// A single Go server treats any other entry as an account, and then never becomes healthy.
 #[test]
-fn the_store_directory_has_only_accounts_and_the_scratch_directory() {
+fn the_jetstream_directory_contains_only_account_directories_and_snap_staging() {
     let store = tempfile::tempdir().expect("a directory");
     let root = store.path().join("jetstream");
     for old in [".journal", ".purged", ".orphans/1.A.S", ".conflicts/2.A.T", "$SYS/_js_"] {

@@ -70,7 +70,7 @@ fn the_migration_check_reads_a_store_in_use_without_disturbing_the_server() {
 }
 
 #[test]
-fn acks_before_fsync_are_reported_only_for_a_positive_sync_interval() {
+fn the_check_warns_of_acks_before_fsync_only_for_a_positive_sync_interval() {
     let store = tempfile::tempdir().expect("a directory");
     let cluster = "server_name: a\ncluster { name: C, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
     for (interval, is_early) in [("\"2m\"", true), ("\"0s\"", false), ("always", false)] {
@@ -185,7 +185,7 @@ fn a_configuration_that_startup_refuses_fails_this_check_too() {
 }
 
 #[test]
-fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
+fn the_recover_flag_refuses_a_store_in_use_and_lists_damaged_raft_logs() {
     let store = tempfile::tempdir().expect("a directory");
     let config = config(store.path(), "", "");
     let recover = |status, text: &str| {
@@ -209,7 +209,7 @@ fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
 }
 
 #[test]
-fn held_messages_that_a_go_server_would_skip_are_reported() {
+fn messages_held_by_max_ack_pending_per_subject_are_reported_if_go_would_skip_them() {
     for (max_deliver, skips) in [(1, true), (2, false)] {
         let store = tempfile::tempdir().expect("a directory");
         let server = start(store.path(), "", "");

@@ -55,7 +55,7 @@ fn healthz_reports_missing_and_unrecovered_assets() {
 }
 
 #[test]
-fn healthz_ignores_lost_and_found_snapshots_and_parent_directories_of_accounts() {
+fn healthz_ignores_non_account_directories_such_as_lost_and_found() {
     let store = tempfile::tempdir().expect("a directory");
     for dir in ["lost+found", ".snapshot", "team/a/streams"] {
         std::fs::create_dir_all(store.path().join("jetstream").join(dir)).expect("a directory");

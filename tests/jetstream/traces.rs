@@ -199,7 +199,7 @@ fn a_trace_follows_a_service_import_into_a_stream() {
 }
 
 #[test]
-fn requests_to_the_api_that_are_only_traced_change_nothing() {
+fn trace_only_api_requests_are_not_executed() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");

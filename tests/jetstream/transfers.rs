@@ -192,7 +192,7 @@ fn copy_directory(from: &Path, to: &Path) {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_copies_every_message_after_its_edge_is_rolled_back_to_an_older_store() {
+fn a_hub_source_misses_no_message_after_the_leafnodes_store_is_rolled_back() {
     for retention in ["limits", "workqueue"] {
         let mut sites = Sites::new(&format!(r#","retention":"{retention}""#));
         let older = tempfile::tempdir().expect("a directory");
@@ -213,7 +213,7 @@ fn a_hub_copies_every_message_after_its_edge_is_rolled_back_to_an_older_store() 
 
 #[test]
 #[ignore = "long"]
-fn a_hub_copies_every_message_if_its_edge_is_restored_twice_while_the_hub_is_down() {
+fn a_hub_source_misses_no_message_if_its_origin_is_restored_twice_while_the_hub_is_down() {
     let mut sites = Sites::new("");
     sites.publish(0..3);
     let mut archive = snapshot(&sites.edge, "S", "");

@@ -129,7 +129,7 @@ fn streams_are_read_from_every_server_of_a_super_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn a_push_consumer_follows_its_subscribers_from_cluster_to_cluster() {
+fn a_push_consumer_delivers_to_its_subscriber_on_any_server_of_a_super_cluster() {
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     let mut owner = cluster.client(0);
     owner
@@ -360,7 +360,7 @@ fn an_account_without_jetstream_reaches_the_domain_across_its_leafnode_connectio
 
 #[test]
 #[ignore = "long"]
-fn the_system_account_administers_another_domain_only_by_naming_it() {
+fn admin_requests_reach_another_domain_only_through_that_domains_api_prefix() {
     let (hub, port) = hub("domain: hub");
     let mut leaves = leaves(2, "domain: edge", remotes(&port, &BOTH_ACCOUNTS, ""));
     leaves.start_all();
@@ -377,7 +377,7 @@ fn the_system_account_administers_another_domain_only_by_naming_it() {
 /// Regression test: the hub did not recognise an account that has a different name on the leafnode.
 #[test]
 #[ignore = "long"]
-fn leafnodes_that_extend_a_domain_map_account_names_and_can_use_the_admin_api() {
+fn a_leafnode_extending_a_domain_may_use_another_account_name_and_the_admin_api() {
     let (hub, port) = hub("domain: hub");
     let mut leaves =
         leaves(2, "domain: hub", remotes(&port, &[("a", "LOCAL"), ("sys", "SYS")], ""));
@@ -395,7 +395,7 @@ fn leafnodes_that_extend_a_domain_map_account_names_and_can_use_the_admin_api() 
 }
 
 #[test]
-fn a_route_that_is_listed_twice_counts_once_towards_the_first_election() {
+fn a_route_listed_twice_counts_once_in_the_expected_meta_group_size() {
     let cluster = Cluster::plan(Layout::of(2));
     let again = format!("routes: [\"nats://{}\", ", cluster.nodes[0].route_port.address);
     let servers = [0, 1]

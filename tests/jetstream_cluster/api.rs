@@ -11,7 +11,7 @@ fn stream(name: &str, replicas: usize) -> Value {
 /// Regression test: the restore was confirmed before its stream had a leader.
 #[test]
 #[ignore = "long"]
-fn a_restored_stream_and_its_consumer_serve_the_next_request() {
+fn a_restored_stream_and_its_consumer_work_as_soon_as_the_restore_is_confirmed() {
     let cluster = Cluster::start(3);
     let mut owner = cluster.client(0);
     owner.create_stream(stream("S", 3));
@@ -166,7 +166,7 @@ fn streams_and_consumers_are_managed_through_any_server() {
 /// test checks only the faster ones.
 #[test]
 #[ignore = "long"]
-fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
+fn a_new_stream_or_consumer_works_as_soon_as_its_creation_is_confirmed() {
     let cluster = Cluster::start(3);
     let is_quick = |since: Instant| since.elapsed() < Duration::from_millis(100);
     let (mut n, mut checked) = (0, 0);

@@ -31,13 +31,13 @@ fn all_retentions(cluster: &Cluster) -> Workload {
 
 #[test]
 #[ignore = "long"]
-fn servers_are_exchanged_one_by_one_and_back() {
+fn servers_can_be_replaced_one_by_one_under_load_and_rolled_back() {
     exchange_and_go_back(Workload::start, Cluster::stop);
 }
 
 #[test]
 #[ignore = "long"]
-fn servers_are_exchanged_after_kill_9() {
+fn servers_can_be_replaced_one_by_one_after_kill_9_and_rolled_back() {
     exchange_and_go_back(Workload::start, Cluster::kill);
 }
 

@@ -17,7 +17,7 @@ fn publishes_reach_a_new_leader_when_the_route_to_the_old_leader_is_cut() {
 /// Regression test: the dead connections got their share of gets and queue messages for 90 s.
 #[test]
 #[ignore = "long"]
-fn routes_to_a_vanished_server_close_while_a_server_of_the_same_name_runs() {
+fn routes_to_a_frozen_server_close_as_stale_although_a_same_named_server_has_joined() {
     let mut cluster = Cluster::start(2);
     // The routes of the pool, plus the route of the system account.
     let routes = 4;

@@ -74,7 +74,7 @@ fn publishers_get_no_errors_during_step_downs_and_a_shutdown() {
 
 #[test]
 #[ignore = "long"]
-fn a_pull_gets_no_responders_for_a_missing_consumer_but_not_for_a_leaderless_one() {
+fn a_pull_gets_a_503_for_a_missing_consumer_but_a_timeout_for_a_leaderless_one() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
@@ -177,7 +177,7 @@ fn an_ephemeral_push_consumer_continues_without_a_gap_when_its_server_stops() {
 /// `NATS_CONSUMERS=1500` runs this test at scale.
 #[test]
 #[ignore = "long"]
-fn every_consumer_delivers_once_while_a_server_restarts() {
+fn every_consumer_delivers_each_message_once_during_a_server_restart() {
     let count = std::env::var("NATS_CONSUMERS").map_or(30, |it| it.parse().expect("a number"));
     let mut cluster = Cluster::start(3);
     let mut worker = cluster.client(0);

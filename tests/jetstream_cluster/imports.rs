@@ -126,7 +126,7 @@ fn stream_imports_of_jetstream_subjects_allow_pulls_and_direct_gets_but_no_admin
 /// never acknowledged.
 #[test]
 #[ignore = "long"]
-fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_on_any_inbox() {
+fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_whatever_the_inbox_prefix() {
     let mut a = importing("V", &["app.inbox.>"]);
     let mut v = importing("A", &["jobs", "path.*"]);
     // Import a service under the reply subject. An imported stream's message never continues into a
@@ -172,7 +172,7 @@ fn the_pub_ack_of_an_imported_message_reaches_only_its_publisher_on_any_inbox() 
 /// Each kind of import, with each kind of receiver on each kind of server.
 #[test]
 #[ignore = "long"]
-fn a_cross_account_delivery_hides_its_subject_only_if_the_receiver_subscribes_to_it() {
+fn a_cross_account_push_is_stored_under_its_deliver_subject_if_the_stream_owns_the_original() {
     // A push consumer needs a literal subscription, so each deliver subject has an import.
     let services = ["to0", "to1", "to2", "covered", "path.*"]
         .map(|it| json!({ "service": { "account": "V", "subject": format!("service.{it}") } }));

@@ -119,7 +119,7 @@ fn no_header_lets_a_tenant_purge_another_account() {
 }
 
 #[test]
-fn a_trace_destination_does_not_follow_a_request_or_response_into_another_account() {
+fn the_trace_destination_header_has_no_effect_in_the_account_across_a_service_import() {
     let (cluster, _port) = start(&[2]);
     let mut victim = watcher(&cluster, "v");
     let mut tenant = cluster[0].client(r#""headers":true"#);
@@ -188,7 +188,7 @@ fn a_leafnode_cannot_exceed_its_users_permissions_by_claiming_to_be_a_hub() {
 
 #[test]
 #[ignore = "long"]
-fn only_a_stream_can_acknowledge_a_dead_letter() {
+fn a_client_cannot_forge_the_pub_ack_of_a_dead_letter() {
     let (cluster, _port) = start(&[2]);
     let (mut client, mut forger) = (cluster.client(0), cluster[1].client(""));
     client.create_stream(json!({ "name": "Q", "retention": "workqueue" }));
@@ -289,7 +289,7 @@ fn routes_survive_hostile_protocol_lines_from_a_leafnode() {
 
 #[test]
 #[ignore = "long"]
-fn routes_survive_huge_mqtt_filters_and_acks_that_the_server_sends() {
+fn routes_survive_a_huge_mqtt_filter_and_the_servers_own_ack_of_a_skipped_mqtt_message() {
     assert_routes_survive(|cluster, _| {
         let mut device = crate::mqtt::connect(cluster, 0, &Hello::new("device"));
         assert_eq!(device.subscribe(&[("#", 1)]), [1]);
@@ -305,7 +305,7 @@ fn routes_survive_huge_mqtt_filters_and_acks_that_the_server_sends() {
 
 #[test]
 #[ignore = "long"]
-fn a_max_payload_message_crosses_a_leafnode_and_a_larger_reply_keeps_the_link_open() {
+fn a_leafnode_link_carries_a_max_payload_message_and_survives_an_oversized_reply() {
     let (hub, port) = crate::domains::hub("domain: hub");
     let mut edge = leaves(1, "domain: edge", remotes(&port, &[("a", "A")], ""));
     edge.nodes[0].is_clustered = false;
@@ -420,7 +420,7 @@ fn assert_short_queue(cluster: &Cluster) {
 
 #[test]
 #[ignore = "long"]
-fn a_restored_message_does_not_choose_a_trace_destination() {
+fn a_trace_destination_header_in_a_restored_message_is_disabled() {
     use jetstream::backup::{EntryHeader, MAGIC};
     use jetstream_store::file::compression::StreamEncoder;
     let state = r#"{"messages":1,"first_seq":1,"last_seq":1}"#;

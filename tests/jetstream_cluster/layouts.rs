@@ -110,7 +110,7 @@ fn a_wiped_hub_recovers_the_meta_group_from_its_leafnodes() {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_pulls_each_message_once_over_two_connections_to_a_leaf_cluster() {
+fn a_pull_from_a_hub_with_two_links_to_a_leaf_cluster_is_served_only_once() {
     let (mut hub, ports) = (Cluster::plan(Layout::of(2)), [Port::reserve(), Port::reserve()]);
     let mut edge = leaves(2, "domain: edge", String::new());
     for (n, port) in ports.iter().enumerate() {

@@ -342,7 +342,7 @@ fn a_pull_request_from_a_leafnode_survives_a_cut_link_and_a_hub_restart() {
 
 #[test]
 #[ignore = "long"]
-fn sources_resume_when_the_server_between_two_domains_is_back() {
+fn sources_resume_after_a_restart_of_the_relay_server_between_two_domains() {
     run_cases(&[("with_jetstream", Some("domain: relay")), ("without", None)], 2, |jetstream| {
         let ports = [Port::reserve(), Port::reserve()];
         let hub = single_leaf("H", Some("domain: hub"), ACCOUNTS, listening(&ports[0]));

@@ -127,7 +127,7 @@ fn retained_messages_are_the_same_on_every_server_and_after_restarts() {
 
 #[test]
 #[ignore = "long"]
-fn of_two_clients_with_one_id_on_two_servers_the_newer_one_wins() {
+fn a_connection_with_the_same_client_id_on_another_server_takes_over_the_session() {
     let cluster = start(3, "");
     let mut older = connect(&cluster, 0, &Hello::new("twin"));
     older.subscribe(&[("t", 1)]);
@@ -160,7 +160,7 @@ fn the_replicas_of_the_streams_follow_the_configuration() {
 /// has a replica of the stream.
 #[test]
 #[ignore = "long"]
-fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {
+fn consumers_use_the_streams_replica_count_and_ignore_consumer_replicas() {
     let options = "stream_replicas: 3, consumer_replicas: 1, consumer_memory_storage: true";
     let mut cluster = start(3, options);
     let mut device = connect(&cluster, 0, &Hello::new("device"));
@@ -223,7 +223,7 @@ fn with_will(id: &str, delay: u32) -> Hello {
 
 #[test]
 #[ignore = "long"]
-fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
+fn a_delayed_will_is_cancelled_by_a_reconnect_to_another_server_but_published_at_shutdown() {
     // The server that stops may lead the watcher's consumer, whose next leader may repeat a message.
     let mut cluster = start_for_wills("ack_wait: 3s");
     let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));

@@ -111,7 +111,7 @@ fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_scales_independently_and_matches_its_stream_under_interest_retention() {
+fn a_consumer_has_its_own_replica_count_until_its_stream_changes_to_interest_retention() {
     let cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));
     let scaled = |replicas: usize| with(durable("c"), "num_replicas", replicas.into());

@@ -13,7 +13,7 @@ fn status(cluster: &Cluster, n: usize, query: &str, expected: Value) -> Value {
 /// streams of other servers, and was green while a stream was unavailable.
 #[test]
 #[ignore = "long"]
-fn every_server_shows_the_state_reported_by_leaders_or_marks_assets_unavailable() {
+fn every_server_shows_each_assets_state_from_its_leader_or_shows_it_as_unavailable() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster.nodes[2].extra = "server_tags: [last]".to_owned();
     cluster.start_all();
@@ -92,7 +92,7 @@ fn every_server_shows_the_state_reported_by_leaders_or_marks_assets_unavailable(
 
 #[test]
 #[ignore = "long"]
-fn servers_behind_a_gateway_are_asked_too_and_a_missing_gateway_is_shown() {
+fn the_status_covers_servers_behind_gateways_and_shows_a_lost_gateway_as_unavailable() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 1], ..Layout::of(3) });
     let link = |server: &str, name: &str, state: &str| json!({ "kind": "gateway", "server": server, "name": name, "state": state });
     let links = [link("S0", "C1", "ok"), link("S1", "C1", "ok"), link("S2", "C0", "ok")];
@@ -105,7 +105,7 @@ fn servers_behind_a_gateway_are_asked_too_and_a_missing_gateway_is_shown() {
 /// The monitoring port requires no login, so the load on the cluster must not grow with the number
 /// of requests to that port.
 #[test]
-fn many_requests_share_one_snapshot() {
+fn many_statusz_requests_share_one_poll_of_the_cluster() {
     let cluster = Cluster::start(3);
     let id = cluster[1].monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
     let subject = format!("$SYS.REQ.SERVER.{id}.VARZ");

@@ -161,7 +161,7 @@ fn plain_and_encrypted_stores_can_be_listed_dumped_and_exported() {
 }
 
 #[test]
-fn a_consumer_that_is_ahead_of_a_partial_export_gets_the_next_message() {
+fn a_consumer_restored_from_a_partial_export_is_rewound_and_gets_the_next_new_message() {
     let mut server = start_single("");
     fill(&mut server.client(0), 1);
     server.stop(0);
@@ -317,7 +317,7 @@ fn unnoticed_flips(store: &Store) -> Vec<String> {
 /// Regression test: `verify` accepted flipped bits in snapshots, logs and `index.db`.
 #[test]
 #[ignore = "long"]
-fn verify_reports_a_flipped_bit_in_any_file_that_it_does_not_list_as_unchecked() {
+fn verify_detects_a_flipped_bit_in_every_file_except_those_it_lists_as_unchecked() {
     let mut unnoticed = Vec::new();
     for (servers, encryption) in [(1, "key: secret"), (2, "")] {
         let layout = Layout { jetstream: encryption.to_owned(), ..Layout::of(servers) };

@@ -70,7 +70,7 @@ fn a_configured_gateway_is_retried_forever_but_a_discovered_one_is_not() {
 
 /// The first attempt may still reach the listener of the dying server, and log no error.
 #[test]
-fn a_discovered_gateway_is_dialed_as_often_as_configured() {
+fn a_discovered_gateway_is_redialed_only_connect_retries_times() {
     run(r#"start B gateway=B{connect_retries: 2} {reconnect_error_reports: 1}
         start A gateway=A:B
         start C gateway=C:A
@@ -162,7 +162,7 @@ fn a_gateway_has_one_outbound_connection_after_handshakes_that_timed_out() {
 }
 
 #[test]
-fn the_tls_timeout_of_a_remote_overrides_that_of_the_block() {
+fn the_tls_timeout_of_a_remote_gateway_overrides_the_timeout_of_the_gateway_block() {
     for_each(
         &["60 | , tls { %cert, %ca, timeout: 0.05 }", "0.05 |"],
         r#"listen P
@@ -184,7 +184,7 @@ fn a_gateway_needs_a_certificate_for_the_name_that_was_dialed() {
 
 #[test]
 #[ignore = "long"]
-fn the_tls_name_of_a_configured_gateway_is_not_accepted_for_a_discovered_one() {
+fn a_discovered_gateway_is_not_verified_against_the_host_name_of_a_configured_gateway() {
     run("start B gateway=B{tls { %cert_name, %ca }}
         start A gateway=A:localhost!B{%tls}
         gateways A,B=1/1
@@ -207,7 +207,7 @@ fn a_discovered_gateway_is_dialed_with_the_certificates_of_the_last_reload() {
 }
 
 #[test]
-fn an_inbound_gateway_corrects_a_wrong_configured_address_of_its_cluster() {
+fn an_inbound_gateway_connection_supplies_its_address_if_the_configured_url_is_wrong() {
     run(r#"start B gateway=B:A/Z
         log B Error connecting to explicit gateway "A"
         start A gateway=A:B
@@ -231,7 +231,7 @@ fn gateways_on_all_interfaces_advertise_real_addresses_also_after_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn a_shared_advertise_address_is_announced_once_and_kept_while_any_server_has_it() {
+fn an_advertise_address_shared_by_servers_is_listed_once_and_kept_while_any_remains() {
     for_each(
         &[
             r#"gateway=C | gateway g A {"server_id":"G"} | gateway_urls |"#,

@@ -203,7 +203,7 @@ fn services_of_other_accounts_answer_across_gateways_once() {
 }
 
 #[test]
-fn an_account_gets_messages_once_it_exists_and_has_interest() {
+fn a_gateway_forwards_an_accounts_messages_only_once_the_remote_has_it_and_has_interest() {
     run(r#"start B gateway=B accounts=X {debug: true}
         start A gateway=A:B accounts=X,Y {debug: true}
         gateways A,B=1/1
@@ -294,7 +294,7 @@ fn an_optimistic_mode_gateway_gets_all_messages_until_it_signals_no_interest() {
 }
 
 #[test]
-fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
+fn a_queue_message_that_is_denied_to_a_leafnode_goes_to_a_member_in_another_cluster() {
     run(
         r#"let user more: [{ user: l, password: p, permissions: { subscribe: { allow: ">", deny: ["a.secret workers"] } } }]
         start A gateway=A hub accounts=SYS account=X{%user}

@@ -63,7 +63,7 @@ fn connected(info: &str) -> (Server, Actor) {
 }
 
 #[test]
-fn the_peer_of_an_outbound_gateway_announces_its_interest() {
+fn an_outbound_gateway_sends_messages_according_to_the_interest_that_its_peer_announces() {
     let (server, mut g) = connected(",\"headers\":true,\"gateway_nrp\":true,\"gateway_iom\":true");
     let mut a = Actor::client(&server, "");
     let script = "a> PUB foo 2|ok

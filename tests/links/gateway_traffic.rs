@@ -46,7 +46,7 @@ fn system_events_and_requests_reach_all_servers_of_two_clusters() {
 }
 
 #[test]
-fn an_optimistic_mode_gateway_with_queue_interest_cannot_unsubscribe_its_account() {
+fn an_account_unsubscribe_from_an_optimistic_gateway_is_ignored_while_it_has_queue_interest() {
     run(r#"listen P
         start A gateway=A:B/P
         accept g P {"gateway":"B","server_id":"G"}
@@ -94,7 +94,7 @@ fn a_queue_group_is_served_locally_or_in_the_nearest_cluster() {
 }
 
 #[test]
-fn a_member_that_joins_during_a_flood_gets_messages() {
+fn a_remote_queue_member_that_subscribes_during_a_flood_of_publishes_gets_messages() {
     run("start B gateway=B
         start A gateway=A:B
         gateways A,B=1/1
@@ -111,7 +111,7 @@ fn a_member_that_joins_during_a_flood_gets_messages() {
 }
 
 #[test]
-fn a_remote_queue_group_counts_as_one_interest_regardless_of_the_dialed_server() {
+fn a_remote_queue_group_counts_as_one_interest_whichever_remote_server_is_connected() {
     run("start B1 B2 cluster=B:B1,B2 gateway=B nosys
         sub first B2 job q *2
         see B1 /varz subscriptions=1

@@ -47,7 +47,7 @@ fn existing_routes_receive_the_address_of_a_new_server() {
 
 #[test]
 #[ignore = "long"]
-fn certificates_with_host_names_suffice_for_servers_discovered_by_address() {
+fn servers_discovered_by_ip_address_accept_certificates_that_have_only_a_host_name() {
     let authority = Authority::new();
     let pair = authority.issue(|params| {
         params.distinguished_name.push(DnType::CommonName, "localhost");

@@ -31,7 +31,7 @@ fn imported_streams_cross_a_leafnode_in_both_directions() {
 }
 
 #[test]
-fn an_imported_stream_leaves_a_leaf_cluster_once() {
+fn an_imported_message_from_a_leaf_cluster_reaches_each_remote_subscriber_once() {
     run(
         r#"let hub accounts=SYS account=A{exports: [{ stream: "t.>" }]} account=B{imports: [{ stream: { account: A, subject: "t.>" } }]}
         let leaf remote=a@H{account: A} account=T{exports: [{ stream: "events.>" }]} \
@@ -214,7 +214,7 @@ fn a_hub_enforces_publish_permissions_on_messages_from_a_leafnode() {
 }
 
 #[test]
-fn spokes_drop_denied_messages_and_hubs_close_the_connection() {
+fn a_denied_inbound_message_is_dropped_by_a_spoke_but_logged_as_a_violation_by_a_hub() {
     run(r#"listen P
         let first {"server_id":"H","client_id":1,"info_on_connect":true,"leafnode_urls":["<P.leaf>"]}
         start L remote=P{deny_imports: in.no}
@@ -252,7 +252,7 @@ fn spokes_drop_denied_messages_and_hubs_close_the_connection() {
 }
 
 #[test]
-fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
+fn the_gateway_reply_prefix_does_not_bypass_a_leafnodes_publish_permissions() {
     run(
         r#"let accounts accounts=SYS account=X{more: [{ user: l, password: p, permissions: { publish: bar, subscribe: foo } }, \
             { user: r, password: p, permissions: { publish: none, subscribe: svc, allow_responses: true } }]}
@@ -360,7 +360,7 @@ fn a_forged_delivery_subject_is_hidden_from_wildcard_subscribers_on_other_server
 /// Regression test: the JetStream API and the system account treated the subject shown by a
 /// delivery as the request's subject, so any leafnode could query other accounts.
 #[test]
-fn internal_services_do_not_mistake_deliveries_for_requests() {
+fn internal_services_ignore_leafnode_messages_disguised_as_jetstream_deliveries() {
     run(r#"start H hub jetstream account=X{jetstream: enabled} accounts=Y,SYS
         ours H
         client a H/x

@@ -90,7 +90,7 @@ fn interest_of_unnamed_leafnodes_is_sent_in_the_format_that_the_route_supports()
 }
 
 #[test]
-fn interest_without_an_origin_stays_on_a_route_until_its_last_subscriber_leaves() {
+fn leafnode_interest_without_an_origin_cluster_is_merged_with_local_interest_on_a_route() {
     for_each(
         &[r#""lnoc":true,"lnocu":true |"#, r#""lnoc":false | "cluster":"edge""#],
         "start H cluster=C hub{isolate_leafnode_interest: true}
@@ -200,7 +200,7 @@ fn a_leafnode_publishes_connect_and_disconnect_events_for_its_hub_connection() {
 
 #[test]
 #[ignore = "long"]
-fn a_tls_hub_closes_silent_peers_and_sends_no_info_before_a_first_handshake() {
+fn a_tls_hub_closes_silent_peers_and_with_handshake_first_sends_them_no_info() {
     run("start H hub{tls { %cert, timeout: 0.1 }}
         open l H.leaf
         l? tls_required=true tls_verify#0
@@ -377,7 +377,7 @@ fn concurrent_leafnode_and_route_connections_each_get_a_nonce() {
 }
 
 #[test]
-fn a_soliciting_hub_forwards_interest_from_routes_and_gateways() {
+fn a_remote_with_hub_true_forwards_interest_from_routes_and_gateways() {
     run("start A gateway=A sys
         start L hub
         start B1 cluster=B gateway=B:A remote=L{hub: true} sys

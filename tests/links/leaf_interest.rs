@@ -64,7 +64,7 @@ fn interest_from_routes_and_gateways_is_sent_to_a_leafnode_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_replies_to_every_server_of_another_cluster() {
+fn replies_from_a_leafnode_reach_requesters_on_every_server_of_a_remote_cluster() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A hub sys
         start B1 B2 B3 cluster=B:B1 gateway=B:A1 sys
         start L remote=A2
@@ -88,7 +88,7 @@ fn subscriptions_made_while_the_hub_was_down_reach_leafnodes_that_connect_later(
 }
 
 #[test]
-fn headers_cross_with_and_without_a_reply_and_a_queue_group() {
+fn headers_cross_a_leafnode_with_or_without_a_reply_subject_or_queue_group() {
     run("start H hub
         start L remote=H
         client h H
@@ -154,7 +154,7 @@ fn routed_interest_of_a_leaf_cluster_is_not_sent_back_to_that_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn a_leaf_cluster_may_have_the_name_of_an_account_and_a_subject() {
+fn a_leaf_cluster_name_that_equals_an_account_or_subject_name_does_not_confuse_interest() {
     for_each(
         &["", "accounts: [X]"],
         "start H1 H2 cluster=H:H1{%1} hub accounts=X {trace: true}
@@ -198,7 +198,7 @@ fn a_message_does_not_echo_to_its_leafnode_after_a_queue_member_changes_hubs() {
 
 #[test]
 #[ignore = "long"]
-fn leafz_shows_isolation_on_the_hub_and_unsubscribes_reach_all_servers() {
+fn leafz_on_the_hub_shows_is_isolated_and_isolated_leafnodes_get_only_hub_interest() {
     for_each(
         &[
             "hub{isolate_leafnode_interest: true} | remote=H | 2 | 0",

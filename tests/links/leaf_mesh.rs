@@ -203,7 +203,7 @@ fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
 
 #[test]
 #[ignore = "long"]
-fn a_middle_cluster_prefers_local_queue_members_and_otherwise_uses_both_ends() {
+fn the_middle_cluster_of_a_chain_prefers_local_queue_members_and_else_uses_both_neighbours() {
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start D gateway=D %system
         start C gateway=C:D hub %system
@@ -312,7 +312,7 @@ fn a_leafnode_fails_over_to_hubs_that_joined_after_it() {
 }
 
 #[test]
-fn a_hub_on_all_interfaces_advertises_one_that_others_can_reach() {
+fn a_hub_listening_on_all_interfaces_does_not_advertise_the_wildcard_address() {
     let server = support::Server::start("leafnodes { port: -1 }");
     let port = crate::script::listening(&server, "leafnode").port();
     let info = support::Wire::open(([127, 0, 0, 1], port).into()).info;
@@ -348,7 +348,7 @@ fn isolated_leafnodes_receive_interest_from_the_hub_but_not_from_each_other() {
 
 /// Isolation holds across the cluster of the hubs, also for leafnodes without a name.
 #[test]
-fn isolation_holds_across_the_routes_of_the_hubs() {
+fn isolate_leafnode_interest_also_separates_leafnodes_of_different_hub_servers() {
     for_each(
         &["", "name="],
         "start H1 cluster=C hub{isolate_leafnode_interest: true}
@@ -365,7 +365,7 @@ fn isolation_holds_across_the_routes_of_the_hubs() {
 }
 
 #[test]
-fn several_accounts_of_a_leaf_cluster_may_share_accounts_of_several_hubs() {
+fn two_accounts_of_a_leaf_cluster_may_bind_to_one_hub_account_and_a_third_to_another_hub() {
     run("start H1 cluster=H hub accounts=X
         start H2 cluster=H:H1 hub accounts=X
         start OTHER hub accounts=Y

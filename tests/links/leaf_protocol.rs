@@ -138,7 +138,7 @@ fn an_unacceptable_leafnode_is_refused_with_the_reason() {
 }
 
 #[test]
-fn an_info_before_connect_changes_nothing_but_compression() {
+fn sending_info_before_connect_does_not_bypass_leafnode_authentication() {
     let rules = "authorization { user: l, password: p }";
     let server = hub(rules, "");
     let at = listening(&server, "leafnode");
@@ -278,7 +278,7 @@ fn a_restricted_leafnode_cannot_divert_a_subject_with_a_gateway_reply_prefix() {
 
 /// A Go peer counts a new queue group as one member until its weight is updated.
 #[test]
-fn a_queue_group_that_begins_with_several_members_is_announced_and_updated() {
+fn a_queue_group_created_with_several_members_at_once_is_announced_with_its_full_weight() {
     let server = hub("", "");
     let mut leaf = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\"");
     let mut client = server.client("");

@@ -109,7 +109,7 @@ fn queue_weights_in_a_super_cluster_track_unsubscribes_kills_and_reconnects() {
 
 #[test]
 #[ignore = "long"]
-fn a_restarted_hub_does_not_return_a_queue_group_to_its_leaf_cluster() {
+fn a_restarted_hub_does_not_echo_a_leaf_clusters_queue_interest_back_to_it() {
     for_each(
         &["", r#"accounts: ["$G"]"#],
         "start H1 H2 cluster=H:H1,H2{%1} hub{no_advertise: true}
@@ -141,7 +141,7 @@ fn a_request_of_a_leaf_cluster_is_served_once_in_a_super_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn an_imported_service_replies_from_the_cluster_of_the_hub() {
+fn a_leafnodes_request_to_an_imported_service_is_served_in_its_hubs_cluster_if_possible() {
     run(r#"let words hub accounts=SYS account=X{exports: [{ service: "svc.*" }]} \
             account=Y{imports: [{ service: { account: X, subject: svc.y }, to: ask }]}
         each A B C: start %_1 %_2 %_3 cluster=%_:%_1 gateway=%_:A/A1 %words; \
@@ -233,7 +233,7 @@ fn assert_members_leave_without_a_loss(topology: &mut Topology, places: [(&str, 
 
 #[test]
 #[ignore = "long"]
-fn imported_interest_of_a_leaf_cluster_ends_on_all_hubs() {
+fn imported_queue_interest_of_a_leaf_cluster_is_removed_from_all_hubs_on_unsubscribe() {
     run("start H1 H2 H3 cluster=H:H1 hub account=X{exports: [{ stream: done }]} \
             accounts=P,Q{imports: [{ stream: { account: X, subject: done } }]}
         start L1 L2 L3 cluster=L:L1 remote=p@H1,p@H2,p@H3

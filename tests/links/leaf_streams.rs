@@ -51,7 +51,7 @@ fn a_server_without_streams_passes_requests_to_its_default_domain() {
 }
 
 #[test]
-fn the_api_of_a_domain_can_be_imported_along_a_chain() {
+fn an_imported_jetstream_domain_api_is_reachable_through_a_chain_of_leafnodes() {
     run(r#"let accounts accounts=SYS \
             account=IN{jetstream: enabled, exports: [{ service: foo }, { service: "_INBOX.>" }, { service: "$JS.edge.API.>", response_type: stream }]} \
             account=U{imports: [{ service: { account: IN, subject: foo } }, { service: { account: IN, subject: "_INBOX.>" } }, \
@@ -67,7 +67,7 @@ fn the_api_of_a_domain_can_be_imported_along_a_chain() {
 }
 
 #[test]
-fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
+fn reloaded_mappings_to_stream_subjects_apply_to_publishes_from_leafnodes() {
     run(r#"start H hub jetstream=hub {mappings { in: "s.one" }}
         start L remote=H
         request H $JS.API.STREAM.CREATE.S {"name":"S","subjects":["s.*"]} => config
@@ -100,7 +100,7 @@ fn removing_a_source_in_another_domain_stops_its_replication() {
 }
 
 #[test]
-fn same_named_servers_in_one_domain_both_report_their_name_and_domain() {
+fn statsz_lists_both_a_hub_and_a_leafnode_that_share_their_server_name_and_domain() {
     run("let with name=SAME jetstream=hub account=X{jetstream: enabled} accounts=SYS
         start H hub %with
         start L remote=x@H{account: X} remote=sys@H{account: SYS} %with
@@ -111,7 +111,7 @@ fn same_named_servers_in_one_domain_both_report_their_name_and_domain() {
 }
 
 #[test]
-fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
+fn a_leafnode_reconnect_does_not_recreate_the_source_consumers_of_other_domains() {
     let mut topology = Topology::default();
     topology.run(
         r#"start H hub jetstream=hub
@@ -178,7 +178,7 @@ fn a_pull_request_crosses_an_import_on_each_side_of_a_leafnode() {
 }
 
 #[test]
-fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
+fn a_push_consumer_on_a_leafnode_delivers_to_a_client_across_the_hubs_gateway() {
     run(r#"start A gateway=A accounts=SYS,X
         start B gateway=B:A hub accounts=SYS,X
         start L remote=x@B jetstream
@@ -197,7 +197,7 @@ fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
 /// Each server that has the import makes one more copy.
 #[test]
 #[ignore = "long"]
-fn each_import_along_a_domain_chain_adds_a_copy_but_a_mirror_stores_messages_once() {
+fn each_importing_server_in_a_chain_duplicates_a_message_but_a_mirror_stores_it_once() {
     run(r#"let accounts account=F{jetstream: enabled, exports: [{ stream: "F.>" }]} \
             account=T{jetstream: enabled, imports: [{ stream: { account: F, subject: "F.>" } }]}
         start CLOUD hub jetstream=cloud %accounts

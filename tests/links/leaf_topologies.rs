@@ -53,7 +53,7 @@ fn the_leafnode_ports_users_and_nkeys_determine_the_account() {
 }
 
 #[test]
-fn two_accounts_of_one_server_may_have_leafnodes_in_one_account_of_the_hub() {
+fn two_accounts_of_one_leafnode_server_may_bind_to_the_same_hub_account() {
     let (hub, at) = hub("", USERS);
     let remote = |account: &str| format!("{{ url: \"nats://a:p@{at}\", account: {account} }}");
     let edge = Server::start(&format!(

@@ -60,7 +60,7 @@ fn a_websocket_remote_authenticates_with_any_url_path_prefix() {
 
 #[test]
 #[ignore = "long"]
-fn a_hub_may_ask_for_tls_on_its_websocket_port() {
+fn a_leafnode_connects_over_wss_only_if_it_trusts_the_hubs_certificate() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
     let (hub, port) = hub(&format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}"), "");
@@ -157,7 +157,7 @@ fn leafnodes_reach_their_hub_through_a_proxy() {
 }
 
 #[test]
-fn a_proxy_without_auth_tunnels_tcp_and_websocket_but_a_wrong_port_still_fails() {
+fn tcp_and_websocket_remotes_connect_through_a_proxy_without_credentials() {
     let proxy = Proxy::start("");
     crate::topology::for_each(
         &[&format!("proxy {{ url: \"http://{}\" }}", proxy.at)],

@@ -47,7 +47,7 @@ fn frame(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_first_info_offers_s2_only_without_deflate() {
+fn the_first_info_offers_s2_compression_only_if_permessage_deflate_is_not_negotiated() {
     let deflate = "Sec-WebSocket-Extensions: permessage-deflate; server_no_context_takeover; \
                    client_no_context_takeover\r\n";
     let mut topology = Topology::default();
@@ -95,7 +95,7 @@ fn the_header_of_a_frame_may_be_split_over_two_s2_blocks() {
 /// The hub never receives the request to omit masking, so it would close a connection whose frames
 /// are not masked.
 #[test]
-fn a_remote_masks_its_frames_unless_the_hub_accepts_no_masking() {
+fn a_remote_with_ws_no_masking_still_masks_frames_if_the_hub_does_not_agree() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.set_nonblocking(true).expect("non-blocking");
     let mut topology = Topology::default();

@@ -128,7 +128,7 @@ fn both_sides_measure_the_rtt_on_connect_and_with_each_ping() {
 
 #[test]
 #[ignore = "long"]
-fn links_that_reply_to_pings_outlive_the_login_timeout() {
+fn authenticated_links_stay_open_past_the_authorization_timeout() {
     run(r#"let options {ping_interval: "100ms", ping_max: 200, authorization { timeout: 1.5 }}
         start A cluster=C%options gateway=C%options hub%options sys {debug: true}
         start B cluster=C:A gateway=C sys
@@ -170,7 +170,7 @@ fn websocket_messages_are_deflated_only_if_both_sides_want_it() {
 }
 
 #[test]
-fn masking_does_not_change_the_copy_that_a_route_gets() {
+fn websocket_masking_for_a_leafnode_does_not_corrupt_the_same_message_sent_to_a_route() {
     run(r#"start H hub{compression: off} websocket
         start L1 cluster=L {leafnodes { remotes: [{ url: "ws://<H.ws>/some/path" }] }}
         start L2 cluster=L:L1

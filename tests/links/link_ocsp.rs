@@ -121,7 +121,7 @@ fn certificates_of_different_intermediate_authorities_are_stapled_and_accepted()
 }
 
 #[test]
-fn leafnodes_neither_staple_nor_ask_for_staples() {
+fn leafnode_connections_do_not_require_or_check_ocsp_staples() {
     run_with_responder(
         &[],
         "start H hub{tls { %good, verify: true }} {ocsp: true}

@@ -313,7 +313,7 @@ fn latency_tracking_works_across_gateways_and_follows_claim_updates() {
 }
 
 #[test]
-fn a_leafnode_whose_user_expires_returns_with_the_renewed_credentials_file() {
+fn a_leafnode_whose_user_jwt_expired_reconnects_with_the_renewed_credentials_file() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({}));
     signed.topology.run("start H hub {%trust %memory}\nsub s H/%X_user foo");
@@ -330,7 +330,7 @@ fn a_leafnode_whose_user_expires_returns_with_the_renewed_credentials_file() {
 
 #[test]
 #[ignore = "long"]
-fn an_account_that_expires_is_closed_everywhere_until_it_is_renewed() {
+fn an_expired_accounts_connections_close_on_all_servers_and_work_again_after_renewal() {
     let mut signed = Signed::new();
     let mut tenant = signed.account("X", &json!({}));
     signed.topology.run(
@@ -356,7 +356,7 @@ fn an_account_that_expires_is_closed_everywhere_until_it_is_renewed() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
+fn a_stream_import_stops_delivering_to_a_leafnode_when_its_activation_token_expires() {
     let mut signed = Signed::new();
     let export = json!({ "subject": "news", "type": "stream", "token_req": true });
     let from = signed.account("X", &json!({ "exports": [export] }));
@@ -389,7 +389,7 @@ fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
 
 #[test]
 #[ignore = "long"]
-fn cached_claims_expire_without_harm_to_their_account() {
+fn an_account_keeps_working_after_its_claims_expire_from_a_cache_resolver() {
     let mut signed = Signed::new();
     signed.account("X", &json!({}));
     signed.topology.run(

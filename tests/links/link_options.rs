@@ -69,7 +69,7 @@ fn a_proxy_is_asked_for_a_tunnel_with_the_configured_password() {
 }
 
 #[test]
-fn pings_and_advertising_of_routes_change_by_a_reload() {
+fn a_reload_changes_ping_interval_and_no_advertise_for_routes() {
     let mut topology = Topology::default();
     topology.run(
         r#"start A cluster=C

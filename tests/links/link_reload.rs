@@ -27,7 +27,7 @@ fn advertised_addresses_timeouts_and_pings_change_without_closing_routes() {
 }
 
 #[test]
-fn a_new_cluster_name_applies_to_clients_mappings_and_hubs() {
+fn a_reloaded_cluster_name_takes_effect_in_info_mappings_and_leafnode_interest() {
     run(r#"start H hub cluster=C
         route r H {"lnoc":true,"lnocu":true}
         let rest remote=H {mappings { foo: { dest: bar, cluster: NEW, weight: 100% } }}
@@ -82,7 +82,7 @@ fn route_permissions_change_without_closing_routes() {
 }
 
 #[test]
-fn a_peer_without_asynchronous_info_reconnects_when_permissions_change() {
+fn a_reload_of_route_permissions_closes_a_route_with_protocol_version_0() {
     run(r#"start A cluster=C{permissions { export: [foo, bar] }}
         route r A {"proto":0}
         reload A cluster=C{permissions { export: bar }}
@@ -141,7 +141,7 @@ fn changing_the_compression_level_keeps_a_link_but_toggling_compression_reconnec
 }
 
 #[test]
-fn accounts_are_pinned_and_pools_resized_server_by_server() {
+fn pinned_accounts_and_pool_size_can_be_changed_by_reloading_one_server_at_a_time() {
     run("let rest accounts=X,Y {no_sys_acc: true}
         start A cluster=C %rest
         start B cluster=C:A %rest
@@ -226,7 +226,7 @@ fn a_remote_logs_in_with_its_reloaded_nkey() {
 
 #[test]
 #[ignore = "long"]
-fn a_reload_that_changes_no_link_keeps_them_all() {
+fn a_reload_of_unrelated_options_keeps_gateway_and_leafnode_connections() {
     run(
         r#"let hub leafnodes{listen: "0.0.0.0:-1", %tls, authorization { users: [{ user: l, password: p, account: X }] }}
         start A %hub accounts=SYS,X {gateway { name: A, listen: "0.0.0.0:-1" }}

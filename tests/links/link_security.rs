@@ -22,7 +22,7 @@ fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
 
 #[test]
 #[ignore = "long"]
-fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
+fn verify_and_map_or_the_known_urls_check_authorizes_routes_and_gateways_by_certificate() {
     let known = "tls { %cert, %ca, verify_cert_and_check_known_urls: true }";
     let mapped =
         "authorization { user: \"CN=localhost\" }, tls { %cert, %ca, verify_and_map: true }";
@@ -255,7 +255,7 @@ fn the_user_of_a_leafnode_determines_its_account_on_every_hub() {
 }
 
 #[test]
-fn a_websocket_leafnode_needs_the_leafnode_ws_connection_type_or_no_auth_user() {
+fn a_websocket_leafnode_logs_in_as_a_leafnode_ws_user_or_as_the_websocket_no_auth_user() {
     run("let user more: [{ user: l, password: p, allowed_connection_types:
         start H hub websocket{no_auth_user: y} account=X{%user [LEAFNODE] }]} account=Y
         start L remote=ws://l@H
@@ -310,7 +310,7 @@ fn links_use_certificate_files_that_were_renewed_without_a_reload() {
 }
 
 #[test]
-fn leafz_names_the_proxy_that_vouched_for_a_leafnode() {
+fn leafz_shows_the_key_of_the_trusted_proxy_that_signed_for_a_leafnode() {
     let (proxy, mut topology) = (nkeys::KeyPair::new_user(), crate::topology::Topology::default());
     topology
         .set("key", proxy.public_key())

@@ -55,7 +55,7 @@ fn a_silent_peer_is_disconnected_and_redialed() {
 /// A slow connection gets the configured timeouts. Only the connection's latency raises the
 /// compression level of `s2_auto`.
 #[test]
-fn a_high_latency_link_uses_first_info_timeout_and_raises_s2_auto_compression() {
+fn a_high_latency_leafnode_connects_within_first_info_timeout_and_s2_auto_follows_its_rtt() {
     for_each(
         &["leaf | P", "ws | ws://P"],
         r#"start H hub{compression: s2_fast} websocket
@@ -77,7 +77,7 @@ fn a_high_latency_link_uses_first_info_timeout_and_raises_s2_auto_compression() 
 
 #[test]
 #[ignore = "long"]
-fn a_link_that_reads_nothing_is_closed_at_the_write_deadline_of_its_block() {
+fn a_link_whose_peer_stops_reading_is_closed_after_the_configured_write_deadline() {
     let rules = "write_deadline: \"100ms\", write_timeout";
     for (own, other, port, counter, policy) in [
         ("cluster=C{pool_size: -1, ", "cluster=C:P{%tls}", "route", "routes", "close"),
@@ -167,7 +167,7 @@ fn a_slow_gateway_that_makes_progress_is_kept_unless_write_timeout_is_close() {
 }
 
 #[test]
-fn gatewayz_answers_from_the_moment_that_monitoring_listens() {
+fn gatewayz_responds_during_startup_as_soon_as_the_monitoring_port_is_open() {
     let mut topology = Topology::default();
     let [http, gateway] = ["A.http", "A.gateway"].map(|name| topology.address(name));
     let config = format!(
@@ -215,7 +215,7 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
 
 /// When a connection ends, for whatever reason, its interest is removed on every server.
 #[test]
-fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
+fn closing_a_slow_consumer_removes_its_interest_from_other_servers() {
     let mut topology = Topology::default();
     topology.run(
         "start A cluster=C {max_pending: 1000000, max_payload: 1000000}

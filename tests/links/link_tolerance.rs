@@ -71,7 +71,7 @@ fn ack_and_flow_control_replies_get_a_gateway_prefix_only_if_the_peer_supports_i
 }
 
 #[test]
-fn the_gateway_reply_prefix_is_added_only_for_recent_subscriptions() {
+fn the_gateway_reply_prefix_is_added_only_if_the_reply_subscription_is_recent() {
     run("start A gateway=A {trace: true}
         start B gateway=B:A
         gateways A,B=1/1

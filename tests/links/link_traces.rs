@@ -89,7 +89,7 @@ const SHARING: &str = r#"let accounts accounts=SYS \
 
 #[test]
 #[ignore = "long"]
-fn a_trace_goes_into_another_account_where_that_is_allowed() {
+fn a_trace_follows_an_import_over_any_link_only_where_allow_trace_is_set() {
     for_each(
         &[
             "cluster=C | cluster=C:A | route",
@@ -165,7 +165,7 @@ fn every_server_behind_a_chain_of_imports_sends_its_trace_to_the_requesting_acco
 }
 
 #[test]
-fn tracing_an_imported_service_over_a_route_needs_permission_to_import_responses() {
+fn a_traced_request_to_an_imported_service_needs_the_route_to_import_reply_subjects() {
     run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
             account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }]}
         let subjects "x.>", "y.>", "traces.>", "_INBOX.>"

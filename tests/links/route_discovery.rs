@@ -86,7 +86,7 @@ fn a_server_detects_a_route_to_itself() {
 }
 
 #[test]
-fn a_route_to_the_server_itself_is_not_an_error() {
+fn dialing_a_route_to_the_server_itself_is_logged_at_debug_level() {
     let port = reserved_address().port();
     let server = support::Server::start(&format!(
         "debug: true, cluster {{ name: C, port: {port}, routes: [\"nats://localhost:{port}\"] }}"
@@ -225,7 +225,7 @@ fn ports_in_use_fail_startup() {
 }
 
 #[test]
-fn an_unreachable_route_is_logged_as_often_as_configured() {
+fn only_the_first_connect_error_reports_attempts_of_a_route_are_logged_as_errors() {
     let config = config(
         &[reserved_address()],
         "connect_backoff: false",

@@ -57,7 +57,7 @@ fn a_configured_cluster_name_replaces_a_generated_one() {
 }
 
 #[test]
-fn a_route_with_a_duplicate_server_name_id_or_connection_is_refused() {
+fn a_route_is_refused_for_a_duplicate_server_name_or_id_or_as_a_duplicate_connection() {
     run(
         r#"start A cluster=C{authorization { user: r, password: low_tide_9 }} {debug: true, trace: true}
         start B cluster=C:r:low_tide_9@A name=A
@@ -108,7 +108,7 @@ fn a_route_handshake_sends_info_when_accepting_and_connect_when_soliciting() {
 
 #[test]
 #[ignore = "long"]
-fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
+fn servers_that_all_dial_each_other_end_with_one_route_pool_per_pair_marked_as_configured() {
     for_each(
         &["pool_size: -1 | 2", "pool_size: 1, accounts: [X] | 6", "pool_size: 5 | 12"],
         "start A B D cluster=C:A,B,D{%1} accounts=X
@@ -194,7 +194,7 @@ fn the_system_account_and_pinned_accounts_have_routes_of_their_own() {
 }
 
 #[test]
-fn a_seed_without_pools_can_be_replaced_by_one_with_pools() {
+fn a_seed_server_without_route_pooling_can_be_replaced_by_one_with_pooling() {
     run("start A cluster=C{pool_size: -1} accounts=X,Y
         start B D cluster=C:A{accounts: [X]} accounts=X,Y
         routes A=2 B,D=6
@@ -598,7 +598,7 @@ fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_
 /// then becomes a duplicate.
 #[test]
 #[ignore = "long"]
-fn a_gossiped_route_upgraded_to_configured_reconnects_each_pool_connection() {
+fn every_pool_connection_of_a_gossiped_route_reconnects_after_it_becomes_a_configured_route() {
     run(r#"start S cluster=C
         each P Q: line %_ B.route
         hold P

@@ -235,7 +235,7 @@ fn a_wrong_password_is_not_retried_in_a_loop() {
 
 #[test]
 #[ignore = "long"]
-fn a_gossiped_route_keeps_its_tls_name_after_a_reload_removes_the_host_name() {
+fn a_gossiped_route_still_verifies_the_original_tls_host_name_after_a_reload_removes_it() {
     run(r#"let options pool_size: -1, connect_retries: 5, tls { %cert_name, %ca }
         start A cluster=C{%options}
         start B cluster=C:localhost!A{%options}

@@ -215,7 +215,7 @@ fn interest_and_messages_on_a_route_carry_the_origin_leaf_cluster() {
 /// One subscription's account, subject and group are not confused with another's origin, account
 /// and subject.
 #[test]
-fn rs_and_ls_subscriptions_with_identical_arguments_are_distinct() {
+fn a_route_subscription_is_not_confused_with_a_leaf_subscription_with_the_same_arguments() {
     let accounts = "accounts { foo { users: [{ user: a, password: p }] }\n\
                     bar { users: [{ user: b, password: p }] } }\nno_auth_user: a";
     check(
@@ -239,7 +239,7 @@ fn rs_and_ls_subscriptions_with_identical_arguments_are_distinct() {
 }
 
 #[test]
-fn imports_are_applied_on_the_clients_server() {
+fn imports_are_resolved_on_the_importing_clients_server_and_not_on_the_routed_server() {
     check(
         ACCOUNTS,
         "",

@@ -7,7 +7,7 @@
 //! | 34 interest ends with its connection on every server | `route_protocol::existing_subscriptions_are_announced_and_all_end_with_their_client` |
 //! | 36 the time for a login begins when the server gets to the client | [`logins_queued_for_password_hashing_do_not_hit_the_auth_timeout`] |
 //! | 37 one name as the only route | [`one_host_name_as_the_only_route_discovers_all_servers`], `route_discovery::a_server_detects_a_route_to_itself` |
-//! | 38 a route that fell behind | `faults::a_subscription_flood_from_a_route_does_not_block_clients`, [`a_slow_client_does_not_cause_its_servers_route_to_close`] |
+//! | 38 a route that fell behind | `faults::a_subscription_flood_from_a_route_does_not_block_clients`, [`a_slow_consumer_does_not_cause_the_route_to_its_server_to_close`] |
 //! | 39 an account added server by server | `messages::an_account_added_later_gets_the_interest_that_was_announced_earlier` |
 //! | 40 the level of compression under load | `cluster_links::compression`, the tests of `AutoLevel` |
 //! | 41 renewed certificates | [`renewed_certificates_reach_links_without_closing_them`] |
@@ -70,7 +70,7 @@ fn logins_queued_for_password_hashing_do_not_hit_the_auth_timeout() {
 }
 
 #[test]
-fn a_slow_client_does_not_cause_its_servers_route_to_close() {
+fn a_slow_consumer_does_not_cause_the_route_to_its_server_to_close() {
     let members = cluster(2, "pool_size: 1", "write_deadline: \"300ms\", max_pending: 2000000");
     let (mut slow, mut quick) = (members[0].client(""), members[0].client(""));
     slow.send("SUB load 1\r\n");

@@ -12,7 +12,7 @@ fn hash() -> String {
 
 /// Operators look for the user in the list of closed connections.
 #[test]
-fn a_refused_connection_without_credentials_is_shown_as_the_no_auth_user() {
+fn connz_shows_no_auth_user_as_the_user_of_a_refused_connection_without_credentials() {
     let server = Server::start(
         "http: \"127.0.0.1:-1\"\nno_auth_user: nobody\n\
          authorization { users: [ {user: nobody, password: p, proxy_required: true} ] }",

@@ -326,7 +326,7 @@ fn the_callout_checks_the_passwords_of_all_users_except_auth_users() {
 }
 
 #[test]
-fn valid_users_of_accounts_outside_the_callout_bypass_the_service() {
+fn configured_users_outside_allowed_accounts_bypass_the_callout_if_their_password_is_right() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, ", allowed_accounts: [ OTHER ]");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -616,7 +616,7 @@ mod with_operators {
     }
 
     #[test]
-    fn a_service_places_users_only_in_allowed_accounts() {
+    fn the_callout_can_assign_users_only_to_its_allowed_accounts_or_its_own_account() {
         let mut world = world(false);
         let mut user = login_with(&world.server, &world.sentinel, "");
         let requested = world.service.next();

@@ -226,7 +226,7 @@ fn imports_map_wildcards_as_specified_in_the_claims() {
 }
 
 #[test]
-fn accounts_that_need_each_other_are_loaded_together() {
+fn accounts_that_import_from_each_other_are_loaded_together() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports = vec![export("of.a", ExportKind::Service)];
@@ -316,7 +316,7 @@ fn lower_server_limits_override_the_limits_in_the_claims() {
 }
 
 #[test]
-fn the_log_names_users_who_may_not_subscribe_at_all() {
+fn the_log_names_the_account_of_a_user_refused_by_a_subscription_limit_of_zero() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.subs = 0;
@@ -329,7 +329,7 @@ fn the_log_names_users_who_may_not_subscribe_at_all() {
 
 /// An inactive import is not listed.
 #[test]
-fn service_imports_that_are_not_allowed_are_not_shown() {
+fn account_info_omits_a_service_import_that_has_no_matching_export() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports = vec![export("open", ExportKind::Service)];

@@ -123,7 +123,7 @@ fn a_single_user_or_token_login_cannot_claim_another_identity() {
 /// This matters because latency results and advisories read a connection's identity some time after
 /// its request.
 #[test]
-fn a_refused_second_login_does_not_rename_the_connection() {
+fn a_refused_second_connect_does_not_change_the_user_shown_in_connz() {
     let server = start("authorization { user: ann, password: p }", "");
     let mut wire = accepted(&server, r#""user":"ann","pass":"p""#);
     wire.send(connect_line(r#""user":"boss""#));

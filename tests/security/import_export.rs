@@ -475,7 +475,7 @@ fn imports_authorized_by_account_list_or_token_position_work() {
 }
 
 #[test]
-fn accounts_import_the_events_about_their_own_connections() {
+fn account_token_position_lets_each_account_import_its_own_connection_events() {
     let importer = |name: &str| {
         format!(
             "{name} {{ imports = [ {{stream: {{account: sys, \
@@ -636,7 +636,7 @@ fn layers(depth: usize, name: impl Fn(char, usize) -> String) -> String {
 /// Regression test: several paths to one account were mistaken for a cycle, depending on the
 /// accounts' names.
 #[test]
-fn several_paths_to_an_account_are_not_a_cycle_whatever_its_name() {
+fn several_import_paths_to_one_account_are_not_a_cycle_whatever_the_account_names() {
     let names: [fn(char, usize) -> String; 2] =
         [|side, layer| format!("{side}{layer}"), |side, layer| format!("{side}{}", 9 - layer)];
     for name in names {

@@ -189,7 +189,7 @@ fn the_open_batches_of_an_account_are_limited() {
 }
 
 #[test]
-fn costly_pull_requests_are_refused() {
+fn a_pull_request_with_a_tiny_heartbeat_or_an_oversized_body_is_refused() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({}));
     tenant.consumer("c", json!({}));
@@ -266,7 +266,7 @@ fn with_delayed_will(id: &str, properties: usize) -> Hello {
 
 #[test]
 #[ignore = "long"]
-fn a_delayed_will_that_does_not_fit_is_published_at_once() {
+fn a_delayed_will_beyond_the_limit_on_delayed_wills_is_published_at_once() {
     let mut tenant = Tenant::start("");
     tenant.wire.send("SUB will 2\r\n");
     tenant.wire.expect_nothing();

@@ -74,7 +74,7 @@ fn destinations_share_messages_by_weight_and_the_rest_keep_their_subject() {
 }
 
 #[test]
-fn listing_the_source_as_a_destination_drops_the_remaining_share() {
+fn a_mapping_to_its_own_source_with_a_weight_below_100_drops_the_other_messages() {
     let server = Server::start("mappings { foo: {dest: foo, weight: 50} }");
     let (mut source, mut sink) = (accepted(&server, ""), accepted(&server, ""));
     sink.send("SUB foo 1\r\n");

@@ -220,7 +220,7 @@ fn an_expired_user_is_disconnected() {
 }
 
 #[test]
-fn an_expired_account_is_disconnected_until_it_has_new_claims() {
+fn users_of_an_expired_account_are_disconnected_and_refused_until_its_claims_are_renewed() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.base.expires = now() + 3;
@@ -262,7 +262,7 @@ fn bearer_tokens_need_no_signature_unless_the_account_forbids_them() {
 }
 
 #[test]
-fn revoked_users_are_closed_and_come_back_with_newer_tokens() {
+fn a_revoked_user_is_disconnected_and_can_log_in_again_with_a_newer_jwt() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -364,7 +364,7 @@ fn default_permissions_apply_only_to_users_without_their_own_and_follow_updates(
 }
 
 #[test]
-fn default_permissions_beyond_the_limits_refuse_only_their_own_users() {
+fn overly_complex_default_permissions_lock_out_only_the_users_that_inherit_them() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -570,7 +570,7 @@ fn only_pinned_accounts_and_the_system_account_are_let_in() {
 }
 
 #[test]
-fn a_default_sentinel_stands_in_for_connections_without_a_token() {
+fn a_client_without_a_jwt_logs_in_as_the_default_sentinel() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let sentinel = a.user_with(|claims| claims.user.bearer_token = true);
@@ -754,7 +754,7 @@ fn claims_missing_from_a_directory_are_requested_from_other_servers() {
 }
 
 #[test]
-fn claims_come_from_a_url() {
+fn a_url_resolver_fetches_account_claims_and_refuses_unknown_or_untrusted_accounts() {
     let realm = Realm::new();
     let (a, strangers) = (Tenant::new("A"), Tenant::new("strangers"));
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -833,7 +833,7 @@ mod starts;
 mod user_validation;
 
 #[test]
-fn a_user_cannot_appear_under_the_key_of_another() {
+fn a_bearer_token_user_cannot_claim_another_users_key_in_connect() {
     let realm = Realm::new();
     let tenant = Tenant::new("A");
     let server = realm.server(&[&tenant]);

@@ -79,7 +79,7 @@ fn unanswered_requests_are_shown_until_they_are_answered() {
 }
 
 #[test]
-fn pending_responses_show_their_latency_tracking() {
+fn accountz_shows_the_latency_tracking_settings_of_pending_responses() {
     let server = start(
         "{service: req, latency: {sampling: headers, subject: results}}",
         "{service: {account: A, subject: req}, share: true}",
@@ -132,7 +132,7 @@ fn no_response_is_pending_without_a_responder_or_a_reply_subject() {
 }
 
 #[test]
-fn pending_responses_are_dropped_with_the_last_subscription_to_their_reply() {
+fn a_pending_response_is_dropped_when_its_reply_subject_loses_its_last_subscriber() {
     let server = two_services();
     let mut a = user(&server, "a");
     a.send("SUB foo 1\r\n");
@@ -248,7 +248,7 @@ fn cross_account_messages_count_in_the_account_where_they_are_delivered() {
 }
 
 #[test]
-fn a_streamed_response_ends_with_its_import() {
+fn a_streamed_response_stops_when_a_reload_removes_its_service_import() {
     let config = |imports: &str| {
         format!(
             "accounts {{ A {{ exports = [ {{service: foo, response_type: stream}}, \

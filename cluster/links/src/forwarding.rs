@@ -410,7 +410,7 @@ mod tests {
     /// Regression test: a reply from another cluster did not reach an inbox that was subscribed in
     /// a queue group, if the inbox's server also had a wildcard subscriber.
     #[test]
-    fn queue_member_on_an_already_used_route_follows_the_rules_of_plain_subscriptions() {
+    fn routes_that_already_carry_a_message_filter_queue_members_like_plain_subscriptions() {
         let members = [to_cluster(ROUTE, b"")];
         for side in [LOCAL, ROUTE, GATEWAY, HUB] {
             for any_route in [false, true] {
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn detour_marker_counts_detours_and_is_not_confused_with_a_queue_name() {
+    fn the_groups_only_marker_counts_reroutes_and_is_not_confused_with_a_queue_name() {
         let groups = [GROUPS_ONLY_MARK[0]];
         let mut detours = Detours::take(&mut groups.as_slice());
         assert!(!detours.is_groups_only());

@@ -191,7 +191,7 @@ mod tests {
     /// Regression test: a burst kept one connection of a dead route open for 26 s, which also
     /// delayed the watchers that used that connection.
     #[test]
-    fn large_burst_barely_delays_suspicion_if_the_peer_sends_regular_pings() {
+    fn a_large_burst_barely_delays_detecting_a_dead_link_if_the_peer_pings_regularly() {
         let mut route = Watchdog::new(true);
         assert_eq!(checks_until_suspect(route.clone(), sent(900_000)), Some(232), "a Go server");
         for _ in 0..STEADY_PINGS {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn pong_for_an_earlier_ping_does_not_confirm_later_output() {
+    fn a_pong_for_an_earlier_ping_does_not_prove_that_later_output_arrived() {
         let mut watchdog = Watchdog::new(false);
         watchdog.check(Traffic { unanswered: 1, ..sent(100) });
         watchdog.pong();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn link_is_no_longer_suspect_after_input_and_steady_after_continuous_input() {
+    fn a_suspect_link_becomes_unproven_on_any_input_and_steady_on_continuous_input() {
         let mut watchdog = Watchdog::new(true);
         let mut health_after = |checks: u64, has_input| {
             for _ in 0..checks {

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn possible_match_point_is_the_last_entry_not_beyond_the_peers_term_and_index() {
+    fn may_agree_returns_the_last_entry_at_or_below_the_peers_term_and_index() {
         let log = log(&[1, 1, 3, 3, 5, 5]);
         for (theirs, agree) in [
             ((5, 6), (5, 6)),

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_an_expected_member_does_not_increase_the_cluster_size() {
+    fn adding_a_member_that_cluster_size_already_counts_does_not_increase_cluster_size() {
         let mut members = Members::new(group(3, &[A]), Vec::new());
         members.stored(Index(1), &change(EntryKind::AddPeer, B));
         assert_eq!(members.current(), &group(3, &[A, B]));

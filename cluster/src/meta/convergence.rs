@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn reconcile_drops_only_the_members_field_of_a_go_meta_leaders_desired_state() {
+    fn reconcile_drops_members_but_keeps_unknown_fields_in_a_desired_state_written_by_go() {
         let json = br#"{"name":"S-R1F-x","peers":["aaaaaaaa","bbbbbbbb"],"store":"file",
             "desired":{"id":"i1","term":1,"peers":["bbbbbbbb"],"members":["aaaaaaaa"],"x":1}}"#;
         let begun = Group::decode(json).expect("a group");
@@ -726,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_version_2_14_began_is_finished() {
+    fn a_stream_move_started_by_go_2_14_is_completed() {
         let (end, members, _) = converge(group(&[A, B, C, D], None), 2, &[A, B]);
         assert!(is_same_set(&end.peers, &[C, D]) && is_same_set(&members, &[C, D]));
     }
@@ -782,7 +782,7 @@ mod tests {
     }
 
     #[test]
-    fn paced_move_waits_for_the_message_copy_but_not_for_zero_lag() {
+    fn a_paced_move_waits_until_the_new_peer_has_the_messages_but_not_for_zero_lag() {
         let paced = PacedMove { from: A, to: Some(D), is_evacuation: false, bytes: 0, total: 1 };
         let desired =
             DesiredState { term: 1, paced_move: Some(paced), ..desired(&[B, C, D], false) };
@@ -885,7 +885,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_new_member_is_removed_unless_already_a_configured_replica() {
+    fn an_offline_new_member_is_removed_unless_it_is_committed_and_both_peers_are_targets() {
         for (target, is_adding, is_removed) in [
             (vec![B], true, true),
             (vec![B], false, true),
@@ -903,7 +903,7 @@ mod tests {
     }
 
     #[test]
-    fn former_member_stays_assigned_while_hosting_a_consumer() {
+    fn a_peer_removed_from_the_raft_group_stays_assigned_while_it_hosts_a_consumer() {
         for (host, assigned) in [(B, vec![A, B]), (A, vec![A])] {
             let step = step_without_b(&[A], &[A], false, &[host]);
             let MigrationAction::Ask(request) = &step else { panic!("{step:?}") };

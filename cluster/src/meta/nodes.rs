@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn reachability_of_a_server_depends_on_its_most_direct_known_link_kind() {
+    fn a_server_is_reachable_only_while_the_most_direct_kind_of_link_seen_to_it_is_up() {
         let (route, indirect) = (Some(Link::Route), Some(Link::Indirect));
         for steps in [
             &[(None, true), (indirect, true), (None, false), (indirect, true)],
@@ -713,7 +713,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_cluster_name_is_kept_while_one_of_its_servers_is_online() {
+    fn a_group_keeps_its_cluster_name_while_a_server_with_that_cluster_name_is_online() {
         let mut nodes = Nodes::default();
         for (name, cluster) in [("a", "old"), ("b", "new")] {
             let (name, cluster) = (name.to_owned(), cluster.to_owned());

@@ -85,7 +85,7 @@ fn malformed_meta_entries_are_errors() {
 }
 
 #[test]
-fn each_committed_operation_returns_its_changes() {
+fn applying_a_meta_operation_returns_the_resulting_assignment_changes() {
     let mut state = Assignments::default();
     assert!(told(&state.apply(Op::AssignConsumer(consumer("S", "C1")))).is_empty());
     assert!(told(&state.apply(Op::UpdateStream(stream("S", "G1")))).is_empty());
@@ -99,7 +99,7 @@ fn each_committed_operation_returns_its_changes() {
 }
 
 #[test]
-fn recovery_returns_only_the_net_changes_and_replies_to_no_request() {
+fn meta_log_replay_yields_only_the_net_changes_and_drops_reply_subjects() {
     let mut state = Assignments::recovering();
     for op in [
         Op::AssignStream(stream("GONE", "G1")),

@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retries_shorten_the_deadline_only_while_work_is_waiting() {
+    fn the_retry_interval_sets_the_timer_deadline_only_while_work_is_waiting() {
         let (mut timers, now) = (Timers::default(), Time::from_secs(1));
         assert!(timers.take_tick(now) && timers.take_retry(now));
         assert!(!timers.take_tick(now + RETRY) && !timers.take_retry(now));

@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes() {
+    fn streams_are_spread_over_shards_and_recovered_after_the_shard_count_changes() {
         let mut cluster = with_streams([4, 2, 3], 16, 3);
         for server in 0..3 {
             let held: Vec<usize> = cluster

@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn proposals_count_as_planned_until_the_leader_steps_down() {
+    fn uncommitted_proposals_appear_in_the_planned_assignments_until_the_leader_steps_down() {
         let mut meta = recovered();
         meta.record_proposals(vec![Op::AssignStream(stream("S"))], [Index(1)].into_iter());
         meta.record_proposals(vec![Op::AssignStream(stream("T"))], [Index(2)].into_iter());

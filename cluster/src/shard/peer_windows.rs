@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn transfers_get_the_window_in_order_and_resume_after_a_timeout_without_acks() {
+    fn waiting_transfers_get_the_send_window_in_order_after_unacked_bytes_time_out() {
         let windows = PeerWindows::default();
         windows.send(PEER, 2 * MIN, ms(0));
         let [first, second] = [MIN, 1].map(|bytes| windows.enqueue(PEER, bytes));

@@ -101,7 +101,7 @@ mod tests {
     use cluster_raft::types::PeerId;
 
     #[test]
-    fn no_server_forms_a_meta_group_alone() {
+    fn the_initial_meta_group_size_is_at_least_two() {
         let size = |expected_servers| {
             Settings { expected_servers, ..Settings::default() }
                 .first_members(PeerId([1; 8]))

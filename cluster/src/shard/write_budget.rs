@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_larger_than_the_budget_waits_its_turn_and_is_granted_exclusively() {
+    fn a_write_larger_than_the_budget_is_granted_in_fifo_order_and_runs_alone() {
         let budget = Arc::new(WriteBudget::default());
         let [before, large, after] = [1, 2 * MAX_BYTES, 1].map(|bytes| budget.reserve(bytes));
         assert!(before.is_granted() && !large.is_granted() && !after.is_granted());

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_that_stages_a_lot_for_too_long_yields_to_others() {
+    fn a_connection_that_produces_much_output_for_too_long_yields_to_other_connections() {
         let start = Instant::now();
         let after = |millis: u64| move || start + Duration::from_millis(millis);
         let mut turn = Turn::default();

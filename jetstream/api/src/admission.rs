@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_receiver_admits_only_the_expected_causes_and_import_paths() {
+    fn each_internal_receiver_accepts_only_the_expected_message_causes_and_import_kinds() {
         let causes = [Publish, Answer, Delivery, Copy, Event, Request, Peer, Relayed];
         let ways = [Via::Own, Via::ServiceImport, Via::StreamImport, Via::Response];
         let mark = |is_admitted| if is_admitted { "y" } else { "-" };

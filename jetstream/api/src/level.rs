@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn required_level_is_overwritten_and_dynamic_keys_are_not_stored() {
+    fn set_required_overwrites_the_required_level_and_removes_the_server_version_keys() {
         let mut metadata = map(&[(REQUIRED_LEVEL, "9"), (VERSION, "x"), (LEVEL, "y"), ("a", "b")]);
         set_required(&mut metadata, 2);
         assert_eq!(metadata, map(&[(REQUIRED_LEVEL, "2"), ("a", "b")]));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_required_takes_the_stored_level_and_drops_dynamic_keys() {
+    fn copy_required_keeps_the_stored_required_level_and_removes_the_server_version_keys() {
         let mut metadata = map(&[(REQUIRED_LEVEL, "2"), (VERSION, "x")]);
         copy_required(&map(&[(REQUIRED_LEVEL, "1")]), &mut metadata);
         assert_eq!(metadata, map(&[(REQUIRED_LEVEL, "1")]));

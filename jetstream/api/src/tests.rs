@@ -175,7 +175,7 @@ fn pages_are_clamped_to_the_list() {
 }
 
 #[test]
-fn type_error_for_offset_names_the_api_paged_request_field() {
+fn a_type_error_in_offset_names_the_field_as_the_go_server_does() {
     use super::shapes::{
         CONSUMERS_REQUEST, STREAM_INFO_REQUEST, STREAM_LIST_REQUEST, STREAM_NAMES_REQUEST,
     };

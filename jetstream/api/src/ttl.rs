@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn markers_are_recognised_and_written_exactly() {
+    fn delete_markers_are_recognised_and_a_max_age_marker_has_the_exact_headers() {
         assert_eq!(
             max_age_marker(60_000_000_000),
             b"NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: 1m0s\r\nNats-Rollup: sub\r\n\r\n"

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn each_memory_use_is_capped_and_keeps_a_reserve_when_the_limit_is_reached() {
+    fn each_category_of_working_memory_has_a_cap_and_a_guaranteed_minimum() {
         let memory = WorkingMemory::default();
         memory.set_limit(Some(64 * MIB), &(0..=u64::MAX));
         assert_eq!(Use::ALL.map(|it| fill(&memory, it).1), [64, 64, 64, 16, 16, 16, 16, 16]);

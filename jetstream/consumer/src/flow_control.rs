@@ -85,7 +85,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn request_is_due_at_half_the_window_and_delivery_stalls_beyond_the_window() {
+    fn a_flow_control_request_is_due_at_half_the_window_and_delivery_stalls_beyond_the_window() {
         let mut flow = FlowControl::new();
         assert!(!flow.sent(MIB, false));
         assert!(flow.sent(1, false));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_control_request_is_due_at_once_when_acks_are_needed() {
+    fn with_ack_policy_flow_control_a_request_can_be_due_before_half_the_window_is_used() {
         let mut flow = FlowControl::new();
         assert!(flow.sent(1, true));
         flow.requested(Bytes::from_static(b"r"));

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn imported_inbox_requires_an_import_reply_subject_and_an_importing_account() {
+    fn an_inbox_is_tracked_only_for_an_import_reply_subject_from_an_importing_account() {
         assert!(
             inbox("_R_.a.b", "B", "_INBOX.x", true)
                 .is_some_and(|it| it.is_closed(&Importer(false)))
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_counts_as_closed_only_after_having_had_interest() {
+    fn an_importers_inbox_counts_as_closed_only_if_it_once_had_a_subscriber() {
         for opens_late in [false, true] {
             let mut inbox = inbox("_R_.a.b", "B", "_INBOX.x", false).expect("an importer");
             assert!(inbox.deadline(Timestamp::default()).is_some());

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timer_runs_only_with_a_threshold() {
+    fn the_inactivity_timer_has_no_deadline_if_the_threshold_is_zero() {
         for (seconds, expected) in [(0, None), (5, Some(Timestamp::from_seconds(6)))] {
             let mut timer = InactivityTimer::new(Duration::from_secs(seconds));
             timer.restart(Timestamp::from_seconds(1));

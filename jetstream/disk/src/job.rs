@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_lacked_a_descriptor_resumes_at_the_failed_step() {
+    fn a_job_that_ran_out_of_file_descriptors_resumes_at_the_failed_step() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         disk.sync_dir(Path::new("/")).expect("synced");

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_version_0_2_are_read() {
+    fn side_files_written_by_version_0_2_without_a_header_are_decoded() {
         let files: [(SideFile, &[u8]); 5] = [
             (SideFile::Lost, &[22, 2, 0, 0, 0, 0, 0, 0, 0, 0]),
             (SideFile::Kept, br#"{"through":0,"has_volatile":false}"#),

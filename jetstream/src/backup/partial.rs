@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn position_is_confirmed_only_if_creation_time_and_epoch_match() {
+    fn an_incremental_backup_position_is_accepted_only_if_creation_time_and_epoch_match() {
         let epochs = Epochs::try_from("a:3,b:6".to_owned()).expect("a list");
         let history = History { created: Timestamp::from_nanos(0xc), epochs: &epochs, last: 8 };
         assert_eq!(history.end().as_deref(), Some("c:b:8"));

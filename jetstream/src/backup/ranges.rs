@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_joined_and_survive_their_encoding() {
+    fn adjacent_and_overlapping_ranges_are_merged_and_round_trip_as_text() {
         let set = SequenceRanges::from_iter([0..=2, 3..=3, 2..=3, 7..=9, 8..=10, 20..=u64::MAX]);
         assert_eq!(set.iter().collect::<Vec<_>>(), [1..=3, 7..=10, 20..=u64::MAX]);
         assert_eq!(set.count(), u64::MAX - 12);

@@ -543,7 +543,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn elected_queue_skips_consumers_that_were_removed_or_are_no_longer_elected() {
+    fn pop_elected_skips_consumers_that_were_removed_or_are_no_longer_elected() {
         let (mut set, ids) = (ConsumerSet::default(), [1, 2, 3].map(ConsumerId::new));
         for (id, name) in ids.into_iter().zip(["a", "b", "c"]) {
             set.insert(entry(id.get(), name, false));
@@ -555,7 +555,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn filters_that_match_nothing_still_count_towards_the_cost() {
+    fn filters_that_do_not_match_a_subject_still_count_towards_the_matching_cost() {
         let (mut set, subject) = (ConsumerSet::default(), "a.".repeat(64) + "a");
         for stars in 1..=32 {
             let filter = "*.".repeat(stars) + &"a.".repeat(64 - stars) + "z";

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_was_emptied_is_no_longer_at_its_limit() {
+    fn the_stream_limit_finding_clears_after_the_stream_is_purged() {
         let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
         bench.create("S", r#","max_msgs":1,"discard":"new""#);
         assert!(bench.stores("S", "x"));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn many_consumers_are_visited_in_steps_and_the_largest_backlog_is_kept() {
+    fn an_inspection_visits_consumers_in_bounded_steps_and_reports_the_largest_backlog() {
         let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
         for stream in ["S", "T"] {
             bench.create(stream, r#","storage":"memory""#);

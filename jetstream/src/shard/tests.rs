@@ -458,7 +458,7 @@ fn push_consumer_delivers_only_once_it_has_a_subscriber() {
 /// Regression test: a consumer with a deliver group waited for a plain subscription, and never
 /// delivered to a group that subscribed later.
 #[test]
-fn push_consumers_of_a_queue_group_watch_its_members() {
+fn a_consumer_with_deliver_group_delivers_only_while_that_queue_group_has_members() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.world.listeners.push("out".to_owned());

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn ttl_expiry_is_proposed_withheld_or_applied_according_to_the_age_rule() {
+    fn the_age_rule_decides_whether_due_ttl_messages_are_proposed_for_expiry_kept_or_removed() {
         let mut wheel = TimeWheel::new();
         wheel.insert(1, Timestamp::from_seconds(105));
         wheel.insert(2, Timestamp::from_seconds(10));

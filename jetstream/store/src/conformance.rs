@@ -205,7 +205,7 @@ pub(crate) fn stored_message_reads_back(make: Maker<'_>) {
     assert_eq!(bench.ends(), (2, 1, 0));
 }
 
-pub(crate) fn limit_on_messages_drops_the_oldest(make: Maker<'_>) {
+pub(crate) fn max_msgs_evicts_the_oldest_message(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { max_msgs: 10, ..config() });
     bench.put_many("foo", 11);
     assert_eq!(bench.ends(), (2, 11, 10));
@@ -343,7 +343,7 @@ pub(crate) fn subject_limit_is_enforced_when_set_or_lowered(make: Maker<'_>) {
     assert_eq!(bench.store.config().max_msgs_per_subject, -1);
 }
 
-pub(crate) fn subject_limit_keeps_the_newest(make: Maker<'_>) {
+pub(crate) fn lowering_max_msgs_per_subject_keeps_the_newest_remaining_message(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { max_msgs_per_subject: -1, ..config() });
     // The payload is large compared to a block's other messages. Store variants whose cache is too
     // small reload the block for every removal, and unoptimised ciphers would take minutes if each
@@ -378,7 +378,9 @@ pub(crate) fn initial_first_sequence_is_honoured(make: Maker<'_>) {
     assert_eq!(bench.ends(), (1000, 1001, 2));
 }
 
-pub(crate) fn deleted_sequences_are_those_between_first_and_last(make: Maker<'_>) {
+pub(crate) fn state_lists_only_deleted_sequences_between_the_first_and_the_last_sequence(
+    make: Maker<'_>,
+) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 10);
     assert!(bench.state().deleted.is_empty());
@@ -454,7 +456,7 @@ pub(crate) fn purge_up_to_sequence_one_removes_no_message(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn purge_of_a_subject_takes_only_its_messages(make: Maker<'_>) {
+pub(crate) fn purge_of_a_subject_removes_only_the_messages_on_that_subject(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for _ in 0..10 {
         bench.put("foo.a");
@@ -525,7 +527,7 @@ pub(crate) fn compact_past_the_end_sets_the_next_sequence(make: Maker<'_>) {
     assert_eq!(bench.ends(), (101, 100, 0));
 }
 
-pub(crate) fn compact_forgets_subjects(make: Maker<'_>) {
+pub(crate) fn compact_lowers_num_subjects_by_the_subjects_that_it_empties(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in 0..1000 {
         bench.put(&format!("foo.{subject}"));
@@ -534,7 +536,7 @@ pub(crate) fn compact_forgets_subjects(make: Maker<'_>) {
     assert_eq!(bench.state().num_subjects, 500);
 }
 
-pub(crate) fn truncate_removes_everything_above(make: Maker<'_>) {
+pub(crate) fn truncate_removes_all_messages_above_the_given_sequence(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 49);
     bench.put_many("bar.x", 51);
@@ -584,7 +586,7 @@ pub(crate) fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last(make:
     }
 }
 
-pub(crate) fn skip_uses_up_sequences(make: Maker<'_>) {
+pub(crate) fn skip_advances_the_last_sequence_without_storing_a_message(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let now = bench.now;
     assert_eq!(bench.store.skip_many(sequence(10), 100, now), Err(StoreError::SequenceMismatch));
@@ -629,7 +631,7 @@ pub(crate) fn skip_sets_the_last_timestamp_only_if_it_is_unset(make: Maker<'_>) 
     }
 }
 
-pub(crate) fn skip_without_interest_sets_the_last_time(make: Maker<'_>) {
+pub(crate) fn skipping_a_message_without_interest_updates_the_last_timestamp(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for number in 1..=2 {
         bench.pass(Duration::from_secs(1));
@@ -662,7 +664,7 @@ pub(crate) fn load_next_finds_messages_that_match_any_of_several_filters(make: M
     assert_eq!(bench.next(&filter, start), Lookup::Exhausted(sequence(1000)));
 }
 
-pub(crate) fn next_message_of_a_wildcard_is_found_after_many_other_messages(make: Maker<'_>) {
+pub(crate) fn load_next_with_a_wildcard_finds_a_match_after_many_other_subjects(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in 0..300 {
         bench.put(&format!("bar.{subject}"));
@@ -803,7 +805,7 @@ pub(crate) fn multi_last_sequences_returns_the_last_sequence_of_each_matching_su
     assert_eq!(bench.store.config().subjects, config().subjects, "filters leave these alone");
 }
 
-pub(crate) fn last_sequences_above_the_allowed_number_are_refused(make: Maker<'_>) {
+pub(crate) fn multi_last_sequences_fails_if_more_subjects_match_than_allowed(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in 1..=100 {
         bench.put(&format!("foo.{subject}"));
@@ -901,7 +903,7 @@ pub(crate) fn num_pending_matches_a_full_scan(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn pending_last_per_subject_counts_subjects_not_messages(make: Maker<'_>) {
+pub(crate) fn num_pending_with_last_per_subject_counts_each_subject_once(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("bus.1", 10);
     bench.put("bus.2");
@@ -919,7 +921,7 @@ pub(crate) fn pending_last_per_subject_counts_subjects_not_messages(make: Maker<
     assert_eq!(pending.total, 2);
 }
 
-pub(crate) fn sequence_from_time_steps_over_deletes(make: Maker<'_>) {
+pub(crate) fn lookup_by_time_skips_deleted_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     assert_eq!(bench.store.sequence_from_time(START).expect("readable").get(), 1);
     for _ in 0..10 {
@@ -1019,7 +1021,9 @@ pub(crate) fn max_age_removes_all_messages_except_those_with_ttl_never(make: Mak
     assert_eq!(bench.ends(), (201, 203, 1));
 }
 
-pub(crate) fn last_expired_message_of_a_subject_becomes_a_marker(make: Maker<'_>) {
+pub(crate) fn the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker(
+    make: Maker<'_>,
+) {
     let second = 1_000_000_000;
     let mut bench = Bench::new(
         make,

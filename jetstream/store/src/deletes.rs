@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_are_not_encoded_unless_last_is_above_first() {
+    fn deleted_sequences_are_encoded_only_if_the_last_sequence_is_above_the_first() {
         let state = ReplicatedState { last: StreamSequence::new(22), ..sample() };
         let decoded = ReplicatedState::decode(&state.encode()).expect("valid");
         assert!(decoded.deleted.is_empty());

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn two_epoch_lists_share_the_sequences_up_to_their_last_common_epoch() {
+    fn shared_with_returns_the_last_sequence_up_to_which_two_epoch_lists_agree() {
         for (copy, last, origin, shared) in [
             ("a:1", 8, "a:1", 8),
             ("a:1,b:4", 8, "a:1,b:4,c:9", 8),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn continued_epoch_list_keeps_the_epochs_of_already_copied_messages() {
+    fn adopting_the_origins_epoch_list_keeps_the_epochs_of_messages_already_copied() {
         for (copy, last, origin, continued) in [
             ("a:1,b:9", 8, "a:1,c:9", "a:1,c:9"),
             ("a:1", 8, "c:1,d:20", "a:1,c:9,d:20"),
@@ -333,7 +333,7 @@ mod tests {
         /// Each step starts a new writer on an arbitrary prefix of an earlier state, and appends
         /// messages.
         #[test]
-        fn the_shared_sequences_are_exactly_the_common_messages(
+        fn shared_with_equals_the_common_prefix_length_of_random_message_histories(
             steps in prop::collection::vec((any::<usize>(), 0..3_usize, 1..4_usize), 1..12),
         ) {
             let mut states = vec![(Epochs::default(), Vec::new())];

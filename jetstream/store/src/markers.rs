@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_message_is_proposed_again_after_two_seconds() {
+    fn a_removal_is_not_proposed_again_for_the_same_message_within_two_seconds() {
         let mut proposals = MarkerProposals::new();
         assert_eq!(proposals.propose(1, b"a", 1, at(10)), Some(true));
         assert_eq!(proposals.propose(1, b"a", 1, at(11)), None);

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fruitless_eviction_round_is_repeated_only_after_growth_or_a_pause() {
+    fn an_eviction_round_that_freed_too_little_is_repeated_only_after_more_growth_or_a_pause() {
         let at = |milliseconds: i64| Timestamp::from_nanos(milliseconds * 1_000_000);
         let budget = MemoryBudget::new(1_600);
         let mut charge = budget.charge(Purpose::Blocks);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_block_loads_share_a_quarter_of_the_limit_unless_one_runs_alone() {
+    fn concurrent_block_loads_use_at_most_a_quarter_of_the_budget_but_a_lone_load_may_use_more() {
         let budget = MemoryBudget::new(400);
         drop([budget.begin_load(50), budget.begin_load(50)]);
 

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn functions_in_destinations_may_have_spaces() {
+    fn a_source_header_is_parsed_although_its_transform_destination_contains_spaces() {
         for to in ["p.{{partition(3, 1)}}", "p\x0c{{ wildcard(1) }}.q", "p.{{partition(3,"] {
             let mut positions = positions();
             record(&mut positions, &format!("A 7 a.* {to} a.1 ident"));
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn header_truncated_by_the_go_server_applies_to_the_only_source_that_matches() {
+    fn a_source_header_truncated_by_go_sets_the_position_only_if_exactly_one_source_matches() {
         let mut positions = positions();
         let name = "A *.* p.{{partition(3, 1)}}";
         positions.set(name, at(1, ""));

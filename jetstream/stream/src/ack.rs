@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_acknowledgement_fills_its_allocation() {
+    fn the_precomputed_length_of_a_plain_pub_ack_is_exact() {
         for number in [0, 1, 9, 10, 99, 100, u64::MAX] {
             let ack = AckWriter::new("ORDERS", None).ack(sequence(number), Tail::Plain);
             assert_eq!(ack.len(), r#"{"stream":"ORDERS","seq":}"#.len() + decimal_len(number));

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_confirmations_count_as_working_memory_until_their_job_is_removed() {
+    fn delayed_ack_confirmations_count_as_working_memory_until_their_message_is_removed() {
         let memory = WorkingMemory::default();
         let mut held = HeldConfirmations::new(&memory);
         let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);

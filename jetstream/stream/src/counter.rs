@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn sourced_totals_are_added_as_differences() {
+    fn a_sourced_counter_adds_only_the_difference_from_the_sources_previous_total() {
         let sourced = |counter: &mut Counter, value: &str| {
             let source = b"O 3 > > a.b";
             let header = b"NATS/1.0\r\nNats-Incr: 1\r\nNats-Stream-Source: O 3 > > a.b\r\n\r\n";

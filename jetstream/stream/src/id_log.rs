@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn hash_tables_resize_at_different_times() {
+    fn the_hash_tables_of_the_id_log_do_not_all_resize_at_once() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
         // If all tables had the same size, they would all double at about 229,000 ids, and rehash
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn forget_above_visits_only_pages_with_higher_sequences() {
+    fn forgetting_ids_above_a_sequence_visits_only_pages_with_higher_sequences() {
         let (mut log, id) = (IdLog::default(), u64::to_le_bytes);
         // Sequences repeat after a truncation.
         for (number, sequence) in (0..).zip([9_999].into_iter().chain(1..10_000)) {

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_follows_a_clock_step_and_hasten_only_moves_deadlines_earlier() {
+    fn shift_moves_a_deadline_with_any_clock_step_but_hasten_only_moves_it_earlier() {
         let mut time = Some(Timestamp::from_seconds(100));
         step(-60, 0).shift(&mut time);
         assert_eq!(time, Some(Timestamp::from_seconds(40)));

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flow_becomes_steady_after_one_second_and_stays_steady_across_a_short_pause() {
+    fn traffic_counts_as_steady_after_one_second_and_stays_steady_across_a_short_pause() {
         let at = |millis: i64| Timestamp::from_nanos((60_000 + millis) * 1_000_000);
         let mut flow = Flow::default();
         for millis in [100, 300, 900, 1_099] {

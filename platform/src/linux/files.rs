@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn other_writer_finds_a_process_that_writes_message_blocks_but_not_a_reader() {
+    fn other_writer_detects_another_process_with_a_block_open_for_writing_but_not_for_reading() {
         let store = tempfile::tempdir().expect("a directory");
         let blocks = store.path().join("$G/streams/S/msgs");
         fs::create_dir_all(&blocks).expect("made");

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn every_source_reports_the_resident_memory_of_the_status_file() {
+    fn the_linux_and_portable_process_stats_both_match_vm_rss() {
         let status = fs::read_to_string("/proc/self/status").expect("proc is mounted");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
         let kib = line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok());

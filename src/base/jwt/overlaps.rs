@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn wildcards_in_every_combination_exceed_the_step_limit() {
+    fn the_overlap_check_gives_up_on_thousands_of_distinct_wildcard_patterns() {
         let nested = |n: usize| {
             let token = |bit: usize| if n >> bit & 1 == 0 { "a" } else { "*" };
             let tokens: Vec<&str> = (0..13).map(token).collect();

@@ -147,7 +147,7 @@ fn version_1_tokens_are_converted_to_the_current_format() {
 }
 
 #[test]
-fn an_operator_is_shown_with_the_version_of_its_token() {
+fn decoded_operator_claims_keep_the_jwt_version_of_their_token() {
     let key = KeyPair::new_operator();
     let claims = json!({ "iss": key.public_key(), "sub": key.public_key(), "type": "operator" });
     let old = decode_operator(&sign(&key, OLD, &claims)).unwrap();

@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn no_daemon_is_an_error_with_the_go_servers_text() {
+    fn an_unreachable_syslog_daemon_gives_the_go_servers_error_text() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("none");
         let url = format!("unix://{}", path.display());

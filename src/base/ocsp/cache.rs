@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_entry_counts_as_a_miss_and_revocations_may_be_preserved() {
+    fn forgetting_an_entry_counts_as_a_miss_and_preserve_revoked_keeps_revoked_entries() {
         let dir = tempfile::tempdir().unwrap();
         for (preserve, left) in [(false, 0), (true, 1)] {
             let cache = cache(dir.path(), preserve);

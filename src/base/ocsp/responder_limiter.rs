@@ -127,7 +127,7 @@ mod tests {
     /// Regression test: 200 connections that presented a certificate whose responder did not answer
     /// locked out all other clients.
     #[test]
-    fn a_silent_responder_blocks_few_handshakes_and_then_gets_a_backoff() {
+    fn an_unresponsive_responder_blocks_a_limited_number_of_handshakes_and_is_then_backed_off() {
         let limiter = ResponderLimiter::default();
         let (requested, asks) = mpsc::channel();
         let (silence, ends) = mpsc::channel::<()>();

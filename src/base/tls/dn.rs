@@ -339,7 +339,7 @@ mod tests {
     const EMAIL: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x01];
 
     #[test]
-    fn subjects_are_printed_in_the_fixed_order() {
+    fn certificate_subject_attributes_are_printed_in_a_fixed_order_and_escaped() {
         let made = subject(&[
             &[(CN, "*.server")],
             &[(OU, "a+b")],

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_admits_exactly_the_limit() {
+    fn each_one_second_window_admits_exactly_the_configured_number_of_connections() {
         assert!(RateLimit::new(0).is_none() && RateLimit::new(-1).is_none());
         let limit = RateLimit::new(3).unwrap();
         let start = Instant::now();

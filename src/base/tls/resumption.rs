@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_are_found_in_a_session_in_their_order() {
+    fn the_client_certificate_chain_is_extracted_in_order_from_a_stored_tls_session() {
         let made = |name: &str| {
             let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
             made.cert.der().clone()

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn suites_that_are_not_offered_are_warned_of() {
+    fn an_unsupported_cipher_suite_is_dropped_with_a_warning() {
         let mut o = options();
         o.cipher_suites = vec![
             suite("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA"),

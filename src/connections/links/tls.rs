@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_replaces_the_password_only_if_configured() {
+    fn a_certificate_authenticates_a_link_only_with_verify_and_map_or_the_known_urls_check() {
         let peer = Peer {
             dns_names: vec!["route-b".to_owned()],
             subject: "CN=b".to_owned(),

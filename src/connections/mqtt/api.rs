@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_is_distinguished_from_a_duplicate_with_the_same_error_code() {
+    fn errors_with_the_same_code_are_classified_by_their_description() {
         for (err_code, description, is_taken, is_gone) in [
             (10077, "maximum messages per subject exceeded", true, false),
             (10077, "maximum messages exceeded", false, false),

@@ -923,7 +923,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_client_that_acknowledges_only_one_copy_does_not_run_out_of_ids() {
+    fn a_client_that_acks_only_one_copy_of_a_resent_packet_does_not_exhaust_the_packet_ids() {
         let mut deliveries = Deliveries::new(1, false);
         for sequence in 0..5 * GENERATION as u64 {
             let source = at(FOO, sequence);
@@ -1027,7 +1027,7 @@ mod tests {
     }
 
     #[test]
-    fn in_mqtt_5_a_packet_is_sent_once_and_fills_the_window_until_its_final_ack() {
+    fn an_mqtt_5_packet_is_not_resent_and_occupies_a_window_slot_until_its_final_ack() {
         let mut deliveries = Deliveries::new(1, true);
         let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         assert_eq!(deliveries.offer(at(FOO, 1), QOS, 2, b"2"), Offer::Known);
@@ -1116,7 +1116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_sent_only_after_its_id_is_stored() {
+    fn a_qos_2_packet_of_a_resumable_session_is_sent_only_after_its_packet_id_is_stored() {
         let mut deliveries = Deliveries::new(4, false).resumable(true);
         assert_eq!(sent(deliveries.offer(at(FOO, 1), QoS::AtLeastOnce, 1, b"ack")), id(102));
         assert!(!deliveries.take_due_write());

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_survives_lost_requests_and_responses_but_never_replaces_unknown_ids() {
+    fn saving_packet_ids_survives_lost_messages_and_never_overwrites_another_connections_ids() {
         // The cases: the first write, a later write, a write after a purge, and two writes after
         // another connection has written.
         let cases = [(0, 0, true), (5, 5, true), (5, 0, true), (5, 6, false), (0, 6, false)];

@@ -89,7 +89,7 @@ mod tests {
     const ACK: Option<&[u8]> = Some(b"ack");
 
     #[test]
-    fn packets_are_sent_in_order_once_they_are_confirmed() {
+    fn pubrel_packets_are_sent_in_queue_order_once_their_acks_are_confirmed() {
         let [a, b, c] = [3, 2, 1].map(|number| PacketId::new(number).unwrap());
         let mut queue = PubrelQueue::default();
         assert!(queue.push(a, ACK) && queue.push(b, None) && queue.push(c, ACK));

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subscription_waits_for_all_earlier_writes_and_no_later_one() {
+    fn a_subscription_waits_for_earlier_retained_writes_but_not_for_later_ones() {
         let writes = RetainedWrites::default();
         let now = Instant::now();
         writes.begin(b"first", now);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_replies_cost_bounded_time_and_memory() {
+    fn unconfirmed_retained_writes_are_limited_in_number_and_time_out() {
         let writes = RetainedWrites::default();
         let now = Instant::now();
         for number in 0..=MAX_WRITES {

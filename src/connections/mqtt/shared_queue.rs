@@ -187,7 +187,7 @@ mod tests {
     /// both got them. The consumer here ignores the windows, as it does for members on other
     /// servers.
     #[test]
-    fn a_group_with_a_backlog_longer_than_ack_wait_handles_each_job_once() {
+    fn a_shared_subscription_delivers_each_message_once_even_if_its_backlog_outlasts_ack_wait() {
         const JOBS: u8 = 200;
         let step_ms = check_interval_ms(ACK_WAIT_MS);
         for job_ms in [[1_000, 1_000, 1_000], [250, 3_000, 25_000]] {

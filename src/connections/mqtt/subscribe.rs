@@ -813,7 +813,7 @@ mod tests {
     /// aHash does not promise equal results across its versions or processor features. A build that
     /// fails this test would resend QoS 2 messages under different packet ids than its peers.
     #[test]
-    fn consumer_name_hashes_match_the_first_release() {
+    fn consumer_name_hashes_are_stable_across_releases() {
         assert_eq!(hash("k1i3jIye_q2yhEKKkbFKBCgOE6b3cbl"), 0x3227_dd9d_88fb_29dc);
         assert_eq!(hash("share_y8593tTihBBATaQi"), 0x5c9d_d660_40d9_d4a3);
     }

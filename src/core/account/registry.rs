@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_with_the_default_name_is_the_system_account() {
+    fn an_account_named_sys_becomes_the_system_account_if_none_is_configured() {
         let accounts = Accounts::new(&options(&["$SYS", "A"]), 1).unwrap();
         assert_eq!(system(&accounts), Some("$SYS"));
         assert_eq!(names(&accounts), ["$G", "$SYS", "A"]);

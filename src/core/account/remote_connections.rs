@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_report_of_each_server_determines_the_total() {
+    fn the_remote_connection_total_is_the_sum_of_each_servers_latest_report() {
         let remote_connections = RemoteConnections::default();
         let of = |clients, leafnodes| Connections { clients, leafnodes };
         for (server, told, total) in [

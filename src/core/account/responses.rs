@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_singleton_response_is_taken_once_and_a_streamed_response_until_it_ends() {
+    fn a_singleton_response_mapping_is_used_once_and_a_streamed_one_until_it_is_removed() {
         let table = table();
         let now = Instant::now();
         let one = expect(&table, ResponseType::Singleton, 1, now);

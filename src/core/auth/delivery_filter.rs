@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_may_be_used_as_often_as_allowed() {
+    fn a_reply_subject_may_be_published_to_at_most_max_responses_times() {
         let now = Instant::now();
         for (max, uses) in [(1, 1), (3, 3), (-1, 1000)] {
             let mut s = delivery_filter(responses(max, Some(120)), &[], &[]);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_may_be_used_until_it_expires() {
+    fn a_reply_subject_may_be_published_to_until_its_response_permission_expires() {
         let start = Instant::now();
         let mut s = delivery_filter(responses(-1, Some(10)), &[], &[]);
         s.delivered(b"inbox", start);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_delivery_consumes_a_reply_permission_or_renews_an_exhausted_one() {
+    fn a_repeated_reply_subject_uses_up_its_response_permission_or_renews_it_if_used_up() {
         let now = Instant::now();
         let mut s = delivery_filter(responses(1, Some(120)), &[], &[]);
         s.delivered(b"inbox", now);

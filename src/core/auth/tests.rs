@@ -359,7 +359,7 @@ fn users_may_be_restricted_to_trusted_proxies() {
 }
 
 #[test]
-fn info_still_requires_auth_with_the_generated_anonymous_user() {
+fn a_server_with_only_system_users_announces_auth_required_but_admits_anonymous_clients() {
     let system = Options { users: vec![user("sys", "p")], ..Options::default() };
     let account = account();
     let a = Authenticator::new(&system, |_| account.clone(), Some("nats-ABCDEFGH"));
@@ -506,7 +506,7 @@ fn with_websocket() -> Options {
 }
 
 #[test]
-fn the_websocket_block_replaces_credentials_for_its_own_clients() {
+fn credentials_in_the_websocket_block_override_the_global_ones_for_websocket_clients() {
     const OVER: [ConnectionType; 2] = [ConnectionType::Standard, ConnectionType::Websocket];
     let outcomes = |o: &Options, json| {
         OVER.map(|kind| outcome_as(&authenticator(o), &mut connect(json), kind))

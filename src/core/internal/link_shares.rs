@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_that_used_its_share_of_a_link_waits_without_blocking_other_accounts() {
+    fn an_account_that_has_used_up_its_share_of_a_link_waits_without_blocking_other_accounts() {
         let pending = 10 * SHARE_BYTES;
         let after = |bytes| OutputLevel { pending, written: usize::MAX.wrapping_add(bytes) };
         let mut shares = LinkShares::default();

@@ -115,7 +115,7 @@ mod tests {
     const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 
     #[test]
-    fn a_full_queue_accepts_uncounted_items_in_order() {
+    fn push_uncounted_succeeds_on_a_full_queue_and_keeps_the_order() {
         let (mut queues, now) = (TenantQueues::new(ITEM_BYTES), Instant::now());
         assert!(queues.push(1, "reply", 0, now) && !queues.push(1, "dropped", 0, now));
         queues.push_uncounted(1, "command", now);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flooding_account_delays_another_by_one_request_and_does_not_fill_its_queue() {
+    fn a_flooding_account_delays_another_account_by_at_most_one_request() {
         let (mut queues, now) = (TenantQueues::new(MAX_QUEUED_BYTES), Instant::now());
         let bytes = MAX_QUEUED_BYTES / 8 - ITEM_BYTES;
         assert_eq!((0..100).filter(|number| queues.push(1, *number, bytes, now)).count(), 8);

@@ -333,7 +333,7 @@ fn an_inbox_ignores_a_sink_batch_of_another_type() {
 }
 
 #[test]
-fn no_work_is_lost_when_several_threads_take_turns_on_an_inbox() {
+fn no_work_is_lost_when_it_arrives_during_or_between_turns_on_an_inbox() {
     let inbox = Inbox::new();
     let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
@@ -413,7 +413,7 @@ fn an_inbox_wakes_the_thread_that_went_to_sleep_last() {
 /// Regression test: an owner that fell asleep while another owner took the last messages of a
 /// closed inbox was never woken.
 #[test]
-fn sleeping_owners_exit_when_the_last_turn_of_a_closed_inbox_ends() {
+fn threads_waiting_on_a_closed_inbox_wake_and_exit_when_its_last_turn_ends() {
     let inbox = Inbox::new();
     inbox.wake();
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headers_of_one_tracing_system_are_shown_under_canonical_names() {
+    fn only_the_headers_of_the_triggering_tracing_system_are_reported_with_canonical_names() {
         let all = "uberctx-one: 1\r\nUber-Trace-Id: a:b:c:1\r\nOther: x\r\nX-B3-Sampled: 1\r\n";
         assert_eq!(by_header(all).unwrap(), ["Uber-Trace-Id: a:b:c:1", "Uberctx-One: 1"]);
         let b3 = "X-B3-TraceId: t\r\nX-B3-ParentSpanId: p\r\nX-B3-SpanId: s\r\nX-B3-Sampled: 1\r\n\

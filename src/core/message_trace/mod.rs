@@ -474,7 +474,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sampling_traces_one_percent_more_than_configured() {
+    fn the_sampling_percentage_is_inclusive_and_zero_traces_every_message() {
         let samples = |sampling: u8, random: u64| {
             AccountDestination { subject: "d".to_owned(), sampling }.samples(random)
         };

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn the_connections_of_an_account_share_one_rate_of_lookups() {
+    fn the_connections_of_an_account_share_one_rate_limit_for_pull_interest_lookups() {
         let account = Account::new("A", AccountLimits::default(), false);
         let mut large: Vec<_> = (0..20).map(|_| connection(&account, 1_000)).collect();
         let total: usize = large.iter_mut().map(|pulls| lookups(pulls, 12)).sum();

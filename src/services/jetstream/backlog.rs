@@ -323,7 +323,7 @@ mod tests {
     /// Regression test: one account's 2,000 gets of a large message delayed the publishes of all
     /// other accounts for seconds.
     #[test]
-    fn relayed_requests_and_mixed_batches_wait_in_the_lanes_of_their_accounts() {
+    fn relayed_requests_and_multi_account_batches_are_queued_per_account() {
         let mut rig = Rig::new();
         rig.send(&["a1", "s2:a s3:a s1:b s4:a", "a5:b b2 a6"]);
         assert_eq!(rig.passes(), ["a1 s2:a", "s1:b b2", "s3:a s4:a", "a5:b a6"]);

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_step_is_reported_as_stuck_only_until_it_ends() {
+    fn a_long_running_shard_step_is_reported_as_stuck_only_until_it_ends() {
         let steps = StepTimer::default();
         let start = steps.start();
         assert!(!steps.is_stuck(start.wall) && steps.is_stuck(start.wall + STUCK_AFTER));

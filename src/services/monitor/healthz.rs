@@ -327,7 +327,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_reactor_is_stuck_in_a_long_pass_but_not_in_a_long_poll() {
+    fn a_reactor_is_reported_as_stuck_during_a_long_pass_but_not_while_it_waits_for_events() {
         let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
         let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
         let server = ServerServices::new(ServerConnections::new(core).unwrap());

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_that_are_large_withheld_or_broken_end_the_connection() {
+    fn an_oversized_or_malformed_body_or_expect_100_continue_disables_keep_alive() {
         let inputs = [
             "Content-Length: 262145\r\n\r\n".to_owned(),
             "Content-Length: 2\r\nExpect: 100-continue\r\n\r\n".to_owned(),

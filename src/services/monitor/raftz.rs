@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raftz_fails_if_a_shard_does_not_respond_but_not_on_a_standalone_server() {
+    fn a_silent_shard_is_an_error_and_a_standalone_server_has_no_raftz_document() {
         assert!(matches!(document_of(None), Err(JszError::SilentShard)));
         assert!(matches!(document_of(Some(vec![None])), Ok(None)));
         assert!(matches!(document_of(Some(vec![Some(Vec::new())])), Ok(Some(_))));

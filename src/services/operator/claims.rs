@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_kept_in_32_bits() {
+    fn account_limits_above_32_bits_are_clamped_to_i32_max() {
         let mut claims = claims();
         let l = &mut claims.account.limits;
         let more = i64::from(i32::MAX) + 1;

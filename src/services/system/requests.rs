@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_decoded_and_errors_name_the_go_servers_structures() {
+    fn request_options_are_decoded_and_type_errors_have_the_go_servers_text() {
         let body = br#"{"AUTH":true,"limit":3,"tags":["a","b"],"what":{},"acc":"A","acc":"B"}"#;
         let options = Options::decode(body, "ConnzEventOptions", &CONNZ).unwrap();
         assert!(options.switch("auth") && !options.switch("subscriptions"));

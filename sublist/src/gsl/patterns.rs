@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_with_wildcards_in_the_same_places_count_once() {
+    fn filters_with_wildcards_in_the_same_positions_count_as_one_pattern() {
         for (filters, count, steps) in [
             ("a.b c.d.e", 0, 0),
             ("a.*.b c.*.d e.*.>", 1, 3),

@@ -79,7 +79,7 @@ fn literal_and_wildcard_subjects_match() {
 }
 
 #[test]
-fn remove_literal_ends_interest() {
+fn a_literal_filter_no_longer_matches_after_it_is_removed() {
     let mut list = list_of(["hall.fan.7"]);
     assert_eq!(list.count(), 1);
     assert_eq!(matched(&list, "hall.fan.7"), [0]);
@@ -188,7 +188,7 @@ fn literal_and_wildcard_filters_match_only_until_they_are_removed() {
 }
 
 #[test]
-fn shorter_wildcard_does_not_hide_longer_literal() {
+fn a_longer_literal_filter_still_matches_when_a_shorter_wildcard_shares_its_prefix() {
     let list = list_of(["hall.fan.rpm", "hall.*"]);
     assert!(list.has_interest(b"hall.fan.rpm"));
     assert!(list.has_interest(b"hall.fan"));

@@ -690,7 +690,7 @@ fn remote_queue_subscriptions_take_as_many_slots_as_their_weight() {
 }
 
 #[test]
-fn weight_zero_takes_no_slot_and_makes_no_group() {
+fn a_remote_queue_subscription_with_weight_zero_is_left_out_of_match_results() {
     with_and_without_cache(|list| {
         list.insert(remote("foo", "bar", 0)).unwrap();
         list.insert(remote("foo", "baz", 0)).unwrap();
@@ -763,7 +763,7 @@ fn has_interest_agrees_with_matching() {
 }
 
 #[test]
-fn interest_is_found_beside_a_dead_end_in_the_trie() {
+fn has_interest_backtracks_from_a_trie_branch_without_a_match() {
     with_and_without_cache(|list| {
         insert_all(list, &["hall.lamp.dim", "hall.lamp.*.x", "hall.*"]);
         assert!(list.has_interest(b"hall.lamp.dim"));
@@ -984,7 +984,7 @@ fn notification_needs_a_literal_subject_and_is_registered_once() {
 }
 
 #[test]
-fn wildcards_and_queue_members_do_not_notify_plain_watchers() {
+fn a_notification_for_a_literal_subject_ignores_wildcard_and_queue_subscriptions() {
     let list = List::with_cache();
     let (watcher, told) = listener();
     let next = || told.try_recv().ok();
@@ -1114,7 +1114,7 @@ fn concurrent_matches_return_only_matching_subscriptions_and_end_up_correct() {
 }
 
 #[test]
-fn a_result_cached_under_a_generation_never_misses_a_completed_change() {
+fn a_match_result_reused_while_the_generation_is_unchanged_is_never_stale() {
     for list in [List::with_cache(), List::without_cache()] {
         let finished = AtomicU32::new(0);
         let start = Barrier::new(3);

@@ -246,7 +246,7 @@ fn prefix_mismatch_splits_a_node() {
 }
 
 #[test]
-fn tree_is_built_from_shared_prefixes_and_rejoins_on_delete() {
+fn nodes_share_common_prefixes_and_are_merged_again_after_a_delete() {
     let mut tree = tree_of(SEVEN);
     let root = root_node(&tree);
     assert_eq!((root.prefix, root.keys), (&b"hall.l"[..], &b"ao"[..]));
@@ -582,7 +582,7 @@ fn a_subject_longer_than_any_block_is_kept() {
 
 #[test]
 #[ignore = "long"]
-fn an_entry_uses_less_than_half_the_memory_of_the_go_server() {
+fn an_entry_uses_less_than_half_as_much_memory_as_in_the_go_server() {
     // The Go server retains 58.5 bytes per entry for these subjects and an eight-byte value.
     let mut tree = SubjectTree::new();
     for n in 0..250_000u64 {

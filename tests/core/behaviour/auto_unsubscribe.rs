@@ -35,7 +35,7 @@ fn at_most_max_messages_are_delivered() {
 }
 
 #[test]
-fn a_subscription_ends_with_its_last_message_or_an_unsub() {
+fn auto_unsubscribe_removes_the_subscription_after_its_last_message_or_a_plain_unsub() {
     let server = Server::start("http: \"127.0.0.1:-1\"\nno_system_account: true");
     let mut client = server.client("");
     client.send("SUB foo 1\r\nUNSUB 1 1\r\nPUB foo bar 2\r\nok\r\n");
@@ -65,7 +65,7 @@ fn messages_from_all_publishers_count_towards_the_limit() {
 }
 
 #[test]
-fn the_limit_counts_all_messages_since_the_sub() {
+fn the_limit_includes_messages_delivered_before_the_unsub() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo 1\r\n");
@@ -77,7 +77,7 @@ fn the_limit_counts_all_messages_since_the_sub() {
 }
 
 #[test]
-fn a_limit_that_is_reached_already_unsubscribes_at_once() {
+fn a_limit_that_has_already_been_reached_unsubscribes_at_once() {
     let server = Server::start("");
     for max in [2, 3] {
         let mut client = server.client("");

@@ -175,7 +175,7 @@ fn a_flood_of_connects_is_answered_with_bounded_memory() {
 }
 
 #[test]
-fn a_flood_of_commands_whose_answers_are_not_read_is_bounded() {
+fn a_client_that_floods_pings_without_reading_is_closed_as_a_slow_consumer() {
     // Answers count as pending bytes, as deliveries do.
     let server = Server::start("max_payload: 65536\nmax_pending: 1000000\ndebug: true");
     let before = server.resident_bytes();

@@ -70,7 +70,7 @@ fn blanks_and_tabs_separate_arguments() {
 }
 
 #[test]
-fn digits_of_sizes_are_delivered_as_they_were_sent() {
+fn leading_zeros_in_message_sizes_are_preserved_on_delivery() {
     let server = Server::start("");
     let mut client = server.client("\"headers\":true");
     client.send("SUB foo 1\r\nPUB foo 005\r\nhello\r\nPUB foo 000000000\r\n\r\n");
@@ -396,7 +396,7 @@ fn pedantic_clients_are_told_of_invalid_publish_subjects() {
 }
 
 #[test]
-fn a_split_publish_of_a_pedantic_client_is_validated_twice() {
+fn a_pedantic_client_gets_two_errors_for_an_invalid_publish_split_across_reads() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true,\"pedantic\":true}\r\nSUB foo.* 1\r\n");

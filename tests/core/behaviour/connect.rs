@@ -101,7 +101,7 @@ fn clients_may_not_choose_their_account() {
 }
 
 #[test]
-fn no_responders_needs_headers() {
+fn connect_with_no_responders_is_refused_without_header_support() {
     let server = Server::start("debug: true");
     for options in ["\"no_responders\":true", "\"no_responders\":true,\"headers\":false"] {
         let mut client = server.connect();

@@ -31,7 +31,7 @@ fn headers_are_removed_for_receivers_without_header_support() {
 }
 
 #[test]
-fn large_messages_lose_their_headers_too() {
+fn headers_of_a_large_message_are_removed_for_receivers_without_header_support() {
     let server = Server::start("");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -102,7 +102,7 @@ fn a_request_that_reaches_nobody_is_answered_with_503() {
 }
 
 #[test]
-fn no_503_is_sent_if_there_is_a_responder_or_no_plain_reply_subscription() {
+fn no_503_is_sent_if_a_responder_exists_or_the_reply_has_no_non_queue_subscription() {
     let server = Server::start("");
     let mut service = server.client("");
     service.send("SUB foo 1\r\n");

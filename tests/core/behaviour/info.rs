@@ -39,7 +39,7 @@ fn info_names_the_server_and_its_limits() {
 }
 
 #[test]
-fn info_line_has_a_blank_before_its_end_and_fields_in_order() {
+fn the_info_line_has_its_fields_in_order_and_a_space_before_the_crlf() {
     let server = Server::start("");
     let mut client = Wire::raw(server.address());
     let mut line = String::new();
@@ -107,7 +107,7 @@ fn required_authentication_is_announced() {
 }
 
 #[test]
-fn first_ping_after_connect_is_followed_by_info_of_the_connection() {
+fn the_first_pong_after_connect_is_followed_by_an_info_with_the_clients_account() {
     let server = Server::start("");
     let mut client = server.connect();
     let id = client.info["client_id"].clone();

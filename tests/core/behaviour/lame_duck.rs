@@ -90,7 +90,7 @@ fn lame_duck_mode_closes_clients_gradually() {
 }
 
 #[test]
-fn invalid_periods_keep_the_server_from_starting() {
+fn an_invalid_lame_duck_duration_or_grace_period_fails_startup() {
     for (config, text) in [
         ("lame_duck_duration: \"20s\"", "invalid lame_duck_duration of 20s, minimum is 30 seconds"),
         ("lame_duck_grace_period: \"-1s\"", "invalid lame_duck_grace_period, needs to be positive"),

@@ -99,7 +99,7 @@ fn operations_are_traced_with_their_arguments() {
 }
 
 #[test]
-fn a_publishs_control_line_is_traced_before_its_payload_is_validated() {
+fn the_control_line_of_a_publish_is_traced_before_its_payload_is_validated() {
     let server = Server::start("trace: true");
     let mut client = server.client("");
     client.send("PUB foo 2\r\nok no end\r\n");

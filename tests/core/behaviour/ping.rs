@@ -22,7 +22,7 @@ fn a_client_that_does_not_answer_is_stale() {
 }
 
 #[test]
-fn a_client_that_never_says_connect_is_stale_too() {
+fn a_client_that_never_sends_connect_is_pinged_and_closed_as_stale() {
     let server = Server::start("ping_interval: \"30ms\"\nping_max: 1");
     let mut client = server.connect();
     client.expect("PING\r\n");
@@ -186,7 +186,7 @@ fn a_request_triggers_a_ping_if_the_round_trip_time_is_unknown() {
 
 #[test]
 #[ignore = "long"]
-fn a_silent_client_is_pinged_for_its_round_trip_time_after_two_seconds() {
+fn a_client_without_connect_gets_an_rtt_ping_with_a_request_only_after_two_seconds() {
     let server = Server::start("");
     let accepted = Instant::now();
     let mut service = server.connect();

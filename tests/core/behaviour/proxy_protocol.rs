@@ -85,7 +85,7 @@ fn version_2_gives_the_address_of_the_client() {
 }
 
 #[test]
-fn health_checks_by_the_proxy_keep_the_sockets_address() {
+fn a_local_or_unknown_proxy_header_keeps_the_socket_address_as_client_ip() {
     let server = server();
     let headers = [v2(0x20, 0x00, b""), v2(0x20, 0x11, &ipv4()), v2(0x21, 0x01, &[1, 2, 3]), {
         b"PROXY UNKNOWN whatever it says\r\n".to_vec()

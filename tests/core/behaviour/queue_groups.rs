@@ -68,7 +68,7 @@ fn members_of_several_connections_share_the_messages() {
 }
 
 #[test]
-fn a_member_without_echo_is_passed_over_for_its_own_messages() {
+fn a_queue_member_with_echo_off_is_skipped_for_its_own_messages() {
     let server = Server::start("");
     let mut silent = server.client("\"echo\":false");
     silent.send("SUB foo q 1\r\n");

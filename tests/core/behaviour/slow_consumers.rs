@@ -101,7 +101,7 @@ fn exceeding_write_deadline_closes_the_connection() {
 }
 
 #[test]
-fn a_client_that_never_said_connect_is_a_slow_consumer_as_well() {
+fn a_client_that_never_sent_connect_can_be_closed_as_a_slow_consumer() {
     let server = Server::start("write_deadline: \"100ms\"\nhttp: \"127.0.0.1:-1\"");
     let mut slow = server.connect();
     slow.send("SUB foo 1\r\n");
@@ -286,7 +286,7 @@ fn a_reader_that_resumes_while_the_publisher_is_stalled_loses_nothing() {
 }
 
 #[test]
-fn no_fast_producer_stall_drops_messages_for_a_client_near_max_pending() {
+fn with_no_fast_producer_stall_messages_for_a_client_near_max_pending_are_dropped() {
     let server = Server::start(
         "no_fast_producer_stall: true\nmax_payload: 65536\nmax_pending: 2000000\ndebug: true",
     );

@@ -123,7 +123,7 @@ fn a_systemd_service_signals_readiness_and_uses_its_state_directory() {
 }
 
 #[test]
-fn lines_in_json_have_fields_for_connection_account_user_and_subject() {
+fn json_log_lines_have_fields_for_cid_account_user_and_subject() {
     let server = Server::start(
         "log_format: json\naccounts { A { users: [ {user: u, password: p, permissions: {publish: x}} ] } }",
     );

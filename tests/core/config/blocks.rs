@@ -93,7 +93,7 @@ fn invalid_cluster_options_are_reported() {
 }
 
 #[test]
-fn permissions_of_the_cluster_win_over_those_of_its_authorization() {
+fn cluster_permissions_override_the_permissions_in_the_cluster_authorization_block() {
     for text in [
         "cluster { authorization { permissions { import: a } }, permissions { import: b } }",
         "cluster { permissions { import: b }, authorization { permissions { import: a } } }",

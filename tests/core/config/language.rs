@@ -133,7 +133,7 @@ fn environment_variables_that_do_not_parse_as_a_value_are_strings() {
 }
 
 #[test]
-fn a_map_whose_last_key_has_no_value_is_stored_under_that_key() {
+fn a_map_whose_last_key_lacks_a_value_becomes_an_empty_map_named_after_that_key() {
     assert_eq!(parse("m { a = }"), "{a={}}");
 }
 

@@ -40,7 +40,7 @@ fn defaults_are_those_of_an_unconfigured_server() {
 
 /// Regression test: a token made of digits, or one that begins like a number, failed startup.
 #[test]
-fn names_and_secrets_keep_their_text_as_written() {
+fn names_and_secrets_that_look_like_numbers_booleans_or_dates_are_kept_as_written() {
     for text in ["12345", "007", "4k", "1.50", "-3", "yes", "4e2secret", "2023-09-17T11:26:38Z"] {
         let o = load(&format!("authorization {{ token: {text} }}\nserver_name: {text}"));
         assert_eq!((o.authorization.expose(), o.server_name.as_str()), (text, text));
@@ -234,7 +234,7 @@ fn durations_may_be_numbers_with_a_warning() {
 }
 
 #[test]
-fn write_timeout_is_one_of_three_words_in_every_block() {
+fn write_timeout_accepts_only_default_close_or_retry_in_every_block() {
     for (word, policy) in [
         ("default", WriteTimeout::Default),
         ("close", WriteTimeout::Close),
@@ -364,7 +364,7 @@ fn feature_flags_are_booleans_of_any_name() {
 }
 
 #[test]
-fn store_directory_is_set_once() {
+fn setting_store_dir_twice_is_an_error() {
     assert_eq!(load("jetstream { store_dir: a }").store_dir, "a");
     check_problems(&[
         ("store_dir: a\njetstream { store_dir: b }", ":2:13: Duplicate 'store_dir' configuration"),

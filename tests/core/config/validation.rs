@@ -10,7 +10,7 @@ use nats_base::config::options::proxies::ProxiesOptions;
 use nats_base::config::validate::validate;
 
 #[test]
-fn conflicting_limits_and_a_sentinel_without_an_operator_are_refused() {
+fn conflicting_limits_are_refused_and_default_sentinel_requires_an_operator() {
     check_invalid(&[
         (
             "lame_duck_duration: '30s'\nlame_duck_grace_period: '40s'",
@@ -35,7 +35,7 @@ fn no_auth_user_must_exist() {
 }
 
 #[test]
-fn gateways_and_clusters_share_a_name() {
+fn gateway_and_cluster_options_are_validated_and_their_names_must_agree() {
     check_invalid(&[
         ("gateway { port: 1 }", "gateway has no name"),
         ("gateway { name: G }", "gateway \"G\" has no port specified (select -1 for random port)"),

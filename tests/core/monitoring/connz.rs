@@ -103,7 +103,7 @@ fn bad_parameters_get_bad_request() {
 }
 
 #[test]
-fn sorting_by_stop_or_reason_needs_closed_connections() {
+fn sort_by_stop_or_reason_is_refused_unless_state_is_closed() {
     let m = start();
     for state in ["open", "all"] {
         let stop = format!("/connz?sort=stop&state={state}");
@@ -269,7 +269,7 @@ fn connections_are_sorted_by_the_sort_parameter() {
 }
 
 #[test]
-fn round_trips_are_sorted_longest_first() {
+fn sort_by_rtt_lists_the_longest_rtt_first() {
     let m = start();
     let _wires: Vec<_> = (0..10).map(|_| m.client("")).collect();
     let c = m.json("/connz?sort=rtt");
@@ -503,7 +503,7 @@ fn connections_are_filtered_by_account() {
 }
 
 #[test]
-fn the_subject_filter_needs_an_account_and_finds_overlapping_interest() {
+fn filter_subject_requires_an_account_and_selects_overlapping_subscriptions() {
     let m = start();
     let mut a = m.client(r#""name":"a""#);
     let mut b = m.client(r#""name":"b""#);

@@ -169,7 +169,7 @@ fn health(configure: impl FnOnce(&mut Options), options: &HealthzOptions) -> (St
 }
 
 #[test]
-fn a_server_that_does_not_listen_is_not_healthy() {
+fn healthz_fails_while_the_client_port_is_not_listening() {
     let text = "failed to be ready for connections after 1ms: server";
     let plain = health(|_| {}, &HealthzOptions::default());
     let expected = format!(r#"{{"status":"error","error":"{text}"}}"#);
@@ -335,7 +335,7 @@ fn imports_of_one_subject_from_two_accounts_are_both_shown() {
 
 /// Regression test: `/jsz` answered 200 with zero streams.
 #[test]
-fn jsz_is_unavailable_while_a_shard_is_silent() {
+fn jsz_returns_503_while_a_shard_does_not_respond() {
     let store = tempfile::tempdir().expect("a directory");
     let m = start_with(|o| {
         o.jetstream.enabled = true;

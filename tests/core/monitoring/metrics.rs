@@ -61,7 +61,7 @@ fn name(m: &Monitored) -> String {
 }
 
 #[test]
-fn metrics_have_the_names_of_the_exporter() {
+fn metric_names_match_those_of_the_prometheus_nats_exporter() {
     let m = start();
     let _client = m.busy_client("busy");
     let figures = metrics(&m, "");
@@ -114,7 +114,7 @@ fn metrics_have_the_names_of_the_exporter() {
 }
 
 #[test]
-fn a_prefix_replaces_the_first_part_of_all_names() {
+fn the_prefix_parameter_replaces_the_prefix_of_every_metric_name() {
     let m = start();
     let figures = metrics(&m, "?prefix=nats");
     assert!(figures.keys().all(|key| key.starts_with("nats_")));

@@ -131,7 +131,7 @@ fn the_account_filter_selects_one_account() {
 }
 
 #[test]
-fn subs_does_not_accept_the_value_detail() {
+fn subs_set_to_detail_is_a_bad_request() {
     let m = start_bare();
     m.expect_bad_request(
         "/subsz?subs=detail",

@@ -221,7 +221,7 @@ fn service_imports_can_be_added_and_removed() {
 }
 
 #[test]
-fn limits_of_an_account_change_for_its_connections() {
+fn reloaded_account_limits_apply_to_new_and_existing_connections() {
     let config = |limit: &str| {
         format!("accounts {{ A {{ users: [{{user: a, password: x}}], limits: {{ {limit} }} }} }}")
     };

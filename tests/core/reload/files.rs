@@ -13,7 +13,7 @@ fn wait_for(path: &Path, text: &str) -> String {
 }
 
 #[test]
-fn the_log_moves_to_another_file_with_other_levels() {
+fn a_reload_changes_the_log_file_and_the_log_levels() {
     let server = Server::start("");
     let (one, two) = (server.path("one.log"), server.path("two.log"));
     server.rewrite_config("log_file: \"one.log\"");

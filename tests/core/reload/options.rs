@@ -204,7 +204,7 @@ fn lowering_max_connections_closes_excess_clients_with_an_error() {
 }
 
 #[test]
-fn new_connections_are_told_the_advertised_address() {
+fn a_reload_of_client_advertise_changes_the_address_in_info_for_new_connections() {
     let server = Server::start("");
     let at = |server: &Server| {
         let info = server.connect().info;

@@ -218,7 +218,7 @@ fn system_requests_get_no_responders_without_a_system_account() {
 }
 
 #[test]
-fn anonymous_clients_connect_and_disconnect_in_the_global_account() {
+fn connect_and_disconnect_events_of_anonymous_clients_name_the_global_account() {
     let server = Server::start("accounts { $SYS { users: [{user: sys, password: x}] } }");
     let mut came = listener(&server, "$SYS.ACCOUNT.$G.CONNECT");
     let mut went = listener(&server, "$SYS.ACCOUNT.$G.DISCONNECT");

@@ -213,7 +213,7 @@ fn accountz_shows_the_claims_of_an_account() {
 }
 
 #[test]
-fn the_issuer_of_an_account_follows_its_claims() {
+fn accountz_shows_the_new_issuer_key_after_the_claims_are_signed_by_another_key() {
     let mut realm = Realm::new();
     let (one, two) = (KeyPair::new_operator(), KeyPair::new_operator());
     realm.claims.signing_keys = vec![one.public_key(), two.public_key()];
@@ -238,7 +238,7 @@ fn the_issuer_of_an_account_follows_its_claims() {
 }
 
 #[test]
-fn documents_identify_accounts_by_key_and_by_name() {
+fn monitoring_endpoints_show_both_the_public_key_and_the_name_of_an_account() {
     let realm = Realm::new();
     let a = Tenant::new("APP");
     let server = start(&realm, &[&a]);
@@ -270,7 +270,7 @@ fn documents_identify_accounts_by_key_and_by_name() {
 }
 
 #[test]
-fn connections_are_found_by_the_key_of_their_user_open_and_closed() {
+fn connz_filters_open_and_closed_connections_by_the_users_public_key() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = start(&realm, &[&a]);

@@ -72,7 +72,7 @@ fn every_monitoring_request_accepts_its_options_and_unknown_headers() {
 }
 
 #[test]
-fn statistics_requests_match_partial_names_and_ignore_unknown_options() {
+fn statsz_request_filters_match_substrings_and_unknown_options_are_ignored() {
     let (_server, mut requester) = start("A_SRV", "");
     for body in [
         r#"{"cluster":"TEST"}"#,
@@ -143,7 +143,7 @@ fn an_exact_match_does_not_match_a_name_prefix() {
 }
 
 #[test]
-fn statistics_do_not_wait_for_a_request_that_takes_long() {
+fn statsz_requests_are_not_blocked_by_a_running_cpu_profile() {
     // The long request is a CPU profile, which needs Linux.
     if support::is_portable() {
         return;

@@ -35,7 +35,7 @@ fn refused_upgrades_are_answered_and_logged() {
 }
 
 #[test]
-fn an_upgrade_request_may_be_split_but_data_before_the_response_is_refused() {
+fn an_upgrade_request_may_arrive_in_pieces_but_must_not_be_followed_by_early_data() {
     let server = start("", "");
     let mut stream = open(port_of(&server));
     for piece in request("").as_bytes().chunks(60) {
@@ -75,7 +75,7 @@ fn a_silent_peer_is_closed_after_the_handshake_timeout() {
 }
 
 #[test]
-fn leafnodes_are_refused_where_they_are_not_configured() {
+fn a_leafnode_connection_over_websocket_is_refused_without_a_leafnodes_block() {
     let server = start("", "");
     let response = refused(&server, request("").replace("GET /", "GET /leafnode"));
     assert!(response.starts_with("HTTP/1.1 101 "), "{response}");

@@ -283,7 +283,7 @@ fn the_auth_callout_receives_the_mqtt_client_id_and_password_or_jwt() {
 }
 
 #[test]
-fn an_opaque_password_is_used_with_the_default_sentinel() {
+fn a_password_that_is_not_a_jwt_falls_back_to_the_default_sentinel() {
     let realm = Realm::new();
     let mut tenant = Tenant::new("A");
     tenant.claims.account.limits.jetstream = UNLIMITED;
@@ -297,7 +297,7 @@ fn an_opaque_password_is_used_with_the_default_sentinel() {
 }
 
 #[test]
-fn a_forbidden_qos_2_message_is_refused_before_it_is_staged() {
+fn a_qos_2_publish_without_permission_is_refused_in_the_pubrec_and_not_stored() {
     let users = "authorization { users: [{ user: u, password: p, permissions: { publish: ok } }] }";
     let server = start("", users);
     let mut device = Device::connect(&server, &Hello::v5("device", &[]).user("u", "p"));
@@ -326,7 +326,7 @@ fn a_reserved_response_topic_in_a_header_is_not_passed_to_mqtt_clients() {
 }
 
 #[test]
-fn a_stream_does_not_store_a_pub_ack_sent_to_a_response_topic() {
+fn a_pub_ack_sent_to_an_mqtt_response_topic_is_not_stored_by_a_stream_on_that_subject() {
     let server = start("", "");
     let mut nats = crate::client(&server, "");
     crate::create(&mut nats, "reading", "");

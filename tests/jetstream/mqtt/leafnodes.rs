@@ -216,7 +216,7 @@ fn account_mappings_can_redirect_mqtt_to_the_streams_of_the_hub() {
 /// Topics grow when they are converted to subjects. A subject that is too long for a link must not
 /// harm the link.
 #[test]
-fn a_topic_too_long_for_the_link_does_not_break_it() {
+fn a_topic_too_long_for_a_leafnode_control_line_does_not_close_the_connection() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "", "jetstream { domain: edge, store_dir: store }");
     let mut reader = hub.0.client("");
@@ -329,7 +329,7 @@ fn keep_alive_does_not_expire_while_a_client_waits_for_jetstream() {
 }
 
 #[test]
-fn the_will_is_dropped_even_if_the_old_server_learns_of_a_takeover_late() {
+fn the_will_of_a_replaced_connection_is_not_published_even_if_its_server_learns_late() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let hello = Hello::new("device").will("state", "offline", 1, true).will_delay(0);

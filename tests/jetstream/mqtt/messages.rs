@@ -68,7 +68,7 @@ fn topics_with_dots_and_empty_levels_come_back_as_they_were() {
 }
 
 #[test]
-fn a_message_with_qos_2_is_delivered_once_and_only_when_it_is_released() {
+fn a_qos_2_message_is_delivered_once_and_only_after_its_pubrel() {
     let server = start("", "");
     let mut subscriber = Device::connect(&server, &Hello::clean("subscriber"));
     subscriber.subscribe(&[("t", 2)]);
@@ -325,7 +325,7 @@ fn permissions_apply_to_the_escaped_subject() {
 
 /// Mosquitto announces a bridge with the high bit of the protocol level.
 #[test]
-fn a_bridge_gets_retain_flags_but_not_its_own_messages() {
+fn a_bridge_client_gets_the_retain_flag_as_published_and_no_echo_of_its_own_messages() {
     let server = start("", "");
     let mut connect = Hello::new("bridge").packet();
     connect[8] |= 0x80;

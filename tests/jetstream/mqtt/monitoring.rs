@@ -63,7 +63,7 @@ fn events_and_log_lines_name_the_client_id() {
 }
 
 #[test]
-fn a_reload_changes_the_limit_of_live_sessions() {
+fn a_reload_changes_max_ack_pending_for_connected_clients() {
     let server = start("max_ack_pending: 1", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("a", 1), ("b", 1)]);

@@ -5,7 +5,7 @@ use support::Server;
 use support::mqtt_wire::{Device, Hello, Message, packet, text};
 
 #[test]
-fn the_last_retained_message_comes_with_every_subscribe() {
+fn every_subscribe_delivers_the_latest_retained_message_of_each_topic() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     let mut live = Device::connect(&server, &Hello::clean("live"));
@@ -160,7 +160,7 @@ fn a_resumed_session_gets_the_retained_messages_that_it_has_not_acknowledged() {
 }
 
 #[test]
-fn the_packet_id_of_a_retained_message_that_was_replaced_is_released() {
+fn a_resumed_session_gets_a_pubrel_for_an_unacked_retained_message_that_was_replaced() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     publisher.publish("t", 2, true, "old");

@@ -154,7 +154,7 @@ fn qos_2_delivery_continues_after_the_session_stream_is_purged() {
 /// Regression test: the next session's message with that packet id was mistaken for a duplicate,
 /// and dropped.
 #[test]
-fn ending_a_session_removes_the_messages_that_its_connections_staged() {
+fn ending_a_session_discards_its_qos_2_messages_that_await_a_pubrel() {
     let server = start("", "");
     let mut reader = Device::connect(&server, &Hello::clean("reader"));
     reader.subscribe(&[("t", 0)]);
@@ -240,7 +240,7 @@ fn unsubscribing_ends_a_filter_and_its_consumers() {
 }
 
 #[test]
-fn the_same_filter_twice_is_one_subscription_with_the_last_qos() {
+fn subscribing_to_a_filter_again_replaces_its_qos_and_adds_no_second_subscription() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     assert_eq!(device.subscribe(&[("t", 1), ("t", 0)]), [1, 0]);
@@ -254,7 +254,7 @@ fn the_same_filter_twice_is_one_subscription_with_the_last_qos() {
 
 #[test]
 #[ignore = "long"]
-fn hundreds_of_subscriptions_share_one_window() {
+fn hundreds_of_subscriptions_share_the_clients_receive_maximum() {
     let server = start("consumer_memory_storage: true, ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 5]));
     let topics: Vec<String> = (0..300).map(|n| format!("t/{n:03}")).collect();
@@ -320,7 +320,7 @@ fn a_thousand_devices_connect_at_once() {
 }
 
 #[test]
-fn wills_are_stored_when_the_server_stops() {
+fn will_messages_of_all_clients_are_published_and_stored_at_shutdown() {
     let store = tempfile::tempdir().expect("a directory");
     let config =
         config("", "").replace("store_dir: store", &format!("store_dir: {:?}", store.path()));

@@ -345,7 +345,7 @@ fn a_publish_closes_the_connection_if_its_stream_is_missing() {
 /// packet.
 #[test]
 #[ignore = "long"]
-fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
+fn a_publish_that_jetstream_never_acks_closes_the_connection_even_if_later_ones_succeed() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     let mut nats = without_stream(&server, "rmsgs");
@@ -401,7 +401,7 @@ fn a_subscriber_drains_its_backlog_at_a_storage_limit() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_client_clears_retained_messages_at_a_storage_limit() {
+fn a_new_client_can_delete_retained_messages_even_at_a_storage_limit() {
     for limited in small_limits() {
         let server = Server::start(&limited);
         let _first = Device::connect(&server, &Hello::clean("first"));

@@ -296,7 +296,7 @@ fn a_will_is_delayed_so_that_the_client_can_reconnect() {
 }
 
 #[test]
-fn a_response_topic_cannot_be_a_reply_subject_of_the_server() {
+fn a_response_topic_that_maps_to_a_reserved_ack_subject_is_refused() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[]));
     let response = [vec![0x08], text("$JS/ACK/a/b/1/1/1/1/1@secret")].concat();
@@ -397,7 +397,7 @@ fn properties_pass_unchanged_with_every_qos_and_when_retained() {
 }
 
 #[test]
-fn a_will_keeps_its_properties_and_is_mapped_once() {
+fn a_will_message_keeps_its_properties_and_subject_mappings_apply_to_it_once() {
     let server = start("", "mappings { will: once, once: twice }");
     let mut watchers = [0, 1].map(|qos| {
         let mut watcher = Device::connect(&server, &Hello::v5("", &[]));

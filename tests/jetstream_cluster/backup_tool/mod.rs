@@ -418,7 +418,7 @@ fn a_restore_skips_deleted_streams_and_an_export_is_a_standard_stream_backup() {
 
 #[test]
 #[ignore = "long"]
-fn a_rehearsal_passes_and_changes_nothing() {
+fn the_rehearse_command_passes_and_changes_neither_streams_nor_files() {
     for program in peer_programs().into_iter().map(Some).chain([None]) {
         let (work, server, mut random) =
             (Work::new(), start_single(program.as_ref()), Random::new(1));
@@ -479,7 +479,7 @@ fn the_messages_are_saved_while_the_server_of_a_consumer_is_down() {
 }
 
 #[test]
-fn a_listed_stream_that_is_not_found_fails_the_run() {
+fn save_fails_if_a_listed_stream_is_not_found_for_its_snapshot() {
     let mapping = r#"A { mappings { "$JS.API.STREAM.SNAPSHOT.S": "$JS.API.STREAM.SNAPSHOT.X" },"#;
     let layout =
         Layout { accounts: Layout::of(1).accounts.replace("A {", mapping), ..Layout::of(1) };
@@ -492,7 +492,7 @@ fn a_listed_stream_that_is_not_found_fails_the_run() {
 }
 
 #[test]
-fn no_server_restores_a_partial_snapshot() {
+fn restoring_an_incremental_snapshot_through_the_stream_api_is_refused() {
     for program in peer_programs().into_iter().map(Some).chain([None]) {
         let server = start_single(None);
         let mut client = server.client(0);

@@ -336,7 +336,7 @@ fn a_source_cannot_acknowledge_messages_by_using_an_ack_subject_as_api_prefix() 
 /// Regression test: the consumer of an exported stream published its dead letters into another
 /// stream of the exporter.
 #[test]
-fn an_importer_configures_dead_letters_only_on_subjects_that_it_imports() {
+fn an_importer_may_set_dead_letter_subject_only_to_a_subject_that_it_imports() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }]
@@ -364,7 +364,7 @@ fn an_importer_configures_dead_letters_only_on_subjects_that_it_imports() {
 
 /// The requester's permissions decide whether a stream records the response of an imported service.
 #[test]
-fn a_stream_stores_application_replies_and_api_responses_sent_to_inboxes() {
+fn a_stream_stores_an_imported_response_only_if_the_requester_may_publish_to_its_subject() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { users: [{ user: v, password: p }], exports: [{ service: far }] }
@@ -431,7 +431,7 @@ fn a_mapping_does_not_let_a_response_bypass_the_requesters_permissions() {
 /// Regression test: the stream stored the delivery under the exporter's subject, which is denied to
 /// the requester.
 #[test]
-fn a_stream_stores_no_delivery_to_an_imported_pull_request() {
+fn a_message_pulled_through_an_import_is_not_stored_by_a_stream_on_the_reply_subject() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }]

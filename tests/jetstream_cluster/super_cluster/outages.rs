@@ -7,7 +7,7 @@ use support::harness::{
 };
 
 #[test]
-fn single_server_clusters_refuse_peer_removal_and_resume_sources_after_an_outage() {
+fn a_super_cluster_of_single_servers_refuses_peer_removal_and_resumes_sources_after_a_cut() {
     let cluster = start(&[1, 1, 1], "");
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S" }));
@@ -88,7 +88,7 @@ fn consumers_survive_disk_loss_and_are_listed_as_missing_while_their_cluster_is_
 
 #[test]
 #[ignore = "long"]
-fn gateways_stay_interest_only_in_clusters_with_servers_without_jetstream() {
+fn gateways_stay_in_interest_only_mode_when_some_servers_have_no_jetstream() {
     let accounts = ACCOUNTS.replace("  A {", "PLAIN {}\n A {");
     let mut cluster = plan(&[3, 3], Layout { accounts, ..Layout::of(0) });
     [0, 3].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);

@@ -106,7 +106,7 @@ fn placement_respects_unique_tag_and_server_storage_limits() {
 
 #[test]
 #[ignore = "long"]
-fn max_ha_assets_sends_streams_to_another_cluster_and_then_refuses_them() {
+fn streams_beyond_max_ha_assets_go_to_another_cluster_and_are_refused_if_all_are_full() {
     let cluster = start(&[3, 3], "limits { max_ha_assets: 2 }");
     let (mut client, mut system) = (cluster.client(0), cluster.system(0));
     // The statistics count the meta group too.

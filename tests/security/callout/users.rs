@@ -276,7 +276,7 @@ fn callout_users_can_be_signed_with_a_scoped_signing_key() {
 }
 
 #[test]
-fn a_reload_does_not_bring_back_earlier_default_permissions() {
+fn a_reload_does_not_revert_default_permissions_changed_by_a_claims_update() {
     let mut world = world(|_, _| {});
     let (mut wire, _) = world.user();
     world.app.claims.account.default_permissions.publish.deny = Some(vec!["no".to_owned()]);

@@ -107,7 +107,7 @@ fn a_publish_arrives_with_its_headers_however_the_body_is_sent() {
 }
 
 #[test]
-fn pipelined_requests_of_several_users_are_answered_in_order_each_with_its_rights() {
+fn pipelined_requests_are_answered_in_order_and_each_with_its_own_users_permissions() {
     let (server, _store) = start();
     let (mut reader, mut wire) = (subscriber(&server, "a"), connect(&server));
     // The login of `hashed` pauses the connection, and so does its rate limit.
@@ -350,7 +350,7 @@ fn bad_requests_get_an_error_and_publish_nothing() {
 }
 
 #[test]
-fn max_connections_applies_and_invalid_gateway_options_are_refused() {
+fn max_connections_applies_to_http_and_invalid_http_gateway_options_are_refused() {
     let server = Server::start(&format!("{GATEWAY}max_connections: 1"));
     let _only = server.client("");
     assert_eq!(response(&mut connect(&server)).0, 503);

@@ -59,7 +59,7 @@ fn a_user_is_slowed_over_all_connections_and_loses_nothing() {
 }
 
 #[test]
-fn others_continue_while_one_user_is_throttled_and_a_reload_ends_the_wait() {
+fn a_throttled_user_does_not_slow_others_and_resumes_when_a_reload_lifts_the_limit() {
     let config = |ann| format!("{MONITOR}{}", users("rate_limit { bytes: 200KB }", ann));
     let server = Server::start(&config("rate_limit { bytes: 4 }"));
     let (mut reader, mut ann) = (subscriber(&server, "a"), user(&server, "ann"));
@@ -167,7 +167,7 @@ fn jwt_tags_set_rate_limits_for_users_and_accounts() {
 }
 
 #[test]
-fn invalid_limits_are_found_by_the_check() {
+fn the_config_check_reports_an_invalid_rate_limit() {
     assert_invalid("rate_limit { msgs: 0 }", "rate_limit msgs must be a positive number");
     assert_invalid(&users("rate_limit { bytes: -1 }", ""), "must be a positive number");
     assert_invalid(&users("", "rate_limit { mgs: 1 }"), "unknown field \"mgs\"");

@@ -98,7 +98,7 @@ fn pulling_from_another_users_consumer_delivers_only_permitted_subjects() {
 }
 
 #[test]
-fn the_server_cannot_be_made_to_send_a_request_for_the_user() {
+fn a_direct_get_cannot_use_an_api_subject_as_its_reply_subject() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) = start(&store, true);
     // Ann stores the body of an API request on a subject that she may read. She then gets that
@@ -150,7 +150,7 @@ fn start_denying(store: &tempfile::TempDir) -> (Server, Wire, Wire) {
 }
 
 #[test]
-fn a_message_outside_the_filters_does_not_become_a_dead_letter() {
+fn a_pending_message_that_no_longer_matches_the_filter_is_not_dead_lettered() {
     let store = tempfile::tempdir().expect("a directory");
     let (server, mut admin, mut ann) = start_denying(&store);
     admin.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.all _INBOX.admin 1\r\n1\r\n");
@@ -167,7 +167,7 @@ fn a_message_outside_the_filters_does_not_become_a_dead_letter() {
 }
 
 #[test]
-fn a_token_that_begins_with_a_star_counts_as_a_wildcard() {
+fn a_transform_source_token_that_starts_with_a_star_is_checked_as_a_wildcard() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, _admin, mut ann) = start_denying(&store);
     for field in ["republish", "subject_transform"] {
@@ -209,7 +209,7 @@ fn add_bucket(admin: &mut Wire) {
 }
 
 #[test]
-fn a_bucket_reader_can_get_by_sequence_only_the_revisions_of_that_bucket() {
+fn a_user_who_may_read_one_bucket_can_get_by_sequence_only_that_buckets_keys() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) =
         start_with(&config(&store, true).replace("s.ann", "$KV.b.>"));

@@ -201,7 +201,7 @@ fn jwt_permissions_can_allow_and_deny_queue_groups() {
 
 #[test]
 #[ignore = "long"]
-fn a_service_import_ends_with_its_activation_and_public_imports_stay() {
+fn a_service_import_stops_when_its_activation_expires_while_public_imports_keep_working() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let mut ask = service("ask");
@@ -275,7 +275,7 @@ fn a_user_revoked_before_its_first_login_is_refused() {
 }
 
 #[test]
-fn imports_revoked_in_advance_deliver_nothing() {
+fn an_import_whose_activation_is_already_revoked_at_startup_delivers_nothing() {
     let realm = Realm::new();
     for importer_first in [true, false] {
         let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
@@ -357,7 +357,7 @@ fn imports_must_meet_the_requirements_of_their_exports() {
 }
 
 #[test]
-fn the_system_accounts_exports_can_be_widened_but_not_narrowed() {
+fn system_account_claims_can_add_exports_but_cannot_restrict_the_default_services() {
     let responses = |wire: &mut Wire, subject: &str| {
         wire.send(format!("PUB {subject} inbox 0\r\n\r\n"));
         let (_, body) = wire.message();

@@ -108,7 +108,7 @@ fn a_claims_update_that_is_not_a_valid_account_jwt_is_refused() {
 }
 
 #[test]
-fn an_activation_for_another_account_type_or_subject_is_refused() {
+fn an_activation_with_the_wrong_issuer_importer_export_type_or_subject_is_refused() {
     let mut world = World::new();
     let (exporter, me) = (KeyPair::new_account(), world.tenant.id());
     let (other, from) = (KeyPair::new_account(), exporter.public_key());
@@ -186,7 +186,7 @@ fn only_the_operator_can_delete_accounts() {
 }
 
 #[test]
-fn claims_that_contradict_themselves_are_refused() {
+fn account_claims_with_invalid_imports_exports_or_limits_are_refused() {
     let mut world = World::new();
     let other = KeyPair::new_account().public_key();
     let import = |more: Value| {

@@ -316,7 +316,7 @@ fn an_import_becomes_active_when_its_missing_export_is_pushed() {
 }
 
 #[test]
-fn interest_from_a_route_counts_once_its_accounts_are_fetched() {
+fn a_subscription_on_another_server_gets_messages_once_the_accounts_are_fetched() {
     let (realm, (a, b)) = (Realm::new(), exporter_and_importer());
     let source = Source::start(&realm, &[&a, &b]);
     let member = |routes: &str| {

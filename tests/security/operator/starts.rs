@@ -51,7 +51,7 @@ fn operators_cannot_be_combined_with_configured_users_or_accounts() {
 }
 
 #[test]
-fn every_key_of_an_operator_is_trusted_wherever_its_token_is_configured() {
+fn all_operator_signing_keys_are_trusted_whether_the_operator_jwt_is_inline_or_in_a_file() {
     let mut realm = Realm::new();
     let signers = [(); 3].map(|()| KeyPair::new_operator());
     realm.claims.signing_keys = signers.iter().map(KeyPair::public_key).collect();

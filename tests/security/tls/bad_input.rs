@@ -220,7 +220,7 @@ fn a_handshake_that_stalls_ends_with_its_timeout() {
 }
 
 #[test]
-fn a_hello_may_come_byte_by_byte() {
+fn the_tls_handshake_and_records_may_arrive_byte_by_byte() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut stream = greeted(&server);
@@ -285,7 +285,7 @@ fn a_tampered_tls_record_closes_the_connection_and_is_not_executed() {
 }
 
 #[test]
-fn a_stream_cut_in_the_middle_of_a_record_counts_as_closed() {
+fn eof_in_the_middle_of_a_tls_record_has_the_close_reason_client_closed() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut cut = Secure::client(server.address(), &Setup::new(&authority));

@@ -40,7 +40,7 @@ fn verify_requires_a_client_certificate_from_the_configured_ca() {
 }
 
 #[test]
-fn an_optional_certificate_may_be_missing_but_not_wrong() {
+fn verify_optional_admits_a_client_without_a_certificate_but_not_with_an_untrusted_one() {
     let authority = Authority::new();
     let server = start(&authority, "verify: Optional", "http: \"127.0.0.1:-1\"");
     let (own, stranger) = (authority.client("jim"), Authority::new().client("mallory"));
@@ -99,7 +99,7 @@ fn clients_are_told_what_is_wrong_with_their_certificate() {
 
 /// `openssl req -x509` creates CA certificates, which clients then present.
 #[test]
-fn a_certificate_that_is_itself_trusted_is_accepted() {
+fn a_self_signed_ca_certificate_in_ca_file_is_accepted_as_a_client_certificate() {
     let (authority, own) = (Authority::new(), Authority::new());
     let all = authority.pem() + &own.pem();
     std::fs::write(authority.dir.path().join("ca.pem"), all).unwrap();

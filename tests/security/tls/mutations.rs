@@ -24,7 +24,7 @@ fn fuzz_seed_certificates_are_accepted_or_refused_as_intended() {
 
 #[test]
 #[ignore = "long"]
-fn a_mutated_certificate_neither_panics_nor_yields_a_shorter_subject() {
+fn a_mutated_certificate_causes_no_panic_and_is_never_accepted_with_a_truncated_subject() {
     let seed = seed("constrained_chain");
     // Exempt the bytes of attribute identifiers. Changing one makes the attribute unknown, and
     // unknown attributes are left out of the user's name.

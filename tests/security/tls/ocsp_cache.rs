@@ -60,7 +60,7 @@ fn without_a_cache_the_responder_is_queried_for_every_client() {
 
 #[test]
 #[ignore = "long"]
-fn the_cache_outlives_the_server_in_its_directory() {
+fn the_cache_is_saved_to_local_store_at_shutdown_and_used_after_a_restart() {
     let realm = Realm::new();
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");

@@ -58,7 +58,7 @@ fn is_refused(outcome: Result<(), String>) -> bool {
 }
 
 #[test]
-fn a_good_client_is_admitted_and_a_revoked_one_gets_an_alert() {
+fn a_client_with_a_good_ocsp_status_is_admitted_and_a_revoked_one_is_refused() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", ""));
     let good = realm.client("good", Known::Good);
@@ -98,7 +98,7 @@ fn an_unknown_status_is_refused_unless_it_is_configured_as_good() {
 }
 
 #[test]
-fn warn_only_refuses_no_client() {
+fn with_warn_only_a_failed_ocsp_check_is_logged_but_the_client_is_admitted() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, warn_only: true}", ""));
     assert_eq!(realm.outcome(&server, &realm.client("a", Known::Revoked)), Ok(()));
@@ -147,7 +147,7 @@ fn a_client_is_refused_without_a_usable_ocsp_response() {
 }
 
 #[test]
-fn allow_when_ca_unreachable_admits_clients_without_a_cached_revocation() {
+fn allow_when_ca_unreachable_admits_a_client_unless_its_revocation_is_cached() {
     let realm = Realm::new();
     let peer = "{verify: true, allow_when_ca_unreachable: true, allowed_clockskew: 0}";
     let server = Server::start(&realm.config(peer, "ocsp_cache {preserve_revoked: true}"));
@@ -310,7 +310,7 @@ fn a_silent_responder_does_not_block_the_clients_of_other_responders() {
 
 #[test]
 #[ignore = "long"]
-fn a_waiting_handshake_ends_at_its_timeout_and_at_shutdown() {
+fn a_handshake_waiting_for_the_ocsp_responder_ends_at_the_tls_timeout_or_at_shutdown() {
     let realm = Realm::new();
     let config = realm.config("{verify: true, ca_timeout: 30}", "");
     let client = realm.client("a", Known::Good);
@@ -334,7 +334,7 @@ fn a_waiting_handshake_ends_at_its_timeout_and_at_shutdown() {
 }
 
 #[test]
-fn session_resumption_cannot_bypass_the_check() {
+fn tls_session_resumption_cannot_bypass_the_ocsp_peer_check() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", "ocsp_cache: false"));
     let pair = realm.client("a", Known::Good);
@@ -410,7 +410,7 @@ fn https_monitoring_requires_a_client_certificate_with_a_good_ocsp_status() {
 }
 
 #[test]
-fn the_check_requires_client_certificates_to_be_verified() {
+fn ocsp_peer_without_verify_fails_startup() {
     let realm = Realm::new();
     let files = realm.authority.server_config();
     let config = format!("listen: \"127.0.0.1:-1\"\ntls {{ {files}, ocsp_peer: true }}\n");
@@ -422,7 +422,7 @@ fn the_check_requires_client_certificates_to_be_verified() {
 }
 
 #[test]
-fn a_reload_enables_and_disables_the_check() {
+fn a_reload_enables_and_disables_ocsp_peer() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("false", ""));
     let revoked = realm.client("revoked", Known::Revoked);

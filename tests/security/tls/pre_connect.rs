@@ -61,7 +61,7 @@ fn handshake_first_falls_back_to_info_after_the_delay() {
 }
 
 #[test]
-fn the_fallback_serves_plain_clients_where_they_are_allowed() {
+fn handshake_first_auto_with_allow_non_tls_serves_plaintext_and_tls_clients() {
     let authority = Authority::new();
     let server = start(&authority, "handshake_first: auto", "allow_non_tls: true");
     server.wait_for_log("TLS available for client connections");

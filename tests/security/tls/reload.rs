@@ -50,7 +50,7 @@ fn a_new_certificate_and_new_rules_apply_to_new_handshakes() {
 }
 
 #[test]
-fn files_that_changed_on_disk_are_read_again_without_a_reload() {
+fn renewed_certificate_files_take_effect_without_a_reload() {
     let (one, two) = (Authority::new(), Authority::new());
     let config = format!("tls {{ {} }}", members(&one, "server"));
     let server = Server::start(&config);
@@ -86,7 +86,7 @@ fn several_certificates_can_be_added_and_removed() {
 }
 
 #[test]
-fn handshake_options_can_be_reloaded_but_verify_and_map_and_rate_limit_cannot() {
+fn a_reload_accepts_handshake_options_but_not_verify_and_map_or_connection_rate_limit() {
     let authority = Authority::new();
     let files = members(&authority, "a");
     let server = Server::start(&format!("tls {{ {files} }}"));
@@ -134,7 +134,7 @@ fn allow_non_tls_stays_in_effect_after_a_reload() {
 }
 
 #[test]
-fn handshake_first_is_switched_by_reloads_and_shown() {
+fn a_reload_changes_handshake_first_and_connz_shows_tls_first() {
     const MONITOR: &str = "http: \"127.0.0.1:-1\"";
     let authority = Authority::new();
     let members = members(&authority, "a");

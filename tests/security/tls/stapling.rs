@@ -249,7 +249,7 @@ fn a_certificate_revoked_later_stops_the_server_if_the_mode_requires_it() {
 
 #[test]
 #[ignore = "long"]
-fn a_status_is_renewed_before_it_expires() {
+fn an_ocsp_staple_is_refreshed_and_a_failed_refresh_is_retried() {
     let stapled = Stapled::new(true);
     stapled.realm.responder.holds(-60, Some(3));
     let server = Server::start(&stapled.config(""));
@@ -294,7 +294,7 @@ fn the_ocsp_status_is_cached_on_disk_and_reused_after_a_restart() {
 
 #[test]
 #[ignore = "long"]
-fn startup_fails_without_a_status() {
+fn startup_fails_if_no_valid_ocsp_response_can_be_fetched() {
     let stapled = Stapled::with(true, false);
     assert!(stapled.failure("").contains("': no available ocsp servers"));
     // Configure a responder, because the certificate names none.
@@ -324,7 +324,7 @@ fn startup_fails_without_a_status() {
 
 #[test]
 #[ignore = "long"]
-fn requests_use_post_and_fall_back_to_get() {
+fn ocsp_requests_use_http_post_and_fall_back_to_get() {
     for (only, requested) in [("POST", &["POST"][..]), ("GET", &["POST", "GET"])] {
         let stapled = Stapled::new(true);
         stapled.realm.responder.responses(Manner::Only(only));
@@ -336,7 +336,7 @@ fn requests_use_post_and_fall_back_to_get() {
 
 #[test]
 #[ignore = "long"]
-fn the_issuer_may_follow_the_certificate_in_its_file() {
+fn the_issuer_is_taken_from_the_chain_in_cert_file_or_from_ca_file() {
     let realm = Realm::new();
     let middle = realm.authority.below(|_| {});
     let own = Responder::start(Signer { key: middle.key(), certificate: None });
@@ -422,7 +422,7 @@ fn a_silent_responder_does_not_block_handshakes() {
 
 #[test]
 #[ignore = "long"]
-fn the_status_of_both_sides_certificates_is_checked() {
+fn ocsp_stapling_and_ocsp_peer_verification_work_together() {
     let stapled = Stapled::new(false);
     let tls = ", verify: true, ocsp_peer: true }";
     let config = stapled.config("ocsp { mode: always }").replacen('}', tls, 1);
@@ -437,7 +437,7 @@ fn the_status_of_both_sides_certificates_is_checked() {
 
 #[test]
 #[ignore = "long"]
-fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
+fn ocsp_staples_of_route_and_gateway_certificates_are_refreshed() {
     for block in ["cluster", "gateway"] {
         let stapled = Stapled::new(true);
         stapled.realm.responder.holds(-60, Some(3));
@@ -451,7 +451,7 @@ fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
 
 #[test]
 #[ignore = "long"]
-fn a_status_is_stapled_only_if_its_signer_is_authorized() {
+fn an_ocsp_response_is_stapled_only_if_its_signer_is_authorized_by_the_ca() {
     let stapled = Stapled::new(true);
     let sign_with = |usage: ExtendedKeyUsagePurpose| {
         let pair = stapled.realm.authority.issue(|params| {

@@ -43,7 +43,7 @@ fn certificates_that_cannot_be_used_fail_the_start() {
 }
 
 #[test]
-fn suites_that_are_not_offered_are_warned_of() {
+fn an_unsupported_cipher_suite_logs_a_warning_at_startup() {
     let authority = Authority::new();
     let files = authority.server_config();
     let server = Server::start(&format!(

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_announced_during_a_failing_dial_gets_one_more_attempt() {
+    fn a_gateway_that_is_gossiped_again_during_a_failing_dial_gets_one_more_attempt() {
         let mut gateways = Gateways::new(settings(&[]), 1);
         let urls = ["c:1".to_owned()];
         gateways.told_of("C", &urls, false, Time::ZERO);

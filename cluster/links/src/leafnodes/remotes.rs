@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn suspect_connection_is_replaced_only_after_a_hub_server_has_long_been_reachable() {
+    fn a_silent_hub_connection_is_replaced_only_after_a_hub_has_been_reachable_for_a_while() {
         const NEVER: u32 = u32::MAX;
         assert_eq!(replacement(0, NEVER), Some((31, "b:1".to_owned())), "a vanished server");
         assert_eq!(replacement(0, 25), None, "a stall of one server");

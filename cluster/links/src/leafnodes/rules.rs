@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_allowed_wildcard_interest_is_sent_and_messages_are_checked_individually() {
+    fn a_partly_allowed_wildcard_subscription_is_forwarded_and_each_message_is_checked() {
         let rules = Subjects::new(Some(&lists(&["a.*", "b q"], &["a.secret", "c g", "a.x.>"])));
         for (subject, queue, interest) in [
             ("a.b", None, true),
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn separate_jetstream_domains_block_the_plain_api_but_allow_the_remote_domain_api() {
+    fn a_link_between_jetstream_domains_carries_only_api_subjects_of_the_remote_domain() {
         let mut rules = Rules::default();
         rules.separate_jetstream(false, "edge", "hub");
         assert!(!rules.out.allow_message(b"$JS.API.INFO") && !rules.out.allow_message(b"$KV.b.k"));
@@ -487,7 +487,7 @@ mod tests {
     /// Regression test: a leafnode that was limited to `ok.>` could empty work queues, and read the
     /// responses of services to other accounts.
     #[test]
-    fn ack_and_response_subjects_are_subject_to_the_allow_list() {
+    fn the_allow_list_also_applies_to_ack_subjects_and_service_responses() {
         for (allow, expected) in [(["ok.>", "_INBOX.>"], false), (["$JS.ACK.S.>", "_R_.>"], true)] {
             let rules = Subjects::new(Some(&lists(&allow, &[])));
             for subject in ["$JS.ACK.S.c.1.1.1.1.0", "_R_.a.b", "_GR_.aaaaaa.bbbbbb._R_.a.b"] {
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn deny_list_covers_mapped_subjects_in_strict_mode_or_for_narrow_jetstream_entries() {
+    fn a_deny_entry_applies_after_mapping_only_in_strict_mode_or_if_it_is_a_narrow_js_subject() {
         let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
         let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
         // The last column says whether the message is allowed by default, and whether it is allowed
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn separate_mqtt_sessions_do_not_acknowledge_each_others_messages() {
+    fn mqtt_ack_subjects_do_not_cross_a_link_between_servers_with_separate_sessions() {
         let mut rules = Rules::of_acceptor(None, None, &[]);
         rules.separate_mqtt_sessions("", true);
         for (names, crosses) in

@@ -47,7 +47,7 @@ fn groups_recover_from_random_faults_without_losing_confirmed_entries() {
 
 /// Our members both lead and follow members that behave like the Go server.
 #[test]
-fn mixed_groups_recover_from_random_faults_without_losing_entries() {
+fn groups_with_simulated_go_members_recover_from_random_faults_without_losing_entries() {
     let mut failures = Vec::new();
     let log = std::env::var("RAFT_LOG").is_ok();
     // In seed 6100455, a conflict lies more than one catch-up window after the follower's commit

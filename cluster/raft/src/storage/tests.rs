@@ -295,7 +295,7 @@ fn log_with_a_sync_interval_syncs_early_at_the_limit_of_unsynced_operations() {
 }
 
 #[test]
-fn partial_write_job_reports_only_its_writes_and_reads_wait_for_their_entries() {
+fn a_partial_write_job_confirms_only_its_own_writes_and_a_read_waits_for_its_entries() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a new log");
     log.write(LogWrite::HardState(HardState { term: Term(1), vote: None }));

@@ -110,7 +110,7 @@ fn last(group: &Group) -> Position {
 }
 
 #[test]
-fn follower_acks_entries_and_heartbeats_except_an_immediate_commit_notice() {
+fn a_follower_acks_entries_and_heartbeats_but_not_a_heartbeat_right_after_an_entry() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -237,7 +237,7 @@ fn a_catch_up_from_a_go_leader_is_not_interrupted_at_any_link_speed() {
 }
 
 #[test]
-fn a_vote_in_a_later_term_ends_a_catch_up() {
+fn a_follower_abandons_its_catch_up_when_it_votes_in_a_later_term() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 2), 0), None);
     group.run(Duration::from_millis(30));
@@ -339,7 +339,7 @@ fn a_vote_request_from_an_older_term_does_not_postpone_an_election() {
 }
 
 #[test]
-fn a_member_with_an_empty_log_marks_its_vote_as_empty_unless_the_group_is_new() {
+fn a_member_with_an_empty_log_flags_its_vote_as_empty() {
     let mut group = Group::of(true);
     group.add(0, &RecoveredState { peers: peers(3), ..RecoveredState::default() }, |_| {});
     let vote = request_vote(&mut group, B, 1, (0, 0));
@@ -373,7 +373,7 @@ fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
 /// This happens when a single replica moves to a Go server, because the Go server campaigns even
 /// though its log is empty.
 #[test]
-fn member_with_the_only_state_is_elected_although_an_empty_peer_campaigns_first() {
+fn the_only_member_with_data_is_elected_although_an_empty_peer_campaigns_first() {
     let mut group = Group::of(true);
     for at in 0..2 {
         group.add(at, &RecoveredState::nothing(peers(2), false), |config| {
@@ -638,7 +638,7 @@ fn a_follower_that_is_far_behind_in_applying_accepts_no_more_entries() {
 }
 
 #[test]
-fn an_overrun_follower_cancels_its_catch_up() {
+fn a_follower_too_far_behind_in_applying_entries_cancels_its_catch_up() {
     let mut group = Group::of(true);
     group.add(0, &RecoveredState::nothing(peers(3), false), |config| {
         config.parameters.overrun = 5;
@@ -671,7 +671,7 @@ fn an_overrun_follower_cancels_its_catch_up() {
 
 /// The layer above pauses by not reporting [`Input::Applied`].
 #[test]
-fn paused_follower_is_current_only_while_all_committed_entries_are_applied() {
+fn a_follower_is_not_current_while_it_has_committed_entries_left_to_apply() {
     let mut group = member();
     let current = |group: &Group| group.raft(0).current(group.now);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
@@ -689,7 +689,7 @@ fn paused_follower_is_current_only_while_all_committed_entries_are_applied() {
 /// Found by the simulator: a restarted leader added a removed server again, and the group then
 /// waited for that server's vote.
 #[test]
-fn a_confirmation_of_an_earlier_term_adds_no_member_to_the_meta_group() {
+fn an_append_response_from_an_earlier_term_adds_no_member_to_the_meta_group() {
     let mut group = Group::of(false);
     group.add(0, &RecoveredState::nothing(peers(3), false), |config| config.initializing = true);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
@@ -776,7 +776,7 @@ fn a_second_server_of_the_same_name_is_reported() {
 }
 
 #[test]
-fn leader_emits_not_leading_when_a_later_term_deposes_the_leader() {
+fn a_leader_deposed_by_a_later_term_emits_the_not_leading_event() {
     let mut group = member();
     let term = elect(&mut group);
     confirm(&mut group, B, (term.0, 1));
@@ -841,7 +841,7 @@ fn a_late_confirmation_does_not_add_a_removed_server_to_the_meta_group_again() {
 }
 
 #[test]
-fn declined_transfer_starts_an_election_only_if_sent_by_a_member_in_the_same_term() {
+fn a_transfer_declined_message_starts_an_election_only_from_a_member_in_the_same_term() {
     let stranger = 3;
     let cases = [(C, 1, State::Follower), (stranger, 2, State::Follower), (C, 2, State::Candidate)];
     for (from, term, expected) in cases {

@@ -128,7 +128,7 @@ fn a_leader_transfers_leadership_to_the_requested_member() {
 }
 
 #[test]
-fn a_step_down_to_an_observer_costs_no_election_timeout() {
+fn a_leadership_transfer_to_an_observer_yields_a_leader_without_an_election_timeout() {
     for count in [2, 3] {
         let mut group = Group::new(count);
         group.run(SECOND);
@@ -146,7 +146,7 @@ fn a_step_down_to_an_observer_costs_no_election_timeout() {
 }
 
 #[test]
-fn unfit_successor_is_elected_only_if_no_other_member_can_lead() {
+fn a_transfer_target_marked_as_unfit_is_elected_only_if_no_other_member_can_lead() {
     for (count, is_needed) in [(2, false), (3, false), (2, true)] {
         let mut group = Group::new(count);
         group.run(SECOND);
@@ -215,7 +215,7 @@ fn followers_elect_a_new_leader_at_once_when_the_leader_becomes_unreachable() {
 }
 
 #[test]
-fn a_candidate_that_was_cut_off_raises_the_term_of_all_members() {
+fn a_candidate_that_rejoins_after_a_partition_raises_the_term_of_all_members() {
     let mut group = Group::new(3);
     let lonely = group.followers()[0];
     group.cut.insert(lonely);
@@ -288,7 +288,7 @@ fn members_are_removed_one_at_a_time() {
 }
 
 #[test]
-fn an_uncommitted_addition_can_be_reverted_and_blocks_all_other_changes() {
+fn an_uncommitted_add_peer_blocks_all_membership_changes_except_removing_that_peer() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let dead = group.followers()[0];
@@ -511,7 +511,7 @@ fn any_server_that_responds_joins_the_meta_group() {
 /// has lost its disk, and the dead server cannot answer its inquiry. Found by seeds 40021 and 88829
 /// of the simulator.
 #[test]
-fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
+fn the_meta_group_refuses_to_remove_a_member_until_its_replacement_has_the_log() {
     let mut group = Group::of(false);
     for at in 0..2 {
         group.add(at, &RecoveredState::nothing(peers(2), false), |config| {
@@ -582,7 +582,7 @@ fn wiped_member_does_not_help_elect_a_leader_that_lacks_committed_entries() {
 /// hearing only from its restarted leader, and then won an election although it lacked a committed
 /// entry.
 #[test]
-fn restarted_leader_alone_cannot_end_the_recovery_of_a_damaged_member() {
+fn a_damaged_member_that_hears_only_a_restarted_leader_still_waits_for_the_third_member() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [damaged, other] = group.followers()[..] else { panic!("there are two") };
@@ -623,7 +623,7 @@ fn cut_log(group: &mut Group, at: usize, kept: u64, assigned: &[usize]) {
 }
 
 #[test]
-fn member_does_not_elect_itself_after_losing_an_add_peer_entry() {
+fn a_member_whose_log_lost_an_add_peer_entry_does_not_elect_itself_alone() {
     // `_meta_` has no assignment, and knows the other member from `peers.idx`.
     for assigned in [&[0, 1][..], &[]] {
         let mut group = Group::new(1);
@@ -809,7 +809,7 @@ fn minority_can_evict_removed_members_and_elect_a_leader() {
 }
 
 #[test]
-fn a_member_whose_addition_is_not_committed_is_evicted_too() {
+fn eviction_also_removes_a_member_whose_add_peer_entry_is_uncommitted() {
     let mut group = Group::new(1);
     group.with(0, |raft, now, effects| raft.add_peer(id(1), now, effects).unwrap());
     group.propose(0, "a");
@@ -878,7 +878,7 @@ fn eviction_preserves_a_committed_entry_held_by_only_one_remaining_member() {
 /// Server 0 starts as the only member, and is removed when only some of its new peers have received
 /// its entries.
 #[test]
-fn new_peers_without_a_leader_elect_the_most_complete_log_once_all_have_voted() {
+fn new_peers_that_lose_their_leader_elect_the_most_complete_log_once_all_have_voted() {
     for (reached, added) in [(0, None), (1, None), (3, None), (3, Some(1)), (3, Some(3))] {
         let case = format!("{reached} reached, {added:?} added");
         let mut group = Group::new(1);
@@ -982,7 +982,7 @@ fn a_group_of_one_member_commits_by_itself() {
 
 /// Tests `LostVotesConfirmNoReads`, whose absence the simulator's random runs do not detect.
 #[test]
-fn deposed_leader_cannot_confirm_a_read_through_a_wiped_member() {
+fn a_deposed_leader_cannot_use_a_wiped_member_to_reach_a_read_quorum() {
     for without in [None, Some(Safeguard::LostVotesConfirmNoReads)] {
         let mut group = Group::new(3);
         let deposed = group.leader().unwrap();

@@ -73,7 +73,7 @@ fn consumer_is_remapped_to_the_remaining_peer_of_a_scaled_down_stream() {
 }
 
 #[test]
-fn desired_state_records_as_origin_the_assignment_before_the_first_change() {
+fn the_origin_field_of_a_desired_state_holds_the_assignment_before_the_first_change() {
     let origin = |stream: &StreamAssignment| {
         let origin = desired(&stream.group).origin.clone().expect("an origin");
         (origin.peers, origin.cluster, origin.replicas)
@@ -130,7 +130,7 @@ fn old_placement_and_retention_stay_in_effect_until_the_peer_change_completes() 
 }
 
 #[test]
-fn removed_peers_stay_recorded_as_removed_even_if_they_are_desired_again() {
+fn a_peer_stays_in_the_removed_list_of_the_desired_state_when_it_becomes_a_target_again() {
     let remove = |old: &StreamAssignment, letters| {
         let group =
             plan(|planner| planner.replace_peers(old, &peers(letters), Departure::Remove, &[]));

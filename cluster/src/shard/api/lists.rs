@@ -423,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assets_are_spliced_into_the_list_response() {
+    fn encoded_stream_infos_are_inserted_into_the_json_of_a_list_response() {
         let assets = [Bytes::from_static(b"{\"a\":1}"), Bytes::from_static(b"{}")];
         let json = with_assets(b"{\"total\":2,\"streams\":[]}", "streams", &assets);
         assert_eq!(json, b"{\"total\":2,\"streams\":[{\"a\":1},{}]}");

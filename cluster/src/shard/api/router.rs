@@ -1102,7 +1102,7 @@ mod tests {
     const UNAVAILABLE: u64 = 10008;
 
     #[test]
-    fn a_flood_of_requests_is_answered_up_to_the_queue_limit_and_the_rest_is_reported() {
+    fn requests_beyond_info_queue_limit_are_dropped_and_counted_in_an_advisory() {
         let configure = |settings: &mut jetstream::shard::Settings| settings.info_queue_limit = 20;
         let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
         let advisories = cluster.subscribe_as_system(0, "$JS.EVENT.ADVISORY.API.LIMIT_REACHED");
@@ -1205,7 +1205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_a_missing_stream_is_answered_even_if_the_next_request_creates_it() {
+    fn a_request_for_a_missing_stream_gets_not_found_even_if_the_next_request_creates_it() {
         let mut cluster = TestCluster::new(3);
         let leader = cluster.leading("");
         let inbox = cluster.subscribe(leader, "info");

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_all_servers_reports_no_lost_quorum_and_no_long_silence() {
+    fn a_full_restart_causes_no_quorum_lost_advisory_and_no_large_active_times() {
         let mut cluster = TestCluster::new(3);
         let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.QUORUM_LOST.*");
         let created = cluster.try_stream(json!({ "name": "S", "num_replicas": 3 }));

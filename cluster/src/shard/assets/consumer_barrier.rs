@@ -307,7 +307,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_creation_is_answered_if_the_consumer_leader_fails_while_awaiting_the_stream_leader() {
+    fn consumer_create_is_answered_if_its_leader_dies_while_waiting_for_the_stream_leader() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         let server = cluster.leading("");
         cluster.hand_over("S", server);
@@ -402,7 +402,7 @@ mod tests {
     /// and acknowledged and dropped them.
     #[test]
     #[ignore = "long"]
-    fn messages_for_a_consumer_created_while_the_streams_leader_is_paused_are_kept() {
+    fn an_interest_stream_keeps_messages_for_a_consumer_created_while_its_leader_is_frozen() {
         for (pause_millis, idle_seconds) in
             [(3_500, 2), (4_000, 2), (4_500, 2), (5_000, 30), (12_000, 30)]
         {

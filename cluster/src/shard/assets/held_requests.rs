@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_pull_that_finds_no_leader_ends_with_a_status_that_gives_the_reason() {
+    fn a_pull_on_a_leaderless_consumer_ends_with_a_timeout_503_or_consumer_deleted_status() {
         let mut cluster = leaderless();
         let short = cluster.pull_at(0, "c", "short", json!({ "batch": 7, "expires": SECOND }));
         let long = cluster.pull_at(0, "c", "long", json!({ "batch": 1 }));

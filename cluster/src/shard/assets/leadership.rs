@@ -618,7 +618,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn only_consumers_in_use_are_transferred_to_a_restarted_server() {
+    fn leader_balancing_moves_only_consumers_in_use_to_a_restarted_server() {
         let mut cluster = unused(24);
         cluster.stop(2);
         // A real server comes back with a new id, which starts the balancing.

@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn many_orphaned_logs_are_removed_by_several_checks() {
+    fn many_orphaned_logs_are_removed_in_bounded_batches() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.stop(0);
         for number in 0..200 {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_server_removes_the_streams_and_logs_deleted_meanwhile_on_all_shards() {
+    fn a_restarted_server_removes_from_every_shard_the_streams_deleted_while_it_was_down() {
         let mut cluster = with_streams([3; 3], 9, 3);
         cluster.kill(2, false);
         cluster.seconds(12);
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn orphans_on_another_file_system_are_moved_aside_and_expire_on_that_file_system() {
+    fn orphaned_streams_on_a_separate_mount_are_set_aside_and_later_deleted_within_that_mount() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let layouts = [("/js/A", false), ("/js/A", true), ("/js/$SYS", true)];
         for (server, (mounted, is_link)) in layouts.into_iter().enumerate() {

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn new_group_gets_longer_to_elect_a_leader_than_a_group_that_lost_its_leader() {
+    fn a_new_group_counts_as_leaderless_later_than_a_group_that_lost_its_leader() {
         let (mut registry, id) = (registry(&[("A", "S", None)]), GroupId::new(1));
         assert!(!registry.is_leaderless(id, LEADERLESS_AFTER));
         assert!(registry.is_leaderless(id, QUORUM_LOST_AFTER));

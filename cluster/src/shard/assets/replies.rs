@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_a_reply_clears_the_left_to_leader_state_of_its_group() {
+    fn a_group_whose_replies_were_left_to_another_leader_still_sends_a_new_reply_if_elected() {
         let (mut replies, id) = (Replies::default(), GroupId::new(1));
         replies.add(id, reply(0), false);
         replies.leader_known(id, true);

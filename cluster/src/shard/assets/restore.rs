@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn consumer_that_skips_restored_messages_leaves_them_in_the_interest_stream() {
+    fn restored_interest_messages_are_kept_when_a_new_consumer_starts_after_them() {
         for (replicas, policy) in [(1, "new"), (3, "new"), (3, "last")] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
             cluster.fill(0..4);
@@ -536,7 +536,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn source_copies_a_restored_origin_once_and_a_mirror_that_is_ahead_reports_an_error() {
+    fn after_an_origin_restore_a_source_has_no_duplicates_and_a_mirror_that_is_ahead_fails() {
         for (ahead, restarts) in [(0, false), (3, false), (3, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_stream(json!({ "name": "ALL", "sources": [{ "name": "S" }] }));
@@ -563,7 +563,7 @@ mod tests {
     /// Regression test: the source waited for the sequence after its last one, and so skipped new
     /// messages.
     #[test]
-    fn a_source_that_is_ahead_of_its_restored_origin_misses_nothing_on_a_single_server() {
+    fn a_standalone_source_misses_no_message_after_its_origin_is_restored_to_an_older_state() {
         let mut server = TestCluster::standalone();
         let publish = |server: &mut TestCluster, count: usize| {
             (0..count).for_each(|_| _ = server.ask(0, "S", "text"));

@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn watchers_move_off_and_avoid_a_server_whose_disk_hangs() {
+    fn watcher_consumers_move_off_a_server_whose_disk_hangs_and_new_ones_avoid_it() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let watcher = |name: &str| json!({ "name": name, "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 600 * SECOND });
         cluster.add_consumer(watcher("w"));
@@ -323,7 +323,7 @@ mod tests {
     /// client missed keys.
     #[test]
     #[ignore = "long"]
-    fn a_watcher_that_moves_during_its_initial_values_gets_each_key_once() {
+    fn a_kv_watcher_moved_while_it_receives_its_initial_values_gets_each_key_once() {
         let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 5 }));
         cluster.leading("S");
         for key in ["s.a", "s.b", "s.c"] {

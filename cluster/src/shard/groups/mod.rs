@@ -1295,7 +1295,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn is_removal_of_matches_only_a_remove_peer_entry_for_the_given_peer() {
+    fn only_a_remove_peer_entry_for_the_given_peer_counts_as_its_removal() {
         let entry = |kind: EntryKind| Entry { kind, data: "returned".into() };
         assert!(is_removal_of(PeerId(*b"returned"), &entry(EntryKind::RemovePeer)));
         assert!(!is_removal_of(PeerId(*b"returned"), &entry(EntryKind::AddPeer)));
@@ -1306,7 +1306,7 @@ mod tests {
     /// were open, which took 40 s with 5,000 new consumers.
     #[test]
     #[ignore = "long"]
-    fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
+    fn a_group_elects_a_leader_while_the_logs_of_many_other_groups_are_still_opening() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, slow) = (cluster.leader("S"), cluster.follower("S"));
         cluster.saturated = Some(slow);
@@ -1331,7 +1331,7 @@ mod tests {
     /// Regression test: the job that removed the log of the first membership found the log of the
     /// second membership in its place.
     #[test]
-    fn server_removed_from_a_group_can_rejoin_in_the_same_meta_entry() {
+    fn a_peer_can_be_removed_from_a_group_and_added_back_in_one_meta_entry() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..3);
         let (follower, with) = (cluster.follower("S"), cluster.assignment("S"));
@@ -1369,7 +1369,7 @@ mod tests {
     /// Guards against the bug in TiKV issue 16429.
     #[test]
     #[ignore = "long"]
-    fn a_quiescent_follower_with_the_best_log_is_elected() {
+    fn a_quiescent_follower_with_the_most_up_to_date_log_is_elected() {
         let mut cluster = idle(0);
         let (leader, [best, behind]) =
             (cluster.leading("S"), cluster.followers("S")[..].try_into().expect("two"));

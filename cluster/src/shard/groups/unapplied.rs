@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_committed_entries_are_handed_over_and_truncated_entries_never_are() {
+    fn only_committed_entries_are_returned_for_applying_and_truncated_ones_never_are() {
         let mut unapplied = with((1..=3).map(|index| entry(index, 1, 0)));
         unapplied.commit(Index(1));
         assert_eq!(taken(&mut unapplied), [(1, 1)]);

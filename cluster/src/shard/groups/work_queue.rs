@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_logs_of_restarted_consumers_are_opened_last() {
+    fn at_restart_stream_logs_are_opened_before_consumer_logs() {
         let (mut queue, mut consumer) = (WorkQueue::default(), log_options("consumer"));
         consumer.was_member = true;
         consumer.metadata.insert("type", "consumer");

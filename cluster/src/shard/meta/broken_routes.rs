@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leaders_move_off_a_server_that_is_unreachable_from_a_non_replica() {
+    fn leaders_move_off_a_server_that_a_pulling_clients_server_cannot_reach() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -210,7 +210,7 @@ mod tests {
     /// waited for heartbeats.
     #[test]
     #[ignore = "long"]
-    fn a_worker_behind_the_broken_route_is_served_by_the_next_leader() {
+    fn a_pull_request_cut_off_by_a_broken_route_is_served_by_the_next_consumer_leader() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.hand_over("S", 1);
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leaders_move_off_a_server_that_a_running_server_without_jetstream_cannot_reach() {
+    fn leaders_move_off_a_server_whose_route_to_a_live_non_jetstream_server_is_broken() {
         const PLAIN: usize = 3;
         let statistics = br#"{"server":{"name":"plain","id":"P","cluster":"C"}}"#;
         for is_alive in [true, false] {

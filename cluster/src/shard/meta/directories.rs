@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replaced_directory_is_accepted_once_its_record_is_removed() {
+    fn an_outdated_store_directory_is_accepted_once_its_members_json_is_deleted() {
         let (mut cluster, volume) = without_volume();
         volume.remove_file(&Path::new(LOGS).join("members.json")).expect("a record");
         cluster.swap_disk(0, volume);

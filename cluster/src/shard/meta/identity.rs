@@ -439,7 +439,7 @@ mod tests {
     /// Go servers and version 0.1 do not mark a log as superseded.
     #[test]
     #[ignore = "long"]
-    fn newer_streams_survive_a_switch_back_to_an_older_meta_log_not_marked_superseded() {
+    fn newer_streams_survive_a_return_to_an_older_meta_log_that_lacks_the_superseded_file() {
         let mut cluster = after_change_of_system_account();
         for server in 0..3 {
             let disk = cluster.disk(server);

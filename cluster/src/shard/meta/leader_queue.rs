@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_wait_for_earlier_tasks_but_not_for_later_requests() {
+    fn a_queued_task_waits_for_earlier_proposals_to_commit_but_not_for_later_ones() {
         let mut queue = LeaderQueue::default();
         assert!(!queue.is_ready(&VecDeque::new()));
         queue.push(Box::new(|_, _| {}));

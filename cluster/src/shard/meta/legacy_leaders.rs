@@ -345,7 +345,7 @@ mod tests {
     /// Version 2.14 has stopped replicating by then, so no other peer has all messages.
     #[test]
     #[ignore = "long"]
-    fn scale_down_to_one_replica_under_an_old_version_leader_keeps_that_leaders_replica() {
+    fn a_scale_down_to_one_replica_keeps_the_leader_if_it_runs_go_2_14() {
         let mut cluster = filled(3);
         let leader = cluster.leader_of("S");
         claim_old_version(&mut cluster, &[leader]);

@@ -514,7 +514,7 @@ mod tests {
     /// Regression test: the health check said "3 of 3 servers here, 2 needed".
     #[test]
     #[ignore = "long"]
-    fn a_member_without_jetstream_is_not_counted_as_present() {
+    fn healthz_does_not_count_a_member_with_jetstream_disabled_as_available() {
         let mut cluster = TestCluster::new(3);
         cluster.mute(&["_meta_"]);
         cluster.seconds(35);

@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn consumers_follow_a_peer_that_returns_between_two_remapping_batches() {
+    fn consumers_follow_their_stream_when_a_removed_peer_is_reassigned_during_remapping() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
         (0..8).for_each(|n| {
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_meta_leader_brings_a_consumer_back_to_the_peers_of_its_stream() {
+    fn a_new_meta_leader_remaps_a_consumer_whose_peers_differ_from_its_streams_peers() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         let mut stray: ConsumerAssignment =

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_report_counts_against_a_restore_only_if_not_caused_by_a_later_request() {
+    fn a_failure_report_removes_a_restored_stream_only_if_it_concerns_the_restore_itself() {
         for (last_call, is_update, group, removes) in [
             ("RESTORE", false, "G", true),
             ("RESTORE", false, "", true),

@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_healthy_cluster_sends_no_status_and_a_dead_server_impairs_no_other_server() {
+    fn status_messages_start_only_when_a_server_dies_and_mark_no_live_server_as_impaired() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let statuses = cluster.subscribe_as_system(0, super::SUBJECT);
         cluster.seconds(10);

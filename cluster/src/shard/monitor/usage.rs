@@ -199,7 +199,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn usage_round_trips_and_truncated_input_is_rejected_except_in_the_old_format() {
+    fn usage_reports_round_trip_and_a_truncated_one_is_rejected_unless_it_has_the_old_length() {
         let tier = |name: &str, storage| TierBytes { name: name.to_owned(), memory: 1, storage };
         let usage =
             LocalUsage { tiers: vec![tier("R1", 2), tier("R3", 3)], api_total: 4, api_errors: 5 };

@@ -757,7 +757,7 @@ mod tests {
     }
 
     #[test]
-    fn catch_up_requests_one_ack_for_many_small_messages() {
+    fn a_catch_up_asks_for_an_ack_only_once_per_batch_of_small_messages() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..100);
         let request = json!({ "peer": "peer", "first_seq": 1, "last_seq": 100 });
@@ -789,7 +789,7 @@ mod tests {
     /// server is rebuilding a replica.
     #[test]
     #[ignore = "long"]
-    fn new_consumer_avoids_a_rebuilding_replica_or_lifts_its_catch_up_rate_limit() {
+    fn a_new_consumer_avoids_a_rebuilding_replica_or_else_the_rebuild_runs_unthrottled() {
         for is_heard in [true, false] {
             let mut cluster = slow(3, 3);
             let followers = cluster.followers("S");
@@ -833,7 +833,7 @@ mod tests {
     /// Regression test: `max_outstanding_catchup` had no effect.
     #[test]
     #[ignore = "long"]
-    fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {
+    fn a_catch_up_obeys_max_outstanding_catchup_and_ends_when_the_replica_reports_an_error() {
         let mut cluster =
             TestCluster::with(3, Settings { max_catch_up_bytes: 1_024, ..Settings::default() }, 0);
         cluster.add_stream(json!({}));

@@ -685,7 +685,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_watcher_gets_no_replaced_value_after_a_restart() {
+    fn a_kv_watcher_gets_no_superseded_value_after_a_restart() {
         let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 2 }));
         (0..5).for_each(|n| cluster.fill(n..n + 1));
         let inbox = cluster.subscribe(0, "watch");
@@ -724,7 +724,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn elections_are_infrequent_when_all_replicas_have_failed() {
+    fn a_consumer_whose_replicas_have_all_failed_holds_elections_at_a_limited_rate() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.seconds(1);

@@ -743,7 +743,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_member_without_cluster_traffic_support_keeps_its_groups_in_the_system_account() {
+    fn groups_replicate_in_the_system_account_while_a_member_lacks_cluster_traffic_support() {
         let mut cluster = with_consumer(owning());
         assert_replicates_in(&mut cluster, "A", 0);
         for (round, flags, account) in [(1, 3, "$SYS"), (2, 7, "A")] {
@@ -779,7 +779,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_does_not_store_its_own_replication() {
+    fn a_stream_on_the_raft_subjects_does_not_store_raft_traffic() {
         let mut cluster = TestCluster::three_of(owning());
         cluster.add_stream(json!({ "subjects": ["one", "$NRG.>"], "no_ack": true }));
         cluster.publish(0, "one", "", "", "1");

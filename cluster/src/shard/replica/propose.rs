@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lingering_proposals_flush_at_the_earliest_deadline_and_held_ones_retry_at_once() {
+    fn batched_proposals_flush_at_the_earliest_deadline_and_blocked_ones_are_retried_at_once() {
         let [a, b, c] = [1, 2, 3].map(|id| AssetId::Consumer(ConsumerId::new(id)));
         let mut proposers = Proposers::default();
         proposers.linger(a, Time::ZERO);

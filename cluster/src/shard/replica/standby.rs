@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_of_a_reply_subject_excludes_the_stream_import_prefix() {
+    fn the_shared_part_of_a_reply_subject_omits_the_prefix_added_by_a_stream_import() {
         for (reply, shared) in [
             ("_INBOX.a.1", "_INBOX.a.1"),
             ("_R_.aB3xYz.7._INBOX.a.1", "_INBOX.a.1"),

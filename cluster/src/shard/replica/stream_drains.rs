@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn step_down_waits_for_all_servers_to_answer_its_probe_or_for_a_timeout() {
+    fn a_step_down_waits_until_all_servers_answer_its_drain_probe_or_a_timeout_passes() {
         for (muted, waits) in [(&[][..], false), (&[super::PREFIX][..], true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let leader = cluster.leader_of("S");

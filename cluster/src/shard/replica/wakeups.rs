@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_slows_the_waking_of_groups_without_clients_only() {
+    fn a_backlog_slows_only_the_wake_up_of_groups_that_have_no_clients() {
         let mut wakeups = Wakeups::default();
         wakeups.set_backlog(true);
         suspect(&mut wakeups, 990..1_000);

@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_reply_to_a_restore_waits_for_a_slow_route_for_a_limited_time() {
+    fn a_restore_reply_waits_a_limited_time_for_interest_in_its_chunk_subject_to_propagate() {
         let chunks = Some("$JS.SNAPSHOT.RESTORE.");
         for (still_hidden, millis) in [(None, 200), (chunks, 2_000)] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_waits_for_the_other_servers_for_a_limited_time() {
+    fn a_create_reply_waits_a_limited_time_for_other_servers_to_confirm_the_new_interest() {
         for (muted, replies) in [(&[][..], [1, 0]), (&[super::PREFIX][..], [0, 1])] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let inbox = cluster.subscribe(0, "reply");

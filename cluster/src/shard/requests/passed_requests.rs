@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn possibly_stale_request_is_neither_forwarded_nor_accepted() {
+    fn a_request_is_not_passed_between_leaders_after_the_time_limit_or_by_a_deposed_leader() {
         let [request, copy] = pair(0);
         let mut leader = leading(2);
         assert!(!leader.admit(&copy, PASSES_FOR));

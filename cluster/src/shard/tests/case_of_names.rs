@@ -42,7 +42,7 @@ fn assert_intact(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn a_single_server_refuses_a_name_only_if_its_directory_belongs_to_another_name() {
+fn a_standalone_server_refuses_names_differing_in_case_only_on_a_case_insensitive_disk() {
     for ignoring in [0, 1] {
         let mut cluster = servers(1, ignoring);
         fill(&mut cluster);

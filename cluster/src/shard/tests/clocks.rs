@@ -169,7 +169,7 @@ fn a_follower_that_missed_the_update_enabling_ttls_still_expires_messages() {
 
 #[test]
 #[ignore = "long"]
-fn emptied_stream_is_reported_even_if_the_server_starts_with_a_slow_clock() {
+fn a_wiped_stream_is_reported_as_emptied_even_if_its_server_restarts_with_a_clock_behind() {
     for (are_all_behind, are_statistics_late) in [(true, false), (false, false), (false, true)] {
         let mut cluster = TestCluster::new(3);
         (0..3).for_each(|server| restart_ahead(&mut cluster, server, 3_600));
@@ -226,7 +226,7 @@ fn with_meta_leader_ahead(stream: serde_json::Value) -> TestCluster {
 /// Regression test: the first messages appeared to be older than the consumer.
 #[test]
 #[ignore = "long"]
-fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahead() {
+fn a_memory_consumer_keeps_its_backlog_although_the_meta_leaders_clock_is_ahead() {
     for (replicas, tag, policy) in [(1, "s0", "new"), (1, "s0", "last"), (3, "C", "new")] {
         let mut cluster = with_meta_leader_ahead(json!({
             "num_replicas": replicas, "retention": "interest", "placement": { "tags": [tag] },

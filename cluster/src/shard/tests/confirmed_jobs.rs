@@ -82,7 +82,7 @@ fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
 }
 
 #[test]
-fn nak_is_confirmed_at_once_and_a_purge_releases_a_waiting_ack_confirmation() {
+fn a_nak_is_confirmed_at_once_but_an_ack_only_when_the_message_is_removed_or_purged() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);
     let confirmations = cluster.subscribe(1, "confirmed");

@@ -101,7 +101,7 @@ fn leader_proposes_its_buffered_acks_before_a_step_down_or_shutdown() {
 
 #[test]
 #[ignore = "long"]
-fn the_ack_floor_passes_messages_that_the_stream_has_dropped() {
+fn the_ack_floor_advances_past_pending_messages_removed_by_stream_limits() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 1, "max_age": 60 * SECOND }));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
     let mut messages = Vec::new();
@@ -525,7 +525,7 @@ fn full_work_queue_subject_accepts_a_publish_once_the_ack_is_confirmed() {
 
 #[test]
 #[ignore = "long"]
-fn a_durable_in_memory_keeps_its_interest_stream_backlog_after_all_servers_restart() {
+fn a_memory_durable_keeps_its_interest_stream_backlog_after_all_servers_restart() {
     for (replicas, policy) in [(1, "new"), (1, "last"), (3, "new"), (3, "last")] {
         let config = json!({ "num_replicas": replicas, "retention": "interest" });
         let mut cluster = TestCluster::with_stream(config);
@@ -559,7 +559,7 @@ fn filtered_purge_clears_exhausted_messages_on_all_consumer_replicas() {
 /// blocks.
 #[test]
 #[ignore = "long"]
-fn a_replica_writes_its_messages_before_the_state_of_an_unreplicated_consumer() {
+fn a_stream_replica_writes_messages_to_disk_before_an_r1_consumer_records_them() {
     let assert_written = |cluster: &mut TestCluster, payload: &str| {
         let host = cluster.leading("S.c");
         let block = cluster.disk(host).read("/js/A/streams/S/msgs/1.blk".as_ref());

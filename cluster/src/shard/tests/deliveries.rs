@@ -306,7 +306,7 @@ fn an_ephemeral_push_consumer_lives_as_long_as_it_has_a_subscriber() {
 }
 
 #[test]
-fn a_server_that_shuts_down_ends_the_pull_requests_of_its_single_replicas() {
+fn shutdown_sends_a_409_to_the_waiting_pulls_of_the_servers_unreplicated_consumers() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     cluster.add_consumer(ephemeral());
     let host = cluster.leader("S.e");
@@ -406,7 +406,7 @@ fn a_message_that_has_used_up_its_deliveries_stays_in_an_interest_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_restarted_server() {
+fn a_memory_stream_and_its_consumer_regain_their_state_on_a_restarted_server() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "interest", "storage": "memory" }));
     cluster.add_consumer(json!({}));

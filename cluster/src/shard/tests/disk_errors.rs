@@ -195,7 +195,7 @@ fn a_leader_does_not_report_a_damaged_message_as_not_found() {
 }
 
 #[test]
-fn a_file_that_the_journal_cannot_restore_requires_a_restart() {
+fn a_server_reports_that_it_needs_a_restart_if_journal_replay_could_not_restore_a_file() {
     let mut server = TestCluster::standalone();
     server.api(0, "STREAM.CREATE.S", r#"{"name":"S"}"#);
     server.ask(0, "S", "text");

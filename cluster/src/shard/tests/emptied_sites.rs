@@ -153,7 +153,7 @@ fn members_ignore_the_leader_of_a_second_meta_group_without_a_cluster_id() {
 /// without a meta leader.
 #[test]
 #[ignore = "long"]
-fn wiped_site_dissolves_its_new_meta_group_after_reconnecting() {
+fn a_wiped_site_that_formed_its_own_meta_group_rejoins_the_original_after_reconnecting() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
         found_second_group(&mut cluster);
@@ -165,7 +165,7 @@ fn wiped_site_dissolves_its_new_meta_group_after_reconnecting() {
 
 #[test]
 #[ignore = "long"]
-fn returning_member_learns_that_its_second_meta_group_was_dissolved() {
+fn a_member_that_was_down_when_a_duplicate_meta_group_dissolved_rejoins_the_original() {
     let (mut cluster, id) = in_use(Others::Gateway);
     found_second_group(&mut cluster);
     cluster.stop(2);
@@ -180,7 +180,7 @@ fn returning_member_learns_that_its_second_meta_group_was_dissolved() {
 /// using an empty volume.
 #[test]
 #[ignore = "long"]
-fn second_meta_group_is_not_dissolved_while_it_has_a_stream() {
+fn a_duplicate_meta_group_is_not_dissolved_while_it_has_a_stream() {
     for others in [Others::Routed, Others::Leafnodes(2)] {
         let (mut cluster, id) = in_use(others);
         found_second_group(&mut cluster);
@@ -217,7 +217,7 @@ fn two_groups(profiles: Vec<Profile>) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn merging_two_meta_groups_keeps_the_group_with_streams_or_else_the_higher_id() {
+fn of_two_merging_meta_groups_the_one_with_streams_or_else_the_higher_cluster_id_survives() {
     for with_stream in [Some(0), Some(3), None] {
         let mut cluster = two_groups(profiles(Others::Gateway));
         let mut expected = id_of(&cluster, 0).max(id_of(&cluster, 3));
@@ -236,7 +236,7 @@ fn merging_two_meta_groups_keeps_the_group_with_streams_or_else_the_higher_id() 
 }
 
 #[test]
-fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
+fn a_hub_without_streams_does_not_reset_itself_to_join_its_leafnodes_meta_group() {
     // Neither routes nor gateways connect the two clusters.
     let mut cluster = two_groups(Profile::clusters(&[3, 3]));
     cluster.api(3, "STREAM.CREATE.S", r#"{"name":"S"}"#);

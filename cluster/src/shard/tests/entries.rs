@@ -219,7 +219,7 @@ fn replicas_of_a_full_work_queue_agree_on_which_messages_were_refused() {
 
 #[test]
 #[ignore = "long"]
-fn a_message_is_deleted_on_every_replica_while_a_backup_is_read() {
+fn a_message_can_be_deleted_on_all_replicas_during_a_running_snapshot() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let body = "x".repeat(100_000);
     cluster.send_all(&[("s.a", "", body.as_str()); 4]);

@@ -147,7 +147,7 @@ fn a_schedule_fires_once_whichever_server_leads() {
 
 #[test]
 #[ignore = "long"]
-fn an_expired_subject_leaves_one_marker() {
+fn a_subject_whose_messages_all_expire_gets_exactly_one_delete_marker() {
     let mut cluster = TestCluster::with_stream(
         json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 20 * SECOND, "max_age": 25 * SECOND }),
     );

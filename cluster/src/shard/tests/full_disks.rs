@@ -72,7 +72,7 @@ fn reports_stream(cluster: &mut TestCluster, server: usize) -> bool {
 /// Regression test: a leader that had stepped down logged the end of the problem while the stream
 /// still refused messages.
 #[test]
-fn every_full_replica_reports_that_its_stream_refuses_messages() {
+fn every_replica_with_a_full_disk_reports_a_problem_until_a_majority_has_space_again() {
     let mut cluster = with_reserve();
     (0..3).for_each(|server| leave_free(&cluster, server, 0));
     cluster.seconds(5);
@@ -169,7 +169,7 @@ fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_roo
 /// Regression test: the server stayed broken, and no health probe caused a restart.
 #[test]
 #[ignore = "long"]
-fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
+fn a_server_whose_disk_failed_temporarily_reports_that_it_needs_a_restart() {
     let mut cluster = with_reserve();
     let needs_restart = |cluster: &TestCluster| {
         [0, 1, 2].map(|server| cluster.shards(server).iter().any(|shard| shard.needs_restart()))

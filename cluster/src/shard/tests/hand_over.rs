@@ -85,7 +85,7 @@ fn a_server_in_lame_duck_mode_transfers_consumers_to_a_go_server_only_as_a_last_
 /// back.
 #[test]
 #[ignore = "long"]
-fn balancing_hands_no_consumer_to_a_go_server() {
+fn leader_balancing_transfers_no_consumer_to_a_go_server() {
     let mut cluster = mixed_with_consumers(8);
     cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
     cluster.seconds(10);
@@ -215,7 +215,7 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
 /// had left.
 #[test]
 #[ignore = "long"]
-fn a_pin_keeps_its_deadline_through_step_downs() {
+fn the_priority_timeout_of_a_pinned_client_is_not_restarted_by_a_step_down() {
     // With a batch size of 2, the pinned client's pull request is still waiting at the step-downs,
     // so it moves to the next leader too.
     for batch in [1, 2] {

@@ -68,7 +68,7 @@ impl Queue {
 /// messages.
 #[test]
 #[ignore = "long"]
-fn one_job_costs_three_log_entries_and_at_most_two_commit_notices() {
+fn a_consumed_message_costs_three_log_entries_and_at_most_two_commit_broadcasts() {
     const JOBS: usize = 20;
     // Each of the two groups sends one heartbeat per second.
     const MAX_HEARTBEATS: usize = 6;
@@ -136,7 +136,7 @@ fn deferred_removal_and_commit_notice_are_sent_when_traffic_stops() {
 /// pauses are longer than the time for which a removal is deferred.
 #[test]
 #[ignore = "long"]
-fn job_removals_are_deferred_again_after_a_short_pause_in_traffic() {
+fn removals_of_acked_messages_are_still_deferred_after_a_short_pause_in_traffic() {
     let mut queue = Queue::steady(json!({}));
     queue.cluster.run_for(Duration::from_millis(600));
     assert_eq!(queue.stored(), [0; 3]);
@@ -156,7 +156,7 @@ fn stream_info_and_message_get_do_not_show_an_acked_job_awaiting_removal() {
 }
 
 #[test]
-fn a_queue_with_strong_reads_defers_no_removal() {
+fn a_work_queue_with_strong_reads_removes_acked_messages_without_delay() {
     let queue = Queue::steady(json!({ "metadata": { "read_consistency": "strong" } }));
     assert_eq!(queue.stored(), [0; 3]);
 }
@@ -179,7 +179,7 @@ fn acked_job_awaiting_removal_does_not_cause_a_publish_to_be_refused() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_consumer_gets_no_acknowledged_job() {
+fn a_recreated_consumer_gets_no_acked_message_whose_removal_was_deferred() {
     let Queue { mut cluster, .. } = Queue::steady(json!({}));
     cluster.api(0, "CONSUMER.DELETE.S.c", "");
     cluster.add_consumer(json!({}));
@@ -231,7 +231,7 @@ fn job_with_a_confirmed_ack_stays_removed_after_losing_its_leader_and_consumer()
 
 #[test]
 #[ignore = "long"]
-fn a_queue_with_a_go_member_defers_no_removal() {
+fn a_work_queue_with_a_go_replica_removes_acked_messages_without_delay() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;
     let queue = Queue::steady_in(TestCluster::of(profiles, Settings::default(), 0), json!({}));

@@ -312,7 +312,7 @@ fn source_gets_all_messages_of_an_origin_that_was_recreated_empty() {
 }
 
 #[test]
-fn stream_recreated_empty_is_not_removed_as_a_failed_creation() {
+fn a_late_failure_report_does_not_delete_a_stream_restarted_empty_on_a_new_peer() {
     let (mut cluster, host) = unreplicated();
     assert_eq!(cluster.remove_peer(host), 0);
     let report = br#"{"account":"A","stream":"S"}"#;

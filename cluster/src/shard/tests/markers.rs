@@ -91,7 +91,7 @@ fn expiry_is_proposed_once_and_leaves_one_marker_however_slow_the_quorum_is() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_leaves_no_marker_on_a_subject_that_has_a_new_message() {
+fn a_new_leader_writes_no_delete_marker_for_a_subject_that_still_has_a_message() {
     with_markers(1, &json!({ "max_age": 4 * SECOND }), |cluster| {
         cluster.send("s.a", "", "0");
         cluster.send("s.a", "Nats-TTL: never", "1");
@@ -123,7 +123,7 @@ fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
 
 #[test]
 #[ignore = "long"]
-fn the_marker_ttl_is_the_minimum_message_ttl_unless_subjects_keep_one_message() {
+fn a_message_ttl_is_raised_to_the_delete_marker_ttl_unless_max_msgs_per_subject_is_1() {
     for replicas in [1, 3] {
         for (per_subject, lifetime, seconds) in [(0, "Nats-TTL: 6\r", 6), (1, "Nats-TTL: 2s", 2)] {
             with_markers(
@@ -235,7 +235,7 @@ fn expire_beside_the_swapped_subject(cluster: &mut TestCluster) {
 
 #[test]
 #[ignore = "long"]
-fn the_subject_of_a_marker_is_not_transformed_again() {
+fn the_subject_transform_is_not_applied_again_to_a_delete_marker() {
     for replicas in [1, 3] {
         with_markers(2, &swapping(replicas), |cluster| {
             expire_beside_the_swapped_subject(cluster);
@@ -246,7 +246,7 @@ fn the_subject_of_a_marker_is_not_transformed_again() {
 
 #[test]
 #[ignore = "long"]
-fn a_go_replica_gets_no_marker_that_it_would_transform() {
+fn no_delete_marker_is_written_if_a_go_replica_would_transform_its_subject() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;
     let mut cluster = TestCluster::of(profiles, Default::default(), 1);

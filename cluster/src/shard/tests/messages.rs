@@ -91,7 +91,7 @@ fn a_message_too_large_for_a_file_store_never_reaches_the_log() {
 
 #[test]
 #[ignore = "long"]
-fn a_purge_of_a_subject_stops_at_its_sequence() {
+fn a_purge_with_filter_and_seq_removes_only_matching_messages_below_seq() {
     on_each_kind_of_stream(json!({ "max_msgs_per_subject": 5 }), |cluster| {
         cluster.fill(1..21);
         cluster.send("s.b", "", "other");
@@ -285,7 +285,7 @@ fn a_schedule_that_falls_due_after_a_kill_fires_once() {
 
 #[test]
 #[ignore = "long"]
-fn scheduler_headers_of_a_publisher_can_only_cancel_a_schedule() {
+fn a_publisher_may_use_the_nats_scheduler_header_only_to_cancel_a_schedule() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");
     with_schedules(|cluster| {
@@ -409,7 +409,7 @@ fn source_applies_filter_changes_without_copying_a_message_twice() {
 
 #[test]
 #[ignore = "long"]
-fn mirrors_and_sources_whose_messages_have_expired_do_not_start_over() {
+fn mirrors_and_sources_do_not_copy_messages_again_after_their_own_copies_expire() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     add_mirror_and_source(
         &mut cluster,
@@ -449,7 +449,7 @@ fn mirrors_and_sources_consume_work_queues_and_interest_streams() {
 
 #[test]
 #[ignore = "long"]
-fn a_mirror_inherits_direct_gets_and_copies_messages_with_the_same_id() {
+fn a_mirror_inherits_mirror_direct_and_does_not_deduplicate_by_message_id() {
     let mut cluster =
         TestCluster::with_stream(json!({ "duplicate_window": SECOND / 2, "allow_direct": true }));
     cluster.send("s.a", "Nats-Msg-Id: x", "0");

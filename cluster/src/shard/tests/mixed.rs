@@ -347,7 +347,7 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
 /// assumed that it was a new peer, and waited for its own data.
 #[test]
 #[ignore = "long"]
-fn single_replica_keeps_its_data_when_moved_or_scaled_with_a_stale_scale_up_flag() {
+fn a_stale_scale_up_flag_does_not_stall_the_move_or_scale_up_of_a_single_replica() {
     for (replicas, is_preferred) in [(1, true), (1, false), (3, true), (3, false)] {
         let mut cluster = filled(1);
         let host = hosts(&cluster)[0];
@@ -372,7 +372,7 @@ fn single_replica_keeps_its_data_when_moved_or_scaled_with_a_stale_scale_up_flag
 /// unassigned while the consumer still needed them.
 #[test]
 #[ignore = "long"]
-fn peer_stays_assigned_while_hosting_a_consumer_in_a_group_with_an_old_server() {
+fn with_a_go_2_14_member_a_peer_stays_assigned_to_the_stream_while_it_hosts_a_consumer() {
     let mut cluster = filled(3);
     let leader = cluster.leader_of("S");
     let (stays, old) = ([leader, (leader + 1) % 3], (leader + 2) % 3);

@@ -123,7 +123,7 @@ fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
 /// over.
 #[test]
 #[ignore = "long"]
-fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limits() {
+fn an_update_during_a_leadership_transfer_is_answered_only_after_its_limits_are_applied() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..20);
     cluster.transit().delay = Duration::from_millis(10);

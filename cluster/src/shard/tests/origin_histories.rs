@@ -297,7 +297,7 @@ fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
 /// As after a failover, the new origin has a different identity but the same messages.
 #[test]
 #[ignore = "long"]
-fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
+fn a_mirror_continues_when_its_origin_is_recreated_with_the_same_messages() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for name in ["T", "SPARE"] {
         cluster.add_stream(json!({ "name": name, "mirror": { "name": "S" } }));
@@ -320,7 +320,7 @@ fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
 /// new messages.
 #[test]
 #[ignore = "long"]
-fn copies_of_a_memory_mirror_see_the_epochs_of_the_original_stream() {
+fn a_source_of_a_memory_mirror_misses_no_message_after_all_servers_restart() {
     for (storage, replicas) in [("memory", 1), ("memory", 3), ("file", 1), ("file", 3)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.add_stream(json!({
@@ -343,7 +343,7 @@ fn copies_of_a_memory_mirror_see_the_epochs_of_the_original_stream() {
 /// If `T` kept its position in `M` across the restart, `T` would skip messages 3 and 4.
 #[test]
 #[ignore = "long"]
-fn source_treats_a_restarted_memory_stream_that_refills_itself_as_a_new_origin() {
+fn a_source_starts_over_when_its_origin_is_a_memory_stream_refilled_after_a_restart() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "M", "sources": [{ "name": "S" }], "storage": "memory" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "M" }] }));
@@ -409,7 +409,7 @@ fn filtered_mirror_serves_direct_gets_only_for_fully_copied_subjects() {
 
 #[test]
 #[ignore = "long"]
-fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
+fn followers_of_a_lagging_mirror_answer_no_direct_gets_for_the_origin() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.send_all(&vec![("s.a", "", ""); 1_100]);
     let mirror = json!({ "name": "S" });
@@ -451,7 +451,7 @@ fn replica_catching_up_to_a_purged_mirror_receives_the_origins_epochs() {
 
 #[test]
 #[ignore = "long"]
-fn mirror_start_over_recreates_a_stopped_mirror_on_all_replicas() {
+fn setting_mirror_start_over_recreates_a_stopped_mirror_on_all_replicas() {
     for (replicas, by_snapshot) in [(1, false), (3, false), (3, true)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": "memory" }));
         cluster.add_stream(

@@ -141,7 +141,7 @@ fn pull_request_held_by_two_leaders_gets_only_one_timeout_status() {
 /// heartbeats.
 #[test]
 #[ignore = "long"]
-fn reconnected_client_gets_a_leadership_change_status_unless_it_pulls_again() {
+fn a_reconnected_client_gets_409_leadership_change_unless_it_sends_a_new_pull() {
     for pulls_again in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -167,7 +167,7 @@ fn reconnected_client_gets_a_leadership_change_status_unless_it_pulls_again() {
 /// again.
 #[test]
 #[ignore = "long"]
-fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
+fn a_pull_request_is_served_only_once_although_its_deliveries_commit_slowly() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.hand_over("S.c", 1);

@@ -71,7 +71,7 @@ fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
 /// Guards against the bugs in CockroachDB issue 9446 and TiKV issue 6596.
 #[test]
 #[ignore = "long"]
-fn groups_become_quiescent_with_a_dead_member_and_its_restart_causes_no_election() {
+fn groups_quiesce_despite_a_dead_member_and_the_members_restart_causes_no_election() {
     let mut cluster = idle(6);
     let killed = cluster.leading("S");
     cluster.kill(killed, false);

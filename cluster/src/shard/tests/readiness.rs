@@ -118,7 +118,7 @@ fn unreplicated_assets_are_not_offline_once_their_server_is_healthy() {
 }
 
 #[test]
-fn only_the_leader_of_a_new_stream_answers_direct_gets() {
+fn followers_of_a_new_stream_start_answering_direct_gets_later_than_the_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     let answering = |cluster: &TestCluster| -> Vec<usize> {
         let subject = "$JS.API.DIRECT.GET.S".to_owned();
@@ -234,7 +234,7 @@ fn a_restarted_server_is_healthy_only_when_its_peers_know_its_subscriptions() {
 
 #[test]
 #[ignore = "long"]
-fn a_down_silent_or_go_peer_does_not_keep_a_restarted_server_unhealthy() {
+fn a_restarted_server_becomes_healthy_although_a_peer_is_down_unresponsive_or_runs_go() {
     for (peer, seconds) in [("down", 3), ("Go", 3), ("silent", 8)] {
         let mut profiles = vec![Profile::default(); 3];
         profiles[1].is_like_go = peer == "Go";

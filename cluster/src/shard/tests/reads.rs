@@ -112,7 +112,7 @@ fn a_leader_without_a_quorum_answers_strong_reads_with_errors() {
 }
 
 #[test]
-fn a_deposed_leader_does_not_refuse_a_publish_whose_expectation_is_correct() {
+fn a_deposed_leader_answers_a_conditional_publish_with_503_instead_of_a_stale_mismatch() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     let (old, other) = (cluster.leading("S"), cluster.followers("S")[0]);
     put(&mut cluster, old, "first");
@@ -235,7 +235,7 @@ fn publish_that_expects_a_revision_fails_while_that_revision_is_being_deleted() 
 }
 
 #[test]
-fn a_single_replica_shows_a_value_only_after_its_sync() {
+fn a_strong_read_on_a_single_replica_returns_a_value_only_after_it_is_synced() {
     for get in [GET, ["$JS.API.STREAM.MSG.GET.S", "", r#"{"seq":1}"#]] {
         let mut cluster = TestCluster::standalone();
         cluster.add_stream(merged(config("strong"), json!({ "num_replicas": 1 })));

@@ -153,7 +153,7 @@ fn a_stream_accepts_messages_while_one_new_peer_is_unaware_of_the_scale_up() {
 
 #[test]
 #[ignore = "long"]
-fn a_scale_up_adds_no_offline_peer_that_would_cost_the_quorum() {
+fn a_scale_up_does_not_add_an_offline_peer_if_the_group_would_lose_its_quorum() {
     for offline_newcomer in 0..2 {
         let mut cluster = TestCluster::new(5);
         cluster.add_stream(json!({}));
@@ -235,7 +235,7 @@ fn ephemeral_consumer_is_replicated_only_while_the_stream_has_interest_retention
 
 #[test]
 #[ignore = "long"]
-fn scaling_is_allowed_during_a_change_of_peers_but_a_move_is_not() {
+fn during_a_peer_change_a_stream_can_be_scaled_but_not_moved() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
     cluster.add_consumer(ephemeral());
@@ -423,7 +423,7 @@ fn begin_legacy_move(cluster: &mut TestCluster) {
 
 #[test]
 #[ignore = "long"]
-fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
+fn a_move_started_by_an_older_version_meta_leader_can_be_completed_or_cancelled() {
     for cancels in [false, true] {
         let mut cluster = two_clusters(3);
         let origin = cluster.assignment("S").group.peers;

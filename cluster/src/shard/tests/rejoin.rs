@@ -208,7 +208,7 @@ fn the_meta_log_is_replaced_by_a_snapshot_soon_after_each_change() {
 
 #[test]
 #[ignore = "long"]
-fn watchers_start_while_a_server_is_down() {
+fn new_kv_watchers_get_their_initial_values_while_a_server_is_down() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 1 }));
     cluster.fill(0..2);
     cluster.stop(2);

@@ -114,7 +114,7 @@ fn messages_expire_by_the_clock_of_the_leader_and_without_a_meta_leader() {
 }
 
 #[test]
-fn a_replica_that_is_unaware_of_new_limits_and_a_new_transform_stores_the_same_messages() {
+fn a_replica_that_missed_a_limits_and_transform_update_still_stores_the_same_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 3 }));
     cluster.hand_over("", 0);
     cluster.hand_over("S", 0);

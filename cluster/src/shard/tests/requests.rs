@@ -99,7 +99,7 @@ fn many_clients_that_create_the_same_asset_at_once_get_one_group() {
 }
 
 #[test]
-fn the_limit_of_replicated_assets_holds_for_concurrent_requests() {
+fn max_ha_assets_is_enforced_for_concurrent_create_requests() {
     let rules = Rules { max_ha_assets: 2, ..Rules::default() };
     let mut cluster = TestCluster::with(3, Settings { rules, ..Settings::default() }, 0);
     cluster.transit().delay = Duration::from_millis(5);

@@ -80,7 +80,7 @@ fn a_stream_reserves_its_max_bytes_for_each_replica() {
 
 #[test]
 #[ignore = "long"]
-fn stream_above_a_lowered_account_limit_can_rebuild_a_replica_and_lower_max_bytes() {
+fn a_stream_over_a_lowered_account_limit_can_still_rebuild_a_replica_and_shrink_max_bytes() {
     let mut cluster = limited(storage_of(3 * GB));
     cluster.add_stream(reserving("S", 3, GB));
     cluster.send("S", "", "0");
@@ -193,7 +193,7 @@ fn stream_refused_for_lack_of_storage_is_placed_in_the_next_cluster() {
 
 /// Regression test: other clusters were chosen in the order of their names.
 #[test]
-fn other_clusters_are_preferred_by_their_distance() {
+fn placement_and_alternates_prefer_the_nearest_other_cluster() {
     let mut profiles = Profile::clusters(&[1, 2, 2]);
     profiles[0].nearest = vec!["C2".to_owned(), "C1".to_owned()];
     let mut servers = TestCluster::of(profiles, Settings::default(), 0);
@@ -284,7 +284,7 @@ fn a_server_with_the_exclusion_tag_gets_no_stream_until_the_tag_is_gone() {
 
 #[test]
 #[ignore = "long"]
-fn replicas_need_distinct_unique_tags_unless_the_placement_selects_such_a_tag() {
+fn replicas_need_different_values_of_unique_tag_unless_the_placement_names_one_value() {
     let mut profiles = Profile::clusters(&[2, 4]);
     for (profile, zone) in
         profiles.iter_mut().zip(["rack:only", "rack:only", "rack:1", "rack:2", "rack:1", "rack:1"])

@@ -67,7 +67,7 @@ fn deleting_a_message_does_not_acknowledge_earlier_exhausted_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
+fn a_filter_change_removes_max_deliver_messages_below_the_floor_from_an_interest_stream() {
     check("interest", &[], |cluster| {
         exhaust(cluster, json!({ "filter_subject": "s.a" }));
         cluster.fill(3..4);
@@ -118,7 +118,7 @@ fn jobs_that_a_narrower_filter_skipped_stay_in_the_queue() {
 
 #[test]
 #[ignore = "long"]
-fn jobs_that_a_reset_skips_stay_in_the_queue_and_their_workers_do_not_wait() {
+fn messages_skipped_by_a_reset_stay_in_the_work_queue_and_late_acks_are_confirmed() {
     check("workqueue", &["0", "1"], |cluster| {
         cluster.add_consumer(json!({}));
         cluster.fill(0..3);
@@ -130,7 +130,7 @@ fn jobs_that_a_reset_skips_stay_in_the_queue_and_their_workers_do_not_wait() {
 }
 
 #[test]
-fn exhausted_jobs_stay_after_a_reset_to_the_ack_floor() {
+fn messages_past_max_deliver_stay_in_the_work_queue_after_a_reset_to_the_ack_floor() {
     check("workqueue", &["0", "1", "2"], |cluster| {
         exhaust(cluster, json!({}));
         cluster.fill(3..4);
@@ -141,7 +141,7 @@ fn exhausted_jobs_stay_after_a_reset_to_the_ack_floor() {
 
 #[test]
 #[ignore = "long"]
-fn a_purge_of_the_new_filter_keeps_the_pending_jobs_of_the_former_filter() {
+fn purging_a_consumers_new_filter_subject_keeps_unacked_messages_on_other_subjects() {
     check("workqueue", &["b"], |cluster| {
         cluster.add_consumer(json!({}));
         cluster.send("s.b", "", "b");
@@ -156,7 +156,7 @@ fn a_purge_of_the_new_filter_keeps_the_pending_jobs_of_the_former_filter() {
 /// filter, and treated the forgotten jobs as acknowledged.
 #[test]
 #[ignore = "long"]
-fn unacked_jobs_stay_in_the_queue_after_a_filter_change_a_purge_and_a_change_back() {
+fn unacked_jobs_stay_queued_when_the_filter_is_changed_purged_and_changed_back() {
     for (max_deliver, seconds) in [(-1, 0), (1, 6)] {
         check("workqueue", &["0", "1", "2"], |cluster| {
             let config =

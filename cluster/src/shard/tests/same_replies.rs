@@ -122,7 +122,7 @@ fn remove_times_and_peers(value: &mut Value) {
 
 #[test]
 #[ignore = "long"]
-fn valid_and_malformed_requests_get_the_same_replies_alone_and_clustered() {
+fn standalone_and_clustered_servers_reply_identically_to_valid_and_malformed_requests() {
     let mut servers = [TestCluster::standalone(), TestCluster::new(3)];
     let mut wrong = Vec::new();
     for line in REQUESTS.trim().lines() {
@@ -139,7 +139,7 @@ fn valid_and_malformed_requests_get_the_same_replies_alone_and_clustered() {
 /// Regression test: a leader let a message replace a smaller message in a full stream, so the
 /// stream grew past `max_bytes`.
 #[test]
-fn values_that_grow_and_shrink_in_a_full_bucket_get_the_same_replies_alone_and_clustered() {
+fn standalone_and_clustered_servers_accept_the_same_puts_to_a_bucket_at_max_bytes() {
     let puts: Vec<_> =
         (0..60).map(|n| (format!("s.{}", n % 5), "x".repeat(n * 37 % 200))).collect();
     let puts: Vec<_> = puts.iter().map(|(key, value)| (key.as_str(), "", value.as_str())).collect();

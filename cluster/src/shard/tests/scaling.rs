@@ -318,7 +318,7 @@ fn new_replicas_get_their_source_positions_from_a_snapshot() {
 
 /// Regression test: the position was dropped, and the source copied its messages again.
 #[test]
-fn an_added_source_resumes_at_the_position_from_an_earlier_snapshot() {
+fn a_source_resumes_at_the_position_from_a_snapshot_that_arrived_before_the_source_config() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
     cluster.fill(0..10);

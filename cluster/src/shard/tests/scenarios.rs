@@ -292,7 +292,7 @@ fn only_the_id_of_a_stored_message_makes_a_publish_a_duplicate() {
 
 /// The last leader's clock was ahead.
 #[test]
-fn time_stamps_never_run_backwards() {
+fn message_timestamps_never_decrease_when_the_clock_is_set_back() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..1);
     let earlier = cluster.now.saturating_sub(Duration::from_secs(30));

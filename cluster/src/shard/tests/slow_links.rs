@@ -117,7 +117,7 @@ fn catch_ups_also_saturate_a_faster_link() {
 
 #[test]
 #[ignore = "long"]
-fn large_messages_are_sent_once() {
+fn a_catch_up_over_a_slow_link_sends_each_large_message_only_once() {
     assert_sent_once(Source::Both, SLOW, 8, 3, LARGE_BYTES);
 }
 

@@ -18,7 +18,7 @@ fn consumer_names(cluster: &mut TestCluster) -> Vec<String> {
 
 #[test]
 #[ignore = "long"]
-fn origins_of_any_retention_are_copied_with_or_without_a_user_provided_consumer() {
+fn mirrors_and_sources_copy_any_retention_with_or_without_a_user_provided_consumer() {
     for (retention, replicas) in
         [("limits", 3), ("interest", 3), ("workqueue", 3), ("workqueue", 1)]
     {
@@ -126,7 +126,7 @@ fn the_consumer_on_a_work_queue_is_deleted_with_its_mirror_or_source() {
 
 #[test]
 #[ignore = "long"]
-fn source_consumers_are_deleted_with_their_sources_unless_provided_by_the_user() {
+fn removing_a_source_deletes_its_consumer_on_the_origin_unless_the_user_provided_it() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
     let first = consumer_names(&mut cluster);
@@ -161,7 +161,7 @@ fn mirror_or_source_keeps_copying_through_retention_changes_of_its_origin() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_misses_nothing_while_its_consumer_is_renamed() {
+fn a_source_misses_no_message_when_an_update_changes_the_name_of_its_consumer() {
     for retention in ["interest", "workqueue"] {
         let own = json!({ "name": "S" });
         let far = json!({ "name": "S", "external": { "api": "far.API" } });
@@ -259,7 +259,7 @@ fn a_filtered_source_leaves_other_messages_and_schedules_in_a_work_queue() {
 
 #[test]
 #[ignore = "long"]
-fn opt_start_time_does_not_copy_purged_messages_again_after_a_restart() {
+fn a_copy_with_opt_start_time_does_not_fetch_purged_messages_again_after_a_restart() {
     for config in both(json!({ "opt_start_time": "2020-01-01T00:00:00Z" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -300,7 +300,7 @@ fn a_message_ttl_is_copied_and_applies_only_in_streams_that_allow_ttls() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_waits_for_room_on_a_subject_and_skips_duplicates() {
+fn a_source_waits_at_discard_new_per_subject_and_skips_duplicate_message_ids() {
     let mut cluster = TestCluster::with_stream(json!({ "duplicate_window": SECOND / 10 }));
     cluster.add_stream(json!({
         "name": "T", "sources": [{ "name": "S" }], "storage": "memory", "duplicate_window": 100 * SECOND,

@@ -135,7 +135,7 @@ fn after_a_total_power_loss_replicas_agree_and_keep_messages_older_than_the_inte
 
 #[test]
 #[ignore = "long"]
-fn damaged_members_that_start_one_by_one_elect_a_leader_when_the_last_has_started() {
+fn after_a_total_power_loss_a_leader_is_elected_soon_after_the_last_member_starts() {
     let mut cluster = with_consumer("2m");
     (0..3).for_each(|server| cluster.kill(server, true));
     [0, 1].into_iter().for_each(|server| cluster.start(server));
@@ -148,7 +148,7 @@ fn damaged_members_that_start_one_by_one_elect_a_leader_when_the_last_has_starte
 
 #[test]
 #[ignore = "long"]
-fn a_killed_member_has_lost_nothing_and_its_vote_counts_fully() {
+fn a_member_restarted_after_a_process_kill_loses_no_entries_and_counts_towards_the_quorum() {
     let mut cluster = with_consumer("2m");
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
     cluster.stop(away);
@@ -179,7 +179,7 @@ fn consumer_ahead_of_its_stream_after_a_power_loss_gets_every_new_message() {
 
 #[test]
 #[ignore = "long"]
-fn stores_ahead_of_their_logs_after_a_power_loss_lose_no_synced_key() {
+fn no_synced_key_is_lost_if_a_power_loss_leaves_stream_stores_ahead_of_their_raft_logs() {
     for ahead in [0..1, 1..2, 2..3, 0..3] {
         let mut stream = config("10m");
         stream["max_msgs_per_subject"] = json!(1);
@@ -262,7 +262,7 @@ fn a_replica_is_not_healthy_before_it_has_recovered_from_a_power_loss() {
 }
 
 #[test]
-fn a_power_loss_of_one_of_two_replicas_leaves_no_gap() {
+fn a_power_loss_on_one_of_two_replicas_causes_no_gap_in_stream_sequences() {
     let mut stream = config("2m");
     stream["num_replicas"] = json!(2);
     let mut cluster = TestCluster::with_stream(stream);

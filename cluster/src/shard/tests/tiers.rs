@@ -38,7 +38,7 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn only_messages_that_mqtt_needs_to_free_space_may_exceed_the_account_limit() {
+fn only_mqtt_state_and_retained_message_deletions_may_exceed_the_account_storage_limit() {
     for replicas in [1, 3] {
         // The storage limit of 20 bytes is too small for any message.
         let mut cluster = limited(&[("R1", limits(20, -1, -1)), ("R3", limits(20, -1, -1))]);
@@ -188,7 +188,7 @@ fn stream_below_max_bytes_refuses_messages_when_another_stream_uses_up_the_quota
 
 #[test]
 #[ignore = "long"]
-fn reservation_counts_once_in_a_tier_but_once_per_replica_without_tiers() {
+fn max_bytes_is_reserved_once_in_a_tiered_account_and_per_replica_in_an_untiered_one() {
     let mut cluster = limited(&[("", limits(31, -1, -1))]);
     for (config, code) in [
         (stream("A", 1, 1), 0),
@@ -217,7 +217,7 @@ fn reservation_counts_once_in_a_tier_but_once_per_replica_without_tiers() {
 }
 
 #[test]
-fn overflowing_reservation_uses_up_the_accounts_whole_quota() {
+fn a_reservation_that_overflows_i64_counts_as_the_accounts_whole_quota() {
     let limits = Some(AccountLimits { max_storage: i64::MAX, ..AccountLimits::UNLIMITED });
     let mut cluster =
         TestCluster::three_of(Profile { max_store: i64::MAX, limits, ..Profile::default() });

@@ -17,7 +17,7 @@ fn stream_replicas() -> [Value; 2] {
 /// them.
 #[test]
 #[ignore = "long"]
-fn work_queue_is_copied_completely_when_the_consumer_request_meets_an_election() {
+fn a_work_queue_is_fully_copied_if_the_source_consumer_is_requested_during_an_election() {
     for config in stream_replicas() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
         cluster.add_stream(config);
@@ -56,7 +56,7 @@ fn with_older_origin(sources: &Value, replicas: usize) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn added_source_starts_at_its_configured_start() {
+fn a_source_added_by_an_update_copies_messages_older_than_the_streams_own_messages() {
     for (start, crashes) in [(Some("2020-01-01T00:00:00Z"), false), (None, false), (None, true)] {
         let mut cluster = with_older_origin(&json!([{ "name": "A" }]), 3);
         let sources = json!([{ "name": "A" }, { "name": "S", "opt_start_time": start }]);
@@ -140,7 +140,7 @@ fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactl
 
 #[test]
 #[ignore = "long"]
-fn replica_that_learns_of_a_source_late_does_not_copy_messages_again_as_leader() {
+fn a_replica_that_got_the_source_config_late_copies_no_duplicates_after_becoming_leader() {
     for before in [json!([]), json!([{ "name": "A" }])] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..3);

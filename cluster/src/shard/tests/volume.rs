@@ -139,7 +139,7 @@ fn snapshots_bound_the_logs_of_a_busy_stream_and_consumer() {
 
 #[test]
 #[ignore = "long"]
-fn an_emptied_stream_in_memory_keeps_its_last_sequence_over_a_rolling_restart() {
+fn an_emptied_memory_stream_keeps_its_last_sequence_across_a_rolling_restart() {
     let mut cluster =
         TestCluster::with_stream(json!({ "storage": "memory", "retention": "workqueue" }));
     cluster.add_consumer(json!({}));
@@ -156,7 +156,7 @@ fn an_emptied_stream_in_memory_keeps_its_last_sequence_over_a_rolling_restart() 
 
 #[test]
 #[ignore = "long"]
-fn a_replica_of_a_consumer_whose_log_is_cut_short_gets_its_state_back() {
+fn a_consumer_replica_with_a_truncated_raft_log_recovers_its_state_from_its_peers() {
     use jetstream_disk::Disk;
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
@@ -360,7 +360,7 @@ fn stream_with_many_sources_and_its_mirror_copy_all_messages_across_clusters() {
 
 #[test]
 #[ignore = "long"]
-fn stream_restored_without_metadata_shows_only_the_dynamic_version_keys() {
+fn a_stream_restored_without_metadata_shows_only_nats_level_and_nats_ver() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (mut backup, chunks) = back_up(&mut cluster);
     cluster.api(0, "STREAM.DELETE.S", "");

@@ -98,7 +98,7 @@ fn a_sender_writes_to_an_idle_connection_without_waking_its_owner() {
 }
 
 #[test]
-fn the_owner_finishes_a_partly_written_frame_before_it_frames_the_queue() {
+fn the_owner_thread_finishes_a_partly_written_frame_before_it_sends_queued_output() {
     let mut connection = Connection::new();
     let mut sent = Vec::new();
     for byte in (0..=u8::MAX).cycle() {

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn problem_is_raised_and_cleared_by_the_failure_rate_and_ratio() {
+    fn a_problem_is_raised_and_cleared_according_to_the_rate_and_share_of_failures() {
         use Failure::{MessageGivenUp, Redelivery, RequestRefused};
         type Load = fn(i64) -> (u64, u64);
         let cases: [(&str, Failure, Load, &[i64]); 11] = [
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn relieved_problem_clears_early_unless_another_failure_follows() {
+    fn a_problem_clears_early_after_a_success_unless_another_failure_follows() {
         for (fails_again, listed) in [(false, 0), (true, 1)] {
             let mut counters = Counters::default();
             counters.add(Failure::StreamLimit, 1);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_changes_only_the_timestamps_of_existing_entries() {
+    fn shifting_the_clock_adjusts_existing_entries_but_not_later_inserts_or_clones() {
         let mut map = PendingMap::from([(1.into(), at(100)), (2.into(), at(200))]);
         let copy = map.clone();
         map.shift(50);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_preserves_whether_a_message_is_held_or_delivered() {
+    fn shifting_the_clock_does_not_turn_a_held_message_into_a_delivered_one_or_vice_versa() {
         let mut map = PendingMap::from([(1.into(), at(0)), (2.into(), at(70))]);
         map.shift(-70);
         map.insert(3.into(), at(-70));

@@ -144,7 +144,7 @@ fn ack_all_covers_all_earlier_messages() {
 }
 
 #[test]
-fn redelivery_count_is_removed_even_if_the_ack_returns_an_error() {
+fn acking_a_message_that_is_no_longer_pending_fails_but_clears_its_redelivery_count() {
     let mut store = memory(AckPolicy::Explicit);
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 2, 1).expect("valid");
@@ -491,7 +491,7 @@ fn a_write_that_fails_is_tried_again() {
 }
 
 #[test]
-fn floor_stops_just_before_the_next_pending_message() {
+fn the_ack_floor_advances_to_just_before_the_next_pending_message() {
     let files = TestFiles::new(None);
     let mut store = files.open().expect("new");
     for (consumer, stream) in [(1, 100), (2, 110), (3, 130), (4, 150), (5, 165)] {
@@ -523,7 +523,7 @@ fn floor_stops_just_before_the_next_pending_message() {
 }
 
 #[test]
-fn redelivery_count_dropped_by_a_failed_acknowledgement_is_removed_from_the_file() {
+fn a_redelivery_count_cleared_by_an_ack_that_returned_not_found_stays_cleared_on_disk() {
     let files = TestFiles::new(None);
     let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
     let mut store = files.open_with(config.clone()).expect("new");
@@ -552,7 +552,7 @@ fn corrupt_state_fails_the_opening() {
 }
 
 #[test]
-fn truncated_file_is_an_error_only_after_the_first_sync() {
+fn a_truncated_state_or_key_file_is_an_error_only_if_the_store_was_ever_synced() {
     let secret = key("secret", Cipher::Aes);
     for (encryption, file) in [(None, "o.dat"), (secret.clone(), "o.dat"), (secret, "meta.key")] {
         for is_synced in [false, true] {

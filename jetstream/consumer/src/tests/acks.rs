@@ -73,7 +73,7 @@ fn later_messages_can_still_be_acknowledged_after_ack_all_of_a_redelivery() {
 }
 
 #[test]
-fn ack_all_of_a_redelivery_moves_the_ack_floor_only_to_the_first_delivery() {
+fn ack_all_of_a_redelivered_message_uses_the_consumer_sequence_of_its_first_delivery() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -130,7 +130,7 @@ fn malformed_ack_subjects_are_ignored() {
 }
 
 #[test]
-fn forged_consumer_sequence_does_not_move_the_floor_past_deliveries() {
+fn an_ack_with_a_forged_consumer_sequence_does_not_move_the_ack_floor_past_delivered() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(3);
     fixture.answer_with_reply("$JS.ACK.S.C.1.2.999.0.0", "", "");
@@ -190,7 +190,7 @@ fn nak_delay_may_exceed_the_ack_wait() {
 }
 
 #[test]
-fn nak_delay_takes_a_message_off_the_redelivery_queue() {
+fn a_nak_with_a_delay_postpones_a_message_that_was_already_due_for_redelivery() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("r", "1");
@@ -338,7 +338,7 @@ fn samples_report_the_time_until_the_acknowledgement() {
 }
 
 #[test]
-fn sampled_time_is_positive_just_after_a_restart() {
+fn the_ack_time_in_an_ack_sample_is_positive_right_after_a_restart() {
     let mut fixture = Fixture::new(push(|config| config.sample_freq = "100%".into()));
     fixture.advance_millis(5);
     fixture.publish_many(1);

@@ -328,7 +328,7 @@ fn bulk_removal_recounts_messages_and_drops_their_pending_deliveries() {
 }
 
 #[test]
-fn restarted_consumer_drops_a_pending_message_whose_deletion_was_missed() {
+fn a_restarted_consumer_drops_a_pending_message_that_is_no_longer_in_the_stream() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", "3");
@@ -341,7 +341,7 @@ fn restarted_consumer_drops_a_pending_message_whose_deletion_was_missed() {
 }
 
 #[test]
-fn info_has_the_form_of_the_api() {
+fn consumer_info_is_serialized_to_the_exact_api_json() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = 10));
     let info = fixture.info();
     let json = text(&jetstream_api::gojson::to_vec(&info).expect("plain struct"));

@@ -22,7 +22,7 @@ fn message_keeps_its_subject_header_and_payload() {
 }
 
 #[test]
-fn delivery_shares_the_stored_bytes() {
+fn a_delivery_references_the_stored_payload_without_copying_it() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish("foo", "payload");
     let mut turn = Turn {
@@ -44,7 +44,7 @@ fn delivery_shares_the_stored_bytes() {
 }
 
 #[test]
-fn ack_subject_of_the_second_version_names_domain_and_account() {
+fn a_v2_ack_subject_contains_the_domain_and_v1_acks_are_still_accepted() {
     let config = checked(push(|_| {}), &stream(|_| {}));
     let context = ConsumerContext {
         domain: Some("HUB".to_owned()),
@@ -239,7 +239,7 @@ fn rate_limit_spreads_messages_over_time() {
 }
 
 #[test]
-fn rate_limit_may_be_lifted() {
+fn an_update_that_removes_rate_limit_bps_ends_the_throttling() {
     let store = memory(stream(|config| config.max_msg_size = 100));
     let mut fixture = Fixture::on(store, push(|config| config.rate_limit_bps = 8));
     fixture.publish_many(10);
@@ -391,7 +391,7 @@ fn idle_consumer_is_small_and_has_no_work() {
 }
 
 #[test]
-fn filters_that_look_alike_deliver_each_message_once() {
+fn filters_with_similar_wildcards_do_not_deliver_a_message_twice() {
     for (filters, subject, delivered) in [
         (["s.A", "s.A.>"], "s.A", 10),
         (["s.A", "s.*.A"], "s.A", 10),
@@ -445,7 +445,7 @@ fn last_per_subject_counts_each_subject_once_however_many_messages_it_has() {
 }
 
 #[test]
-fn last_per_subject_moves_the_floor_to_just_before_the_first_pending_message() {
+fn last_per_subject_moves_the_ack_floor_to_just_before_the_first_unacked_message() {
     let mut store = memory(stream(|_| {}));
     for subject in ["e.1", "e.1", "d.1", "d.1", "d.1", "d.1", "d.1", "e.2", "e.2", "e.2", "o", "o"]
     {

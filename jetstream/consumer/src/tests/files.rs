@@ -174,7 +174,7 @@ fn consumer_recovers_from_a_power_loss_after_any_operation() {
 }
 
 #[test]
-fn reset_position_past_a_truncated_stream_is_kept_only_if_it_was_set_past_the_end() {
+fn after_a_truncation_only_a_reset_that_was_beyond_the_streams_end_keeps_its_position() {
     for (reset, expected) in [(6, vec![6]), (4, vec![2, 3, 4, 5, 6])] {
         let disk = SimDisk::new(3);
         let mut fixture = open(&disk, START);

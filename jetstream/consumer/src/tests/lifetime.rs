@@ -71,7 +71,7 @@ fn ephemeral_push_consumer_that_never_had_a_subscriber_is_deleted() {
 }
 
 #[test]
-fn acknowledgements_keep_a_push_consumer_without_listeners_alive() {
+fn acks_keep_a_push_consumer_without_a_subscriber_from_being_deleted_as_inactive() {
     let mut fixture = Fixture::new(push(|config| config.inactive_threshold = SECOND));
     fixture.publish_many(3);
     fixture.consumer.interest_changed(false, START);
@@ -95,7 +95,7 @@ fn requests_that_wait_keep_a_pull_consumer_alive() {
 }
 
 #[test]
-fn requests_without_reply_interest_do_not_keep_a_consumer_alive() {
+fn pull_requests_whose_inbox_has_no_subscriber_do_not_keep_a_consumer_alive() {
     let mut fixture = Fixture::new(pull(|config| config.inactive_threshold = SECOND));
     fixture.pull("r", r#"{"batch":1,"expires":30000000000}"#);
     fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
@@ -258,7 +258,7 @@ fn pause_until_in_the_past_does_not_pause() {
 }
 
 #[test]
-fn backoff_keeps_a_pull_consumer_alive() {
+fn a_pull_consumer_is_not_deleted_as_inactive_while_a_redelivery_backoff_runs() {
     let mut fixture = Fixture::new(pull(|config| {
         config.inactive_threshold = SECOND / 2;
         config.backoff = vec![2 * SECOND, 4 * SECOND].into();

@@ -204,7 +204,7 @@ fn request_without_a_group_is_served_without_pinning_its_client() {
 }
 
 #[test]
-fn standby_request_keeps_its_byte_budget_while_another_client_is_served() {
+fn deliveries_to_the_pinned_client_do_not_use_up_a_standby_requests_max_bytes() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("one", r#"{"batch":100,"group":"A"}"#);
     fixture.pull("standby", r#"{"batch":100,"max_bytes":500,"group":"A"}"#);
@@ -255,7 +255,7 @@ fn pin_expires_although_the_pinned_client_has_a_waiting_request() {
 }
 
 #[test]
-fn backed_up_receiver_gets_no_message_when_the_other_request_is_below_min_pending() {
+fn overflow_delivers_nothing_if_one_puller_is_congested_and_one_is_below_min_pending() {
     let mut fixture = grouped(PriorityPolicy::Overflow);
     fixture.pull("never", r#"{"batch":5,"group":"A","min_pending":99}"#);
     fixture.pull("backed.up", r#"{"batch":5,"group":"A"}"#);
@@ -286,7 +286,7 @@ fn update_to_prioritized_ranks_requests_and_ends_the_pin() {
 }
 
 #[test]
-fn update_from_prioritized_serves_in_order_of_arrival() {
+fn requests_are_served_in_arrival_order_after_the_policy_changes_from_prioritized() {
     let mut fixture = grouped(PriorityPolicy::Prioritized);
     change_policy(&mut fixture, PriorityPolicy::Overflow);
     fixture.pull("first", r#"{"batch":1,"group":"A","priority":2}"#);

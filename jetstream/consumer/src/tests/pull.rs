@@ -80,7 +80,7 @@ fn request_limits_are_checked_in_order() {
 }
 
 #[test]
-fn request_without_expires_may_wait_longer_than_the_limit() {
+fn a_request_without_expires_is_accepted_despite_max_expires() {
     let mut fixture = Fixture::new(pull(|config| config.max_expires = 1_000_000_000));
     fixture.pull("r", r#"{"batch":1}"#);
     assert_eq!(fixture.info().num_waiting, 1);
@@ -135,7 +135,7 @@ fn no_wait_gets_the_available_messages() {
 }
 
 #[test]
-fn no_wait_is_refused_when_waiting_requests_want_all_available_messages() {
+fn a_no_wait_request_gets_408_if_earlier_requests_claim_all_available_messages() {
     let mut fixture = Fixture::new(pull(|config| config.max_ack_pending = 1));
     fixture.publish_many(4);
     fixture.pull("a", "10");
@@ -145,7 +145,7 @@ fn no_wait_is_refused_when_waiting_requests_want_all_available_messages() {
 }
 
 #[test]
-fn no_wait_with_expires_waits_for_the_first_messages_only() {
+fn a_no_wait_request_with_expires_ends_as_soon_as_it_has_received_any_messages() {
     let mut fixture = Fixture::new(pull(|_| {}));
     let body = r#"{"batch":10,"no_wait":true,"expires":1000000000}"#;
     fixture.pull("r", body);
@@ -193,7 +193,7 @@ fn request_beyond_max_waiting_gets_a_409_unless_it_asks_for_heartbeats() {
 }
 
 #[test]
-fn requests_without_reply_interest_make_room_for_new_requests() {
+fn requests_whose_inbox_has_no_subscriber_are_dropped_to_make_room_at_max_waiting() {
     let mut fixture = Fixture::new(pull(|config| config.max_waiting = 2));
     fixture.pull("a", "1");
     fixture.pull("b", "1");
@@ -245,7 +245,7 @@ fn request_ends_when_the_next_message_exceeds_its_remaining_max_bytes() {
 }
 
 #[test]
-fn full_batch_with_bytes_left_gets_batch_completed() {
+fn a_request_that_fills_its_batch_before_max_bytes_gets_409_batch_completed() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", r#"{"batch":1,"max_bytes":1000}"#);

@@ -163,7 +163,7 @@ fn flow_control_is_requested_at_half_the_window_and_delivery_stalls_at_the_full_
 }
 
 #[test]
-fn flow_control_subject_of_the_second_version_names_domain_and_account() {
+fn a_v2_flow_control_subject_has_tokens_for_the_domain_and_the_account() {
     let config = checked(
         push(|config| {
             config.flow_control = true;
@@ -198,7 +198,7 @@ fn flow_control_reply_acknowledges_everything_up_to_the_named_message() {
 }
 
 #[test]
-fn idle_consumer_requests_flow_control_to_get_acknowledgements() {
+fn an_idle_consumer_with_ack_policy_flow_control_sends_a_request_to_collect_acks() {
     let mut fixture = with_flow_control(|config| {
         config.ack_policy = AckPolicy::FlowControl;
         config.max_ack_pending = 100;
@@ -238,7 +238,7 @@ fn ordered_consumer_sees_gapless_numbers_and_no_redelivery() {
 }
 
 #[test]
-fn messages_of_other_subjects_do_not_hold_heartbeats_back() {
+fn messages_outside_the_filter_do_not_postpone_idle_heartbeats() {
     let mut fixture = Fixture::new(push(|config| {
         config.filter_subject = "bar".to_owned();
         config.idle_heartbeat = 100_000_000;

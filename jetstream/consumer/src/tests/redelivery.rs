@@ -91,7 +91,7 @@ fn assert_nak_delays(backoff: &[i64], nak_backoff: Option<&str>, nak: &str, dela
 }
 
 #[test]
-fn delay_of_a_nak_changes_with_the_backoff() {
+fn a_nak_delay_is_adjusted_by_the_difference_between_the_current_and_first_backoff() {
     assert_nak_delays(&[1, 3, 6, 12], None, "-NAK 1s", [1, 3, 6, 12]);
     assert_nak_delays(&[2, 4, 7], None, "-NAK 3s", [3, 5, 8, 8]);
     assert_nak_delays(&[7, 4, 2], None, "-NAK 6s", [6, 3, 1, 1]);
@@ -165,7 +165,7 @@ fn message_is_exhausted_after_ack_wait_with_max_deliver_one() {
 }
 
 #[test]
-fn pull_consumer_gives_up_an_exhausted_message_at_the_next_request() {
+fn a_pull_consumer_drops_a_message_at_max_deliver_only_when_the_next_request_arrives() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 2;
@@ -212,7 +212,7 @@ fn raising_max_deliver_does_not_redeliver_exhausted_messages() {
 }
 
 #[test]
-fn message_beyond_a_lowered_max_deliver_is_reported_once_with_all_its_deliveries() {
+fn lowering_max_deliver_below_a_delivery_count_causes_one_advisory_with_the_full_count() {
     for (max_deliver, is_refused) in (1..=4).flat_map(|max| [(max, false), (max, true)]) {
         let mut fixture = waiting(|_| {});
         fixture.publish_many(1);
@@ -500,7 +500,7 @@ fn message_is_redelivered_after_each_of_ten_naks() {
 }
 
 #[test]
-fn exhausted_messages_count_as_redelivered_unless_max_deliver_is_one() {
+fn messages_past_max_deliver_count_in_num_redelivered_unless_max_deliver_is_1() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 1;
@@ -523,7 +523,7 @@ fn exhausted_messages_count_as_redelivered_unless_max_deliver_is_one() {
 }
 
 #[test]
-fn pending_messages_are_not_checked_more_often_than_they_can_expire() {
+fn the_redelivery_timer_does_not_fire_repeatedly_during_a_long_backoff() {
     let mut fixture = waiting(|config| {
         config.backoff = vec![WAIT / 2, 5 * WAIT, 20 * WAIT].into();
         config.max_deliver = 1_000;

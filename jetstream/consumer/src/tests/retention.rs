@@ -20,7 +20,7 @@ fn needed(fixture: &Fixture, subject: &str, up_to: u64) -> Vec<u64> {
 }
 
 #[test]
-fn acknowledged_messages_are_released_one_by_one() {
+fn each_ack_or_term_releases_only_its_own_message_for_removal_from_a_work_queue() {
     let mut fixture = retaining(RetentionPolicy::WorkQueue, push(|_| {}));
     fixture.publish_many(3);
     fixture.ack(2);
@@ -96,7 +96,7 @@ fn ack_all_releases_earlier_exhausted_messages() {
 }
 
 #[test]
-fn with_ack_policy_none_a_delivery_releases_its_message() {
+fn with_ack_policy_none_a_message_counts_as_acked_for_retention_once_delivered() {
     let config = push(|config| config.ack_policy = AckPolicy::None);
     let mut fixture = retaining(RetentionPolicy::Interest, config);
     fixture.publish("foo", "");
@@ -125,7 +125,7 @@ fn exhausted_messages_stay_in_the_stream_until_acknowledged() {
 }
 
 #[test]
-fn forward_reset_releases_the_skipped_messages() {
+fn messages_skipped_by_a_forward_reset_count_as_acked_for_interest_retention() {
     let mut fixture = retaining(RetentionPolicy::Interest, pull(|_| {}));
     fixture.publish_many(4);
     let result = fixture.turn(|consumer, turn| consumer.reset(turn, Some(4.into())));
@@ -135,7 +135,7 @@ fn forward_reset_releases_the_skipped_messages() {
 }
 
 #[test]
-fn message_that_is_acknowledged_and_removed_does_not_count_twice() {
+fn removing_an_acked_work_queue_message_does_not_lower_the_pending_counts_again() {
     let mut fixture = retaining(RetentionPolicy::WorkQueue, pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", "2");

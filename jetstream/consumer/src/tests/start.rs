@@ -85,7 +85,7 @@ fn start_time_finds_the_first_message_at_or_after_it() {
 }
 
 #[test]
-fn empty_stream_starts_at_its_first_message() {
+fn a_consumer_created_on_an_empty_stream_starts_at_the_first_message_published() {
     for policy in [DeliverPolicy::All, DeliverPolicy::Last, DeliverPolicy::New] {
         let store = memory(stream(|_| {}));
         let change = |config: &mut ConsumerConfig| config.deliver_policy = policy;
@@ -115,7 +115,7 @@ fn start_sequence_ahead_of_an_empty_stream_is_waited_for() {
 }
 
 #[test]
-fn last_per_subject_starts_normally_if_the_stream_keeps_one_message_per_subject() {
+fn last_per_subject_needs_no_skip_list_if_max_msgs_per_subject_is_1() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 1));
     for subject in ["a", "b", "a"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
@@ -172,7 +172,7 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
 }
 
 #[test]
-fn start_time_includes_later_messages_of_a_filter_that_also_has_older_messages() {
+fn opt_start_time_skips_only_the_earlier_messages_of_each_filter_subject() {
     let mut store = memory(stream(|_| {}));
     let at = |seconds: u64| START.saturating_add(Duration::from_secs(seconds));
     for (seconds, subject) in (0..).zip(["a", "a", "b", "a"]) {

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_frame_that_ends_early_or_in_zeros_is_torn() {
+    fn a_truncated_or_zero_filled_last_frame_counts_as_a_torn_write() {
         let (content, last, end) = segment(&[3, 40]);
         for kept in last..end {
             let mut cut = content[..kept].to_vec();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_after_a_lost_frame_are_used_only_in_a_segment_with_a_secret_number() {
+    fn frames_after_a_destroyed_frame_are_read_only_if_the_segment_number_is_secret() {
         let mut record = Vec::new();
         put_record(&mut record, (Kind::Put, 1, 0), Path::new("a"), b"x");
         for (number, expected) in [(9, 0), (FIRST_SECRET_NUMBER + 9, 1)] {

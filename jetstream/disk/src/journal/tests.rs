@@ -258,7 +258,7 @@ fn every_durable_change_survives_a_crash_at_any_call_including_checkpoint_and_re
 
 #[test]
 #[ignore = "long"]
-fn threads_that_commit_settle_and_checkpoint_at_once_lose_nothing() {
+fn concurrent_commits_and_checkpoints_lose_nothing_in_a_power_loss() {
     for seed in 0..10 {
         let store = Store::new(seed);
         let work = |(number, name): (u64, &'static str)| {
@@ -354,7 +354,7 @@ fn on_a_full_disk_a_job_syncs_its_own_file_until_the_journal_has_space_again() {
 /// Regression test: a standalone Go server mistook `.journal` for an account, and never became
 /// healthy.
 #[test]
-fn journal_at_the_old_path_is_removed_and_replayed_only_if_no_go_server_has_run() {
+fn a_journal_at_the_legacy_path_is_always_removed_but_not_replayed_if_go_has_run_since() {
     for has_go_run in [false, true] {
         let ((store, block), root) = (Store::with_old_files(), Path::new(ROOT));
         run(&store.append(&block, b", kept").expect("written")).expect("synced");
@@ -528,7 +528,7 @@ fn replay_keeps_a_large_direct_write_between_two_journaled_writes() {
 }
 
 #[test]
-fn a_damaged_journal_does_not_overwrite_a_file_that_differs_in_every_byte() {
+fn replaying_a_corrupt_journal_does_not_revert_a_file_to_its_older_content() {
     let (store, _) = Store::with_old_files();
     run(&store.replace("S", b"first")).expect("synced");
     run(&store.replace("S", b"LATER")).expect("synced");
@@ -554,7 +554,7 @@ fn small_commit_does_not_extend_the_preallocated_segment() {
 }
 
 #[test]
-fn removal_recorded_after_a_sync_started_stays_pending() {
+fn a_removal_recorded_during_a_sync_is_still_pending_after_that_sync() {
     let (mut live, path) = (LivePaths::default(), dir("S"));
     live.add_removal(&path);
     let being_synced = live.removals_below(&path);
@@ -577,7 +577,7 @@ fn the_journaled_disk_reports_shortages_of_space_and_descriptors() {
 }
 
 #[test]
-fn different_directories_have_different_ids_through_the_journal() {
+fn the_journaled_disk_returns_different_file_ids_for_different_directories() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let disk = JournaledDisk::new(Arc::new(crate::RealDisk), root.into());
     assert_ne!(disk.file_id(Path::new("/")).expect("read"), disk.file_id(root).expect("read"));

@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn allowance_permits_a_bounded_excess_over_the_account_and_server_limits() {
+    fn an_allowance_lets_usage_exceed_the_account_and_server_limits_by_a_bounded_amount() {
         let all = resources(&[(UNTIERED, limits(90))]);
         let allowance = Allowance { account_bytes: 10, server_bytes: 20 };
         all.server.used.add(StorageType::File, 1_020);

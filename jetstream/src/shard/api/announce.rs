@@ -166,7 +166,7 @@ mod tests {
     use crate::shard::tests::Bench;
 
     #[test]
-    fn a_change_is_announced_only_after_the_sync_of_its_stream() {
+    fn a_stream_update_is_answered_only_after_the_stream_is_synced() {
         let mut bench = Bench::new();
         bench.create("S", "");
         let id = bench.engine.hosted("$G", "S").expect("it runs");

@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn purge_up_to_a_sequence_makes_it_the_first_and_leaves_no_gap() {
+    fn purge_with_seq_sets_first_seq_to_that_sequence_and_leaves_no_interior_deletes() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
             let body = "x".repeat(100);
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn purge_up_to_a_gap_makes_the_message_after_the_gap_the_first() {
+    fn purge_with_seq_inside_a_deleted_range_sets_first_seq_to_the_next_remaining_message() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["film.*"], "storage": storage}));
             let body = "x".repeat(100);

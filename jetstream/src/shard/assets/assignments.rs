@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_stream_is_reopened_and_never_overwritten_if_its_metadata_is_unreadable() {
+    fn an_assigned_stream_on_disk_is_reopened_and_unreadable_metadata_does_not_overwrite_it() {
         let disk = Arc::new(SimDisk::new(1));
         let (mut bench, created) = host(&disk);
         assert!(matches!(created, Ok((_, true))));

@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_deletion_fails_if_its_stream_is_unloaded_first() {
+    fn a_stream_deletion_in_progress_fails_with_not_found_if_its_account_is_removed() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
         bench.engine.remove_account("$G", bench.now, &mut bench.world);

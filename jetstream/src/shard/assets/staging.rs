@@ -130,7 +130,7 @@ mod tests {
     /// unfinished batch.
     #[test]
     #[ignore = "long"]
-    fn batch_partly_without_interest_is_atomic_after_a_fault_at_any_disk_call() {
+    fn a_batch_with_some_messages_lacking_interest_stays_atomic_after_a_fault_at_any_disk_call() {
         for fault in [Fault::Crash, Fault::NoSpace] {
             for step in 0.. {
                 let disk = SimDisk::new(step);
@@ -233,7 +233,7 @@ mod tests {
     /// Regression test: a batch found the unsynced staging store of its predecessor, and was
     /// refused.
     #[test]
-    fn pipelined_batches_may_have_the_same_id_and_sync_only_in_jobs() {
+    fn pipelined_batches_may_reuse_a_batch_id_and_never_sync_under_the_shard_lock() {
         let mut watched = WatchedBench::new();
         watched.bench.create("S", r#","allow_atomic":true"#);
         let work = watched.under_lock(|watched| {

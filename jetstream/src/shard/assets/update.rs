@@ -62,7 +62,7 @@ mod tests {
     use crate::shard::tests::Bench;
 
     #[test]
-    fn replicated_store_keeps_its_old_limits_on_an_update_but_a_local_store_does_not() {
+    fn an_update_applies_new_limits_directly_to_an_unreplicated_store_but_not_to_a_replica() {
         for (follows_log, expected) in [(true, 5), (false, 2)] {
             let mut bench = Bench::new();
             bench.create("S", r#","max_msgs":5"#);

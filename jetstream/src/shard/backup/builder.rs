@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_stream_is_restored_with_the_messages_past_their_ttl() {
+    fn restoring_a_sealed_stream_keeps_messages_whose_ttl_has_passed() {
         let config = r#"{"name":"S","subjects":["S"],"allow_msg_ttl":true,"sealed":true}"#;
         let mut bench = Bench::new();
         bench.create("S", r#","allow_msg_ttl":true"#);

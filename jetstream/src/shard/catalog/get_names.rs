@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn mirror_is_excluded_from_direct_gets_while_its_origin_name_is_ambiguous() {
+    fn a_mirror_serves_no_direct_gets_for_an_origin_name_that_also_denotes_another_stream() {
         for (api, account, other, is_excluded) in [
             ("a", "V", stream("S", None), true),
             ("a", "V", stream("S", Some("b")), true),

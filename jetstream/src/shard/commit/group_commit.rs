@@ -534,7 +534,7 @@ mod tests {
     use jetstream_util::clock::WallClock;
 
     #[test]
-    fn dirty_stream_is_queued_once_and_not_while_an_awaited_sync_runs() {
+    fn a_dirty_stream_is_queued_for_sync_once_and_only_after_a_running_awaited_sync_ends() {
         for (job, listed_at_once) in [(SyncJob::Background, true), (SyncJob::Awaited, false)] {
             let (mut commits, mut state) =
                 (GroupCommit::default(), SyncState { job, ..SyncState::default() });

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_synced_if_its_sequence_cannot_be_reserved() {
+    fn messages_are_synced_at_once_if_the_sequence_reservation_file_cannot_be_written() {
         let mut server = with_unsynced(0);
         server.disk().deny("/js/$G/streams/S/reserved.db.tmp");
         server.publish_many("S", 20);

@@ -809,7 +809,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
+    fn the_state_of_a_consumer_that_scales_up_is_encoded_in_a_background_task() {
         let (mut bench, id) = scaled_up(|_, _| ());
         let (taken, state) = work_counter::of(|| {
             bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now))

@@ -510,7 +510,7 @@ mod tests {
 
     /// Regression test: a full bucket refused its delete markers, and so stayed full permanently.
     #[test]
-    fn a_message_expires_although_a_limit_refuses_its_marker() {
+    fn a_message_expires_even_if_a_stream_limit_prevents_storing_its_delete_marker() {
         let markers = r#""allow_msg_ttl":true,"subject_delete_marker_ttl":60000000000"#;
         let limits = [
             r#""discard":"new","max_bytes":90,"max_msgs_per_subject":1"#,

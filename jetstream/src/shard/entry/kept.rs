@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_keep_messages_needed_only_by_a_lost_memory_durable() {
+    fn an_interest_stream_keeps_the_backlog_of_a_memory_durable_that_a_restart_has_lost() {
         for first_retention in ["interest", "limits"] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": first_retention}));
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_consumer_is_refused_if_kept_db_can_be_neither_written_nor_removed() {
+    fn creating_a_memory_consumer_fails_if_the_kept_db_file_is_inaccessible() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("file", false));
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_state_written_by_another_server_removes_no_job_at_startup() {
+    fn an_ack_floor_written_by_a_go_server_removes_no_work_queue_message_at_startup() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "workqueue"}));
         server.consumer("S", durable("c", false));
@@ -576,7 +576,7 @@ mod tests {
 
     /// A server that does not write `kept.db` leaves no `kept.db`, or the file from our last stop.
     #[test]
-    fn no_message_is_removed_after_the_crash_of_a_server_without_kept_db_support() {
+    fn no_message_is_removed_after_a_crash_if_the_kept_db_file_is_missing_or_outdated() {
         for was_ours in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_is_removed_after_a_server_without_kept_db_support_has_run() {
+    fn an_outdated_kept_db_file_removes_no_message_after_a_go_server_used_the_store() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("memory", true));
@@ -647,7 +647,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn interrupted_reset_loses_no_job() {
+    fn an_interrupted_consumer_reset_loses_no_work_queue_message() {
         interrupt_everywhere("CONSUMER.RESET.Q.c", r#"{"seq":3}"#, |bench, _, context| {
             assert_eq!(bench.api("STREAM.INFO.Q", "")["state"]["messages"], 3, "{context}");
         });

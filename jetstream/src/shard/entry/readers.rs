@@ -93,7 +93,7 @@ mod tests {
     use crate::shard::{ConsumerId, StreamId};
 
     #[test]
-    fn consumer_and_replica_alternate_in_leasing_the_store() {
+    fn a_consumer_and_a_replica_take_turns_at_exclusive_access_to_the_store() {
         let (mut readers, mut ready) = (Readers::default(), RunQueue::default());
         let mut queue = StoreQueue::new(StreamId::new(1));
         assert!(readers.admits_replica(true, &ready));

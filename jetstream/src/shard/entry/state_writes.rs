@@ -120,7 +120,7 @@ mod tests {
     use jetstream_store::error::StoreError;
 
     #[test]
-    fn running_state_write_blocks_its_consumer_and_stream_and_yields_one_result() {
+    fn a_running_state_write_marks_consumer_and_stream_as_saving_and_its_result_is_taken_once() {
         let ([a, b], stream) = ([1, 2].map(ConsumerId::new), StreamId::new(3).into());
         let mut writes = StateWrites { running: vec![a], ..StateWrites::default() };
         assert!(writes.is_saving(a.into()) && writes.is_saving(stream) && !writes.has_room_for(a));

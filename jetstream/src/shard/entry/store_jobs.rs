@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn store_is_leased_for_maintenance_only_when_a_thread_takes_the_job() {
+    fn a_queued_maintenance_job_blocks_publishes_only_once_a_thread_starts_running_it() {
         let mut bench = Bench::new();
         bench.create("s", r#","subjects":["s"],"max_age":60000000000"#);
         bench.publish_in("$G", "s", "", "", "old");

@@ -675,7 +675,7 @@ mod tests {
 
     /// Regression test: a schedule that fired during a scale-down never fired again.
     #[test]
-    fn uncommitted_schedules_and_markers_fire_after_a_stream_stops_being_replicated() {
+    fn schedules_and_delete_markers_left_uncommitted_by_a_scale_down_fire_afterwards() {
         let timers = [
             (
                 r#""allow_msg_schedules":true"#,

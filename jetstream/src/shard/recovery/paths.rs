@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_that_of_the_go_server() {
+    fn store_paths_match_the_directory_layout_of_the_go_server() {
         let paths = StorePaths::new(Path::new("/js"));
         assert_eq!(paths.consumers("A", "S"), Path::new("/js/A/streams/S/obs"));
         assert_eq!(batches(&paths.stream("A", "S")), Path::new("/js/A/streams/S/batches"));

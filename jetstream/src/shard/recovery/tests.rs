@@ -8,7 +8,7 @@ use serde_json::json;
 
 #[test]
 #[ignore = "long"]
-fn a_message_waits_until_its_stream_has_all_its_consumers() {
+fn a_publish_during_recovery_waits_until_all_consumers_of_its_stream_are_open() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = crowded(&disk);
     bench.create("i", r#","subjects":["i.*"],"retention":"interest""#);
@@ -293,7 +293,7 @@ fn compressed_and_encrypted_streams_take_new_keys() {
 
 /// Regression test: the state of such a consumer could not be read, and the consumer was deleted.
 #[test]
-fn consumers_that_start_after_all_messages_are_recovered() {
+fn consumers_with_a_huge_opt_start_seq_survive_a_restart() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     for (name, start) in [("a", u64::MAX), ("b", 1 << 62)] {
@@ -367,7 +367,7 @@ fn standalone_server_keeps_replicated_streams_offline_while_a_meta_log_exists() 
 /// Regression test: the server was healthy and logged nothing, so the operator discarded the only
 /// key of these streams.
 #[test]
-fn key_rotation_that_misses_an_account_without_jetstream_is_reported() {
+fn key_rotation_reports_streams_left_on_the_old_key_in_an_account_with_jetstream_disabled() {
     let disk = Arc::new(SimDisk::new(1));
     // The keys, whether the account has JetStream, and whether its stream is missed.
     for (current, previous, is_enabled, is_missed) in [

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn maintenance_waits_for_a_free_slot() {
+    fn a_maintenance_job_waits_while_the_maximum_number_of_maintenance_jobs_is_running() {
         let mut queue = JobQueue::default();
         (0..MAX_MAINTENANCE).for_each(|_| queue.begin_maintenance());
         queue.push_maintenance(StreamId::new(7), Timestamp::ZERO);

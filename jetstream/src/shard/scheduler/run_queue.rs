@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn woken_work_joins_the_back_of_the_queue_and_is_counted() {
+    fn a_woken_task_goes_to_the_back_of_the_run_queue_and_counts_as_queued() {
         let (mut queue, mut parked) =
             (RunQueue::default(), vec![RunnableTask::Consumer(ConsumerId::new(2))]);
         queue.push(RunnableTask::Stream(StreamId::new(1)));

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_totals_stay_correct_however_a_queue_ends() {
+    fn backlog_totals_are_correct_after_a_queue_is_popped_or_dropped() {
         let (mut queue, backlog, _) = opened();
         queue.push_back(input("one"), &backlog);
         queue.push_back(input("three"), &backlog);
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_queued_by_stream_name_run_before_requests_for_the_new_stream() {
+    fn requests_queued_before_a_stream_existed_run_before_those_queued_on_the_stream() {
         let (mut queue, mut backlog, _) = opened();
         let name = StreamKey::new("A", "S");
         backlog.push_by_name(name.clone(), backlog.admit(input("2")));

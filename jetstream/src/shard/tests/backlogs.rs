@@ -69,7 +69,7 @@ pub(crate) const EXPLICIT: &str = r#""ack_policy":"explicit""#;
 
 #[test]
 #[ignore = "long"]
-fn purge_updates_a_large_last_per_subject_consumer_in_short_turns() {
+fn a_purge_of_a_stream_with_a_large_last_per_subject_consumer_runs_in_bounded_steps() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, "", MESSAGES);
     let last = format!(r#"{EXPLICIT},"deliver_policy":"last_per_subject","filter_subject":"s.>""#);
     bench.api("CONSUMER.CREATE.s.c", &config(&last));
@@ -105,7 +105,7 @@ fn ack_all_releases_many_non_contiguous_messages_in_short_turns() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_deliver_subject_gets_all_pending_messages_in_order_before_new_ones() {
+fn after_a_deliver_subject_change_unacked_messages_are_resent_in_order_before_new_ones() {
     let push = |to: &str| format!(r#"{EXPLICIT},"deliver_subject":"{to}""#);
     let mut bench = Bench::new();
     bench.world.listeners.extend(["old", "new"].map(str::to_owned));

@@ -144,7 +144,7 @@ fn slow_backup_client_cannot_fill_the_disk() {
 }
 
 #[test]
-fn backups_can_be_restored_from_memory_to_files_and_back() {
+fn a_memory_stream_backup_can_be_restored_as_a_file_stream_and_vice_versa() {
     let mut bench = Bench::new();
     let consumer = r#","inactive_threshold":60000000000,"max_deliver":3"#;
     bench.create("S", r#","subjects":["s.*"],"storage":"memory""#);
@@ -220,7 +220,7 @@ fn restore_keeps_the_last_sequence_when_the_last_messages_were_removed() {
 /// The Go server cannot restore its own backup if `first_seq` was configured after messages were
 /// stored.
 #[test]
-fn first_sequence_that_was_configured_later_does_not_affect_a_restore() {
+fn a_restore_ignores_a_first_seq_that_was_configured_after_the_messages_were_stored() {
     let mut bench = Bench::new();
     for storage in ["file", "memory"] {
         let config = format!(r#"{{"name":"S","storage":"{storage}","first_seq":50}}"#);
@@ -496,7 +496,7 @@ fn blocks_of_a_restored_sparse_stream_count_as_account_usage_until_purged() {
 /// Regression test: the store did not learn of the corruption, so every backup failed until a
 /// client read that block.
 #[test]
-fn damage_found_by_a_backup_counts_as_lost_and_the_next_backup_works() {
+fn a_corrupt_message_found_by_a_backup_is_marked_as_lost_and_the_next_backup_succeeds() {
     for is_tar in [false, true] {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench =
@@ -519,7 +519,7 @@ fn damage_found_by_a_backup_counts_as_lost_and_the_next_backup_works() {
 }
 
 #[test]
-fn a_reset_beyond_the_end_survives_a_restore_and_the_next_restart() {
+fn a_consumer_reset_past_the_last_sequence_survives_a_restore_and_a_restart() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.request("S", "x");

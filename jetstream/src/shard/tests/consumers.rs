@@ -285,7 +285,7 @@ fn multi_filter_consumer_delivers_stored_and_new_messages_in_stream_order() {
 }
 
 #[test]
-fn last_per_subject_is_found_after_a_purge_of_other_subjects() {
+fn last_per_subject_delivers_its_messages_after_other_subjects_were_purged() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["a1.>","a2.>"],"allow_rollup_hdrs":true"#);
     let prefix = "a".repeat(22);
@@ -302,7 +302,7 @@ fn last_per_subject_is_found_after_a_purge_of_other_subjects() {
 }
 
 #[test]
-fn last_message_of_each_filter_is_delivered() {
+fn last_per_subject_with_several_filters_delivers_the_last_message_of_each() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["one","two"]"#);
     for subject in ["one", "two"] {

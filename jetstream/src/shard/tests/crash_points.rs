@@ -117,7 +117,7 @@ fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
 /// messages.
 #[test]
 #[ignore = "long"]
-fn acknowledged_publish_for_a_durable_in_memory_survives_a_crash() {
+fn an_acked_publish_needed_only_by_a_memory_durable_survives_a_crash() {
     let publish = |bench: &mut Bench| {
         let durable = r#"{"stream_name":"I","config":{"durable_name":"m","ack_policy":"explicit","mem_storage":true}}"#;
         bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.I.m", "created", "", durable);

@@ -282,7 +282,7 @@ fn consumer_whose_state_is_damaged_is_deleted() {
 }
 
 #[test]
-fn a_block_that_the_index_does_not_list_is_set_aside() {
+fn a_block_file_missing_from_the_index_is_renamed_to_blk_bad_and_not_loaded() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     server.publish("foo", "old");

@@ -107,7 +107,7 @@ fn pull_requests_get_stored_messages_and_wait_for_new_ones() {
 }
 
 #[test]
-fn waiting_requests_are_counted_while_the_queue_wraps_around() {
+fn num_waiting_stays_correct_while_the_ring_of_waiting_pulls_wraps_around() {
     both(|server, storage| {
         server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
         let config = json!({"durable_name": "W", "ack_policy": "explicit", "max_waiting": 8});
@@ -290,7 +290,7 @@ fn pending_count_in_ack_subjects_and_info_reflects_every_removal() {
 
 #[test]
 #[ignore = "long"]
-fn delivered_messages_move_from_pending_to_unacknowledged() {
+fn delivery_moves_messages_from_num_pending_to_num_ack_pending() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo", "bar", "baz"], "storage": storage}));
         for _ in 0..200 {
@@ -388,7 +388,7 @@ fn unacknowledged_messages_of_a_push_consumer_are_redelivered_after_a_restart() 
 /// A removal is reported only to the consumers whose filters match its subject, and to those that
 /// may have received the message under an earlier filter.
 #[test]
-fn message_delivered_under_an_earlier_filter_is_no_longer_pending_once_deleted() {
+fn deleting_a_message_delivered_under_an_earlier_filter_lowers_num_ack_pending() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo.*"], "storage": storage}));
         let consumer = |filter: &str| json!({"durable_name": "C", "filter_subject": filter, "ack_policy": "explicit"});
@@ -737,7 +737,7 @@ fn consumer_deleted_after_an_ack_leaves_nothing_behind() {
 }
 
 #[test]
-fn consumers_see_the_messages_that_remain_after_a_changed_subject_limit() {
+fn new_consumers_get_only_the_messages_left_after_max_msgs_per_subject_is_lowered() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["one.>"], "storage": storage, "max_msgs_per_subject": 5
@@ -835,7 +835,7 @@ fn last_per_subject_continues_after_its_initial_messages() {
 }
 
 #[test]
-fn durable_that_starts_at_the_last_message_has_consecutive_consumer_sequences() {
+fn a_filtered_deliver_last_durable_numbers_deliveries_and_redeliveries_consecutively() {
     both(|server, storage| {
         server.stream(json!({"name": "STEPS", "subjects": ["step.*"], "storage": storage}));
         let publish = |server: &mut TestServer| {
@@ -1129,7 +1129,7 @@ fn a_purge_drops_unacknowledged_messages_without_advisories() {
 /// Regression test: the time of the skipped sequence was rounded down to a tenth of a second, and
 /// so preceded the stored message.
 #[test]
-fn search_by_time_finds_a_message_followed_by_a_skipped_sequence() {
+fn get_by_start_time_finds_a_message_although_the_next_sequence_was_skipped() {
     both(|server, storage| {
         server.stream(
             json!({"name": "S", "subjects": ["s.*"], "retention": "interest", "storage": storage}),
@@ -1149,7 +1149,7 @@ fn search_by_time_finds_a_message_followed_by_a_skipped_sequence() {
 }
 
 #[test]
-fn a_new_filter_releases_messages_after_a_reset_beyond_the_end() {
+fn a_filter_change_removes_interest_messages_even_after_a_reset_past_the_last_sequence() {
     both(|server, storage| {
         server.stream(
             json!({"name": "S", "subjects": ["s.*"], "retention": "interest", "storage": storage}),

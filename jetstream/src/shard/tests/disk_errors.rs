@@ -228,19 +228,19 @@ fn fail_each_call(is_encrypted: bool, is_killed: bool) {
 
 #[test]
 #[ignore = "long"]
-fn failure_of_any_disk_call_after_a_stop_loses_nothing() {
+fn a_disk_failure_at_any_call_after_a_clean_restart_loses_no_data() {
     fail_each_call(false, false);
 }
 
 #[test]
 #[ignore = "long"]
-fn failure_of_any_disk_call_after_a_kill_loses_nothing() {
+fn a_disk_failure_at_any_call_after_a_restart_from_a_kill_loses_no_data() {
     fail_each_call(false, true);
 }
 
 #[test]
 #[ignore = "long"]
-fn failure_of_any_disk_call_with_encryption_loses_nothing() {
+fn a_disk_failure_at_any_call_after_a_restart_of_an_encrypted_store_loses_no_data() {
     fail_each_call(true, true);
 }
 
@@ -270,7 +270,7 @@ fn temporarily_unreadable_file_or_directory_causes_no_data_loss() {
 /// data is intact.
 #[test]
 #[ignore = "long"]
-fn temporarily_corrupt_file_affects_only_its_own_data() {
+fn a_temporarily_corrupt_file_causes_no_loss_of_data_in_other_files() {
     let stored = prepared(false, false);
     for path in stored.file_paths() {
         let disk = stored.fork(1);
@@ -318,7 +318,7 @@ fn a_block_that_is_unreadable_for_a_moment_fails_requests_and_delays_deliveries(
 }
 
 #[test]
-fn interest_stream_keeps_all_messages_until_its_offline_consumer_is_deleted() {
+fn an_interest_stream_keeps_messages_for_an_unreadable_consumer_until_it_is_deleted() {
     let disk = prepared(false, false);
     disk.deny(format!("{STREAMS}/I/obs/slow/o.dat"));
     let mut server = start(disk, false);
@@ -391,7 +391,7 @@ fn an_offline_stream_stays_listed_if_its_deletion_fails() {
 }
 
 #[test]
-fn a_publish_fails_if_the_last_sequence_for_its_republish_cannot_be_read() {
+fn a_publish_fails_if_the_nats_last_sequence_header_of_its_republish_cannot_be_determined() {
     let mut server = TestServer::new();
     let republish = json!({"src": "s.*", "dest": "again"});
     server.stream(
@@ -434,7 +434,7 @@ fn deny_first_block(server: &mut TestServer) {
 /// Regression test: one failed read stopped the stream until a restart, and a rollup left the old
 /// value permanently.
 #[test]
-fn unreadable_replaced_message_is_removed_later_and_the_stream_resumes() {
+fn a_failed_read_during_an_eviction_or_rollup_is_retried_and_the_stream_resumes() {
     let rollup = [("Nats-Rollup", "sub")];
     for (config, fields) in [
         (json!({"max_msgs_per_subject": 1}), &rollup[..0]),

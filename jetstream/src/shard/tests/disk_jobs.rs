@@ -176,7 +176,7 @@ fn a_confirmed_purge_survives_a_crash_although_the_stream_has_a_sync_interval() 
 }
 
 #[test]
-fn requests_for_a_small_stream_sync_only_in_jobs() {
+fn api_requests_for_a_small_stream_never_sync_under_the_shard_lock() {
     let update = r#"{"name":"S","subjects":["S"],"description":"new"}"#;
     let requests: [(&[(&str, &str)], u64); 5] = [
         (&[("STREAM.MSG.DELETE.S", r#"{"seq":4}"#)], 2),
@@ -325,7 +325,7 @@ fn update_in_progress_is_not_refused_by_account_limits_lowered_meanwhile() {
 }
 
 #[test]
-fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
+fn snapshots_beyond_the_concurrency_limit_are_refused_before_any_file_is_created() {
     const STREAMS: usize = 20;
     let mut bench = Bench::new();
     for number in 0..STREAMS {
@@ -693,7 +693,7 @@ fn error_of(trace: &mpsc::Receiver<(String, String)>) -> String {
 /// Regression test: the second trace had no outcome, because the store was leased.
 #[test]
 #[ignore = "long"]
-fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
+fn traced_publishes_that_wait_for_a_block_load_report_their_outcomes_in_order() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
     let mut traces = Vec::new();
     watched.check_loads_in_jobs("traced", |watched| {
@@ -721,7 +721,7 @@ fn wildcard_expectation_of_a_traced_message_is_looked_up_in_the_background() {
 }
 
 #[test]
-fn trace_is_reported_when_its_stream_is_deleted_first() {
+fn a_trace_is_still_reported_if_the_stream_is_deleted_while_the_message_is_queued() {
     let mut watched = WatchedBench::new();
     watched.bench.create("S", "");
     watched.ask("STREAM.PURGE.S", "");

@@ -156,7 +156,7 @@ fn mirror_continues_if_the_rolled_back_origin_lost_only_uncopied_messages() {
 
 /// The stored position of the source is 8 before and after the rewind.
 #[test]
-fn rewound_source_keeps_its_position_after_a_crash() {
+fn a_source_that_rewound_after_an_origin_rollback_keeps_its_new_position_after_a_crash() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
     let older = copy_directory(&mut server, "O");
@@ -174,7 +174,7 @@ fn rewound_source_keeps_its_position_after_a_crash() {
 
 /// No stored message records the position from which the source is rewound.
 #[test]
-fn rewound_source_keeps_its_position_after_a_crash_if_its_last_message_was_dropped() {
+fn a_source_rewound_for_a_recreated_origin_survives_a_crash_without_a_stored_last_message() {
     let mut server = TestServer::new();
     let origin = json!({"name": "O", "subjects": ["O", "unwanted"]});
     server.stream(origin.clone());
@@ -240,7 +240,7 @@ fn source_copies_new_messages_that_reuse_sequences_lost_by_its_origin() {
 }
 
 #[test]
-fn changed_source_copies_new_messages_that_reuse_already_copied_sequences() {
+fn a_source_re_added_with_a_new_filter_misses_nothing_after_its_origin_was_rolled_back() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O"}));
     server.stream(json!({"name": "Q", "retention": "workqueue", "sources": [{"name": "O"}]}));

@@ -58,7 +58,7 @@ fn message_that_never_expires_outlives_max_age() {
 }
 
 #[test]
-fn subject_that_aged_out_leaves_a_marker_also_after_a_restart() {
+fn a_subject_expired_by_max_age_gets_a_delete_marker_even_after_a_restart() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["test"], "storage": storage, "allow_msg_ttl": true,
@@ -87,7 +87,7 @@ fn subject_that_aged_out_leaves_a_marker_also_after_a_restart() {
 }
 
 #[test]
-fn rollup_with_a_time_to_live_leaves_a_marker() {
+fn an_expired_rollup_message_with_a_ttl_leaves_a_delete_marker() {
     // The message expires first by the stream's `max_age`, or first by its own TTL.
     for (age, time) in [(1_000_000_000_u64, "2s"), (0, "1s")] {
         both(|server, storage| {
@@ -148,7 +148,7 @@ fn marker_is_the_last_message_of_its_subject() {
 }
 
 #[test]
-fn purge_marker_that_expires_leaves_no_marker() {
+fn an_expired_kv_purge_marker_is_not_replaced_by_a_delete_marker() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["$KV.bucket.>"], "storage": storage,
@@ -240,7 +240,7 @@ fn schedule_that_was_replaced_by_a_plain_message_does_not_fire() {
 }
 
 #[test]
-fn schedule_survives_the_firing_of_another_schedule_on_its_subject() {
+fn a_schedule_is_not_cancelled_when_another_schedule_publishes_to_its_subject() {
     both(|server, storage| {
         scheduling(server, storage);
         schedule(server, "foo.A", &at(500), "foo.B");

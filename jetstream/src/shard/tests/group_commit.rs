@@ -218,7 +218,7 @@ fn slow_disk_makes_the_shard_stop_taking_input() {
 /// Regression test: an acknowledgement that changed nothing and arrived during a write waited for
 /// the next write, which never came.
 #[test]
-fn ack_without_a_state_change_is_confirmed_by_the_write_in_progress() {
+fn an_ack_that_changes_no_state_is_confirmed_when_the_running_write_completes() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.consumer("S", "c", r#","max_deliver":1,"metadata":{"dead_letter_subject":"dead"}"#);

@@ -24,7 +24,7 @@ fn purge_with_a_very_long_filter_works_with_consumers_that_have_many_filters() {
 
 /// Regression test: the origin's subjects were collected for each of its sources.
 #[test]
-fn deliver_prefix_check_accepts_many_sources_of_an_origin_with_many_subjects() {
+fn many_sources_of_an_origin_with_many_subjects_pass_the_deliver_prefix_overlap_check() {
     let mut bench = Bench::new();
     let subjects: Vec<String> = (0..1_000).map(|n| format!("o.{n}.>")).collect();
     assert_eq!(code(&bench.create("O", &format!(r#","subjects":{}"#, json!(subjects)))), 0);
@@ -151,7 +151,7 @@ fn num_pending_of_many_consumers_is_correct_after_a_background_recount() {
 
 /// Regression test: one page of 15,000 long subjects used a gigabyte.
 #[test]
-fn long_subjects_reduce_the_page_limit_equally_for_all_pages() {
+fn long_subjects_lower_the_subjects_page_limit_to_the_same_value_on_every_page() {
     let mut server = test_server::TestServer::new();
     server.restart_with(Settings::new("/js", 1 << 30, 1 << 30));
     server.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));
@@ -168,7 +168,7 @@ fn long_subjects_reduce_the_page_limit_equally_for_all_pages() {
 
 /// Regression test: the subjects of one stream used 20 MB.
 #[test]
-fn total_tokens_of_a_streams_subjects_are_bounded_and_shared_tokens_count_once() {
+fn a_stream_is_refused_if_its_subjects_have_too_many_tokens_outside_shared_prefixes() {
     let mut bench = Bench::new();
     let long = "a.".repeat(1_000) + "a";
     let apart: Vec<String> = (0..70).map(|n| format!("{n}.{long}")).collect();

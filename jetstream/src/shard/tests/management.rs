@@ -405,7 +405,7 @@ fn stream_is_refused_if_no_tier_of_its_account_applies() {
 /// Regression test: after a stream was configured for three replicas, its removed bytes were
 /// subtracted three times.
 #[test]
-fn stream_configured_for_several_replicas_uses_the_space_of_one_copy() {
+fn a_standalone_server_counts_usage_once_for_a_stream_configured_with_three_replicas() {
     let limits = AccountLimits::UNLIMITED;
     let tiered = Tiers::from([("R1".to_owned(), limits), ("R3".to_owned(), limits)]);
     for tiers in [tiers(limits), Some(tiered)] {
@@ -525,7 +525,7 @@ fn stream_whose_files_cannot_be_created_is_refused_and_does_not_exist() {
 }
 
 #[test]
-fn subjects_of_one_stream_and_transforms_of_one_mirror_do_not_overlap() {
+fn overlapping_stream_subjects_and_overlapping_mirror_transforms_are_refused() {
     let mut server = TestServer::new();
     let overlaps = |response: Value| {
         let text = response["error"]["description"].as_str().unwrap_or_default().to_owned();

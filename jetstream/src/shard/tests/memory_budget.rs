@@ -25,7 +25,7 @@ fn publish(server: &mut Server, name: &str) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn many_streams_stay_within_the_budget_and_refuse_nothing() {
+fn many_streams_stay_within_the_memory_budget_without_refusing_publishes() {
     let names = Vec::from_iter((0..12).map(|n| nth_name_on(n % SHARDS, n / SHARDS)));
     let (mut server, memory) = server_with(&names);
     for sequence in 1..=24 {

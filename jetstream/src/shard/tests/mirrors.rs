@@ -290,7 +290,7 @@ fn interest_stream_can_source_a_key_value_bucket() {
 }
 
 #[test]
-fn consumers_of_sources_are_not_shown() {
+fn the_internal_consumer_of_a_source_is_not_listed_or_counted_on_the_origin() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     server.stream(json!({"name": "S", "sources": [{"name": "TEST"}]}));
@@ -417,7 +417,7 @@ fn copied_ttls_apply_only_in_streams_that_allow_them() {
 }
 
 #[test]
-fn counters_are_mirrored_as_they_are_and_added_up_over_sources() {
+fn counter_values_are_copied_unchanged_by_a_mirror_and_summed_by_a_sourcing_counter_stream() {
     both(|server, storage| {
         for (name, subject) in [("O1", "foo.1"), ("O2", "foo.2")] {
             server.stream(json!({
@@ -709,7 +709,7 @@ fn user_provided_source_consumer_is_validated_and_must_use_flow_control_acks() {
 }
 
 #[test]
-fn origin_used_twice_has_a_consumer_for_each_source() {
+fn two_sources_with_different_filters_on_one_work_queue_both_copy_their_messages() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["a", "b"], "retention": "workqueue"}));
     server.stream(json!({
@@ -756,7 +756,7 @@ fn start_time_is_found_in_a_mirror_with_gaps() {
 }
 
 #[test]
-fn forged_replies_to_a_sources_request_are_reported_and_the_request_is_retried() {
+fn an_invalid_consumer_create_reply_shows_as_a_source_error_and_the_request_is_retried() {
     for (reply, consumer) in [
         (r#"{"config":null}"#, json!(null)),
         (

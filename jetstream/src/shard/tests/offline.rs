@@ -128,7 +128,7 @@ fn unknown_fields_keep_a_stream_offline() {
 }
 
 #[test]
-fn a_consumer_of_a_newer_level_stops_its_stream() {
+fn a_stream_is_offline_while_one_of_its_consumers_requires_a_newer_api_level() {
     let (disk, mut bench) = stored(|disk| edit(disk, "/js/$G/streams/S/obs/c", "S/c", level));
     let stopped = "stopped - unsupported consumer \"c\"";
     assert_eq!(bench.api("STREAM.LIST", "")["offline"]["S"], stopped);
@@ -148,7 +148,7 @@ fn a_consumer_of_a_newer_level_stops_its_stream() {
 }
 
 #[test]
-fn assets_stored_without_an_api_level_get_one_with_an_update() {
+fn assets_stored_without_a_required_api_level_get_it_on_update_but_not_on_create() {
     let without = |meta: &mut Value| {
         meta.as_object_mut().expect("an object").remove("metadata").expect("it was there");
     };

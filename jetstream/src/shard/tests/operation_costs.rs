@@ -597,7 +597,7 @@ fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
 
 #[test]
 #[ignore = "long"]
-fn cost_of_reads_and_sources_depends_on_their_result() {
+fn the_cost_of_reads_and_of_sourcing_depends_on_the_size_of_the_result() {
     check_costs(&json!({"allow_direct": true}), &[], &[READS, SOURCES]);
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 /// A user-provided consumer that is recreated with its stream delivers to the same subject again.
 /// In an earlier version, its messages were skipped and acknowledged.
 #[test]
-fn recreated_provided_consumer_loses_no_messages() {
+fn a_source_loses_no_message_when_its_origin_and_user_provided_consumer_are_recreated() {
     let mut server = TestServer::new();
     let origin = |server: &mut TestServer| {
         server.stream(json!({"name": "O", "subjects": ["foo"], "retention": "workqueue"}));
@@ -122,7 +122,7 @@ fn configured_start_applies_to_a_recreated_origin() {
 }
 
 #[test]
-fn origin_reports_its_identity_to_its_sources() {
+fn consumer_create_and_reset_replies_to_a_source_carry_nats_stream_identity() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let created = server.info("O")["created"].as_str().expect("a time").to_owned();
@@ -326,7 +326,7 @@ fn source_rewinds_only_once_after_its_origin_is_restored() {
 
 /// Regression test: the update was accepted, but ignored.
 #[test]
-fn source_that_has_copied_no_message_applies_an_updated_start() {
+fn updating_a_sources_start_takes_effect_if_it_has_not_copied_any_message_yet() {
     for retention in ["limits", "workqueue"] {
         for (source, first) in [
             (json!({"name": "O"}), 1),

@@ -177,7 +177,7 @@ fn duplicate_ids_are_detected_within_the_window_across_restarts_and_purges() {
 }
 
 #[test]
-fn stream_with_the_longest_names_acknowledges() {
+fn a_255_character_stream_name_works_and_a_longer_one_is_refused() {
     let mut server = TestServer::new();
     let name = "Z".repeat(255);
     server.stream(json!({"name": name, "subjects": ["foo"]}));
@@ -187,7 +187,7 @@ fn stream_with_the_longest_names_acknowledges() {
 }
 
 #[test]
-fn expected_last_sequence_of_a_subject_must_be_right() {
+fn a_publish_is_refused_if_its_expected_last_subject_sequence_does_not_match() {
     both(|server, storage| {
         server.stream(json!({
             "name": "SEATS", "subjects": ["seat.>"], "storage": storage, "max_msgs_per_subject": 1
@@ -232,7 +232,7 @@ fn subject_is_transformed_before_it_is_stored() {
 }
 
 #[test]
-fn small_subject_limit_keeps_exactly_that_many_messages() {
+fn a_stream_keeps_exactly_max_msgs_per_subject_messages_of_a_subject() {
     for keep in [1, 10] {
         both(|server, storage| {
             server.stream(json!({
@@ -358,7 +358,7 @@ fn rollup_does_not_affect_consumers_of_other_subjects() {
 }
 
 #[test]
-fn history_of_a_key_is_kept_across_deletes_and_ends_with_a_purge() {
+fn a_kv_delete_keeps_the_history_of_a_key_and_a_kv_purge_removes_it() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_TEST", "subjects": ["$KV.TEST.>"], "storage": storage,
@@ -436,7 +436,7 @@ fn counters_add_up_and_refuse_messages_that_are_not_increments() {
 }
 
 #[test]
-fn counters_stay_within_payload_and_message_size() {
+fn a_counter_increment_is_refused_if_the_result_exceeds_max_payload_or_max_msg_size() {
     let settings = Settings { max_payload: 1024, ..settings() };
     let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
     server.stream(json!({"name": "TEST", "subjects": ["foo"], "allow_msg_counter": true}));
@@ -456,7 +456,7 @@ fn counters_stay_within_payload_and_message_size() {
 }
 
 #[test]
-fn republish_without_a_source_uses_the_subject_transform() {
+fn republish_without_src_applies_to_the_output_of_the_subject_transform() {
     let mut server = TestServer::new();
     let config = |subjects: &[&str]| {
         json!({

@@ -35,7 +35,7 @@ fn last_message_of_a_subject_is_found_also_by_wildcards() {
 }
 
 #[test]
-fn last_message_is_found_on_subjects_added_later() {
+fn last_by_subj_finds_messages_on_subjects_added_by_a_stream_update() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
         server.change("TEST", &json!({"subjects": ["foo", "bar", "baz"]}));
@@ -75,7 +75,7 @@ fn message_get_publishes_no_advisory() {
 }
 
 #[test]
-fn direct_gets_return_messages_with_their_origin_or_an_error_status() {
+fn a_direct_get_returns_the_message_with_metadata_headers_or_an_error_status() {
     both(|server, storage| {
         server.stream(json!({
             "name": "DSMG", "subjects": ["foo", "bar", "baz"], "storage": storage,
@@ -109,7 +109,7 @@ fn direct_gets_return_messages_with_their_origin_or_an_error_status() {
 }
 
 #[test]
-fn next_message_of_a_subject_is_found_from_a_sequence_on() {
+fn next_by_subj_returns_the_first_match_at_or_after_seq() {
     both(|server, storage| {
         server.stream(json!({
             "name": "DSMG", "subjects": ["foo", "bar", "baz"], "storage": storage,
@@ -169,7 +169,7 @@ fn check_batch(server: &mut TestServer, body: Value, mut left: u64, expected: &[
 }
 
 #[test]
-fn message_get_with_the_following_header_returns_a_bounded_list_of_later_matches() {
+fn a_get_with_nats_get_following_also_returns_a_bounded_list_of_later_matches() {
     both(|server, storage| {
         server.stream(json!({
             "name": "Q", "subjects": ["q.*"], "storage": storage, "retention": "workqueue"
@@ -377,7 +377,7 @@ fn direct_get_returns_the_last_message_before_a_time() {
 }
 
 #[test]
-fn headers_are_left_out_when_asked() {
+fn a_message_get_or_direct_get_with_no_hdr_omits_the_headers() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"], "allow_direct": true}));
     server.publish_with("foo", &[("test", "something")], "12345");

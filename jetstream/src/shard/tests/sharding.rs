@@ -209,7 +209,7 @@ fn streams_are_spread_evenly_over_shards_and_requests_go_to_their_streams_shard(
 /// a second time afterwards, and at that point the stream must still have its subjects, and its
 /// reservation must not be counted twice.
 #[test]
-fn update_keeps_its_subjects_and_reservation_while_its_store_is_leased() {
+fn old_and_new_subjects_and_max_bytes_stay_reserved_while_an_update_runs_in_the_background() {
     let settings = Settings { max_memory: 10 << 20, ..settings() };
     let disk = Arc::new(SimDisk::new(1));
     let mut server = Server::with(SHARDS, disk, &settings, AccountLimits::UNLIMITED);
@@ -317,7 +317,7 @@ fn snapshots_of_all_shards_count_against_their_account() {
 /// Regression test: the stores of an account that was added by a reload or a login were opened
 /// while the shards' locks were held.
 #[test]
-fn streams_of_a_returning_account_are_opened_outside_the_shard_locks() {
+fn streams_of_a_re_added_account_are_opened_outside_the_shard_locks() {
     let disk = Arc::new(SimDisk::new(1));
     let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
     for name in names() {

@@ -76,7 +76,7 @@ fn direct_and_sourcing_flags_do_not_let_a_client_bypass_consumer_limits() {
 }
 
 #[test]
-fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
+fn a_sourcing_durable_is_exempt_from_the_inactive_threshold_in_consumer_limits() {
     let mut server = with_origin("interest");
     server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
     ask_and_leave(&mut server);
@@ -140,7 +140,7 @@ fn source_consumer_adapts_to_retention_changes_of_the_origin() {
 }
 
 #[test]
-fn change_to_interest_retention_keeps_messages_refused_by_a_full_sourcing_stream() {
+fn switching_an_origin_to_interest_keeps_messages_that_a_full_source_has_yet_to_copy() {
     let mut server = with_origin("limits");
     server.stream(json!({"name": "T", "sources": sources(&[""]), "max_msgs": 1, "discard": "new"}));
     server.seconds(3);
@@ -178,7 +178,7 @@ fn origin_removes_only_the_messages_that_a_full_mirror_or_source_has_stored() {
 }
 
 #[test]
-fn change_to_interest_retention_keeps_messages_five_minutes_for_an_absent_source() {
+fn switching_an_origin_to_interest_keeps_messages_5_minutes_for_a_disconnected_source() {
     for restarts in [false, true] {
         let mut server = with_origin("limits");
         ask_and_leave(&mut server);
@@ -259,7 +259,7 @@ fn source_keeps_its_backlog_when_other_sources_are_added_and_removed() {
 }
 
 #[test]
-fn copied_jobs_are_removed_when_the_last_source_consumer_needing_them_is_deleted() {
+fn deleting_a_stale_source_consumer_removes_the_jobs_that_another_source_has_copied() {
     let mut server = with_origin("workqueue");
     ask_and_leave(&mut server);
     server.publish("o.b", "not copied");
@@ -297,7 +297,7 @@ fn widening_a_source_filter_causes_no_duplicates() {
 
 /// Regression test: the request succeeded, and the durable continued after its ack floor.
 #[test]
-fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
+fn a_source_retries_if_a_read_error_keeps_its_origin_from_resolving_opt_start_time() {
     let mut server = with_origin("workqueue");
     server.publish_many("o.a", 3);
     server.stream(json!({"name": "T", "sources": [{"name": "O", "opt_start_seq": 99}]}));

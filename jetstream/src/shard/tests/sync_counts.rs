@@ -49,7 +49,7 @@ fn one_publish_to_each_of_100_streams_takes_one_sync() {
 
 #[test]
 #[ignore = "long"]
-fn the_new_epochs_of_100_restarted_streams_share_the_sync_of_their_messages() {
+fn the_first_publishes_to_100_restarted_streams_need_no_sync_per_epoch_file() {
     let (mut bench, disk) = with_queue();
     (0..100).for_each(|n| _ = bench.create(&format!("S{n}"), ""));
     let publish = |bench: &mut Bench| {
@@ -66,7 +66,7 @@ fn the_new_epochs_of_100_restarted_streams_share_the_sync_of_their_messages() {
 }
 
 #[test]
-fn a_creation_takes_one_sync() {
+fn creating_a_stream_or_a_consumer_takes_one_sync() {
     let (mut bench, disk) = with_queue();
     assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.create("S", "")), 1);
     assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.consumer("S", "c", "")), 1);
@@ -153,7 +153,7 @@ fn the_cost_of_a_confirmed_ack_does_not_grow_with_the_pending_messages() {
 }
 
 #[test]
-fn with_a_sync_interval_a_confirmed_ack_waits_for_no_job_and_survives_a_kill() {
+fn with_a_sync_interval_an_ack_is_confirmed_without_a_sync_and_survives_a_kill() {
     let (mut bench, disk) = with_waiting_jobs(3, WITH_INTERVAL);
     let acks = [(); 3].map(|()| next_job(&mut bench));
 
@@ -180,7 +180,7 @@ fn with_a_sync_interval_a_confirmed_ack_waits_for_no_job_and_survives_a_kill() {
 /// A Go server reads only `o.dat`. With a `sync_interval`, that file also bounds what a power loss
 /// can undo.
 #[test]
-fn state_file_lags_a_steady_flow_of_confirmed_acks_by_at_most_a_second() {
+fn the_state_file_is_at_most_a_second_behind_during_a_steady_flow_of_confirmed_acks() {
     for metadata in ["", WITH_INTERVAL] {
         let (mut bench, disk) = with_waiting_jobs(1, metadata);
         let stored = || {
@@ -228,7 +228,7 @@ fn work_queue_job_costs_one_sync_under_steady_load() {
 }
 
 #[test]
-fn last_ack_of_a_burst_is_durable_after_a_confirmation_or_a_pause() {
+fn the_last_ack_of_a_burst_is_durable_once_it_is_confirmed_or_traffic_pauses() {
     for (reply, pause) in [("confirmed", 0), ("", 125)] {
         let (mut bench, disk) = with_queue();
         run_jobs(&mut bench, 12, "");
@@ -250,7 +250,7 @@ const ROLLUP: &str = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
 
 #[test]
 #[ignore = "long"]
-fn small_removal_costs_one_sync_or_no_sync_with_a_sync_interval() {
+fn a_small_removal_costs_one_sync_by_default_and_none_with_a_sync_interval() {
     let removals = [
         ("s.0", ROLLUP, "marker"),
         ("$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":29,"no_erase":true}"#),
@@ -330,7 +330,7 @@ fn a_rollup_adds_nothing_to_the_cost_of_a_confirmed_ack() {
 
 #[test]
 #[ignore = "long"]
-fn rollups_in_a_large_stream_take_no_job_and_share_one_sync() {
+fn rollups_in_a_large_stream_need_no_background_job_and_share_one_sync() {
     for (storage, limit) in [("file", -1), ("file", 2), ("memory", -1)] {
         let (mut bench, disk) = with_queue();
         let config = format!(

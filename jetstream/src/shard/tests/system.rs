@@ -60,7 +60,7 @@ fn messages_beyond_the_queue_limits_are_refused() {
 }
 
 #[test]
-fn a_backlog_counts_against_the_queue_limit_however_many_turns_it_takes() {
+fn requests_during_one_backlog_count_towards_info_queue_limit_across_shard_turns() {
     let settings = Settings { info_queue_limit: 3, ..settings() };
     let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
     let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);
@@ -146,7 +146,7 @@ fn nearly_full_disk_accepts_small_messages_and_removals_across_restarts() {
 
 /// Regression test: messages that the operating system had not accepted were acknowledged.
 #[test]
-fn full_disk_is_reported_to_publishers_that_wait_for_no_sync() {
+fn a_publish_to_a_full_disk_fails_even_with_a_sync_interval() {
     let disk = Arc::new(SimDisk::new(1));
     let interval = std::time::Duration::from_secs(120);
     let settings = lazy_settings(interval);
@@ -190,7 +190,7 @@ fn streams_resume_when_file_descriptors_are_available_again() {
 /// Regression test: of 1,500 streams that were published to at once, 16 never answered again,
 /// because each stream kept a file open.
 #[test]
-fn more_streams_than_descriptors_are_served_together() {
+fn concurrent_publishes_succeed_with_more_streams_than_file_descriptors() {
     const DESCRIPTORS: usize = 16;
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());

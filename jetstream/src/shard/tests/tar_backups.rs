@@ -74,7 +74,7 @@ fn contents(bench: &mut Bench) -> (Value, Vec<Value>) {
 }
 
 #[test]
-fn tars_of_the_go_server_become_the_same_streams_with_or_without_their_index() {
+fn tar_backups_of_the_go_server_restore_to_the_same_state_with_or_without_index_db() {
     for kind in ["plain", "s2", "chacha", "aes-s2"] {
         let read = |name| std::fs::read(format!("tests/data/snapshots/{kind}/{name}")).expect(name);
         let expected: Value = serde_json::from_slice(&read("state.json")).expect("JSON");
@@ -158,7 +158,7 @@ fn tar_backup_restores_the_same_stream_state_after_random_removals() {
 /// The Go server writes the index into the archive after the blocks, and the stream keeps changing
 /// in between.
 #[test]
-fn an_index_that_is_newer_than_its_blocks_removes_no_key() {
+fn restoring_a_tar_whose_index_is_newer_than_its_blocks_keeps_the_archived_value() {
     let mut bench = Bench::with_archives(Arc::new(SimDisk::new(1)));
     bench.create("S", r#","max_msgs_per_subject":1"#);
     let [_, mut files, mut later] = [(); 3].map(|()| {
@@ -252,7 +252,7 @@ fn announcing(payload_len: u64) -> Vec<u8> {
 }
 
 #[test]
-fn only_one_upload_per_account_may_exceed_the_accounts_memory_limit() {
+fn only_one_restore_upload_at_a_time_may_exceed_the_accounts_memory_limit() {
     let mut bench = small_account(&Arc::new(SimDisk::new(1)));
     let archive = announcing(4 << 20);
     let first = bench.start_restore("S", REQUEST);

@@ -210,7 +210,7 @@ fn tar_archives_can_be_restored_as_memory_streams() {
 }
 
 #[test]
-fn snapshots_of_encrypted_streams_are_in_the_clear_and_restored_encrypted() {
+fn a_snapshot_of_an_encrypted_stream_is_plaintext_and_is_encrypted_again_on_restore() {
     let keys = Keys { current: "s3cret".to_owned(), previous: String::new(), cipher: Cipher::Aes };
     let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
     let disk = Arc::new(SimDisk::new(1));
@@ -278,7 +278,7 @@ fn snapshot_waits_briefly_for_a_subscriber_and_ends_when_the_subscriber_leaves()
 }
 
 #[test]
-fn snapshot_waits_for_an_exact_subscription_despite_a_wildcard_match() {
+fn a_snapshot_waits_for_a_literal_subscription_even_if_a_wildcard_matches() {
     let mut bench = Bench::new();
     bench.with_data();
     // Only a wildcard subscription matches, as with a client that has one subscription for all its

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_in_a_stream_is_noticed_or_harmless() {
+    fn a_flipped_bit_in_a_compressed_block_is_detected_or_does_not_change_the_data() {
         let data = text(3000);
         let packed = compress_block(&data).unwrap();
         for bit in 0..packed.len() * 8 {

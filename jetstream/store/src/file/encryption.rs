@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn keystream_depends_on_the_offset_only() {
+    fn the_keystream_at_an_offset_is_the_same_wherever_encryption_starts() {
         for cipher in [Cipher::ChaCha, Cipher::Aes] {
             let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, _) = config.generate("ORDERS:1", &mut counting());

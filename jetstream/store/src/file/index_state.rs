@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tail_checksum_is_dropped_only_by_a_sync_started_after_the_index_was_removed() {
+    fn an_index_tail_checksum_is_kept_until_a_sync_that_began_after_the_index_was_removed() {
         let mut index = IndexState::default();
         for tail in [[1; 8], [2; 8]] {
             index.add_tail(tail);

@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_meta_sum_matches_known_answer() {
+    fn the_meta_sum_checksum_matches_a_known_test_vector() {
         let sum = NamedHash::new("TEST").sum(b"{}");
         let text: String = sum.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(text, "b4a729b397bd5b14");

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_does_not_resume_at_an_unlinked_slot() {
+    fn a_search_does_not_resume_from_a_cached_position_whose_message_was_removed() {
         let mut index = SubjectIndex::with_slots(0);
         let mut slots = TestSlots { live: BTreeSet::from([0, 99]) };
         let hash = SubjectHash::of(b"a");

@@ -9,8 +9,8 @@ fn stored_message_reads_back() {
 }
 
 #[test]
-fn limit_on_messages_drops_the_oldest() {
-    conformance::limit_on_messages_drops_the_oldest(&make);
+fn max_msgs_evicts_the_oldest_message() {
+    conformance::max_msgs_evicts_the_oldest_message(&make);
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn subject_limit_is_enforced_when_set_or_lowered() {
 }
 
 #[test]
-fn subject_limit_keeps_the_newest() {
-    conformance::subject_limit_keeps_the_newest(&make);
+fn lowering_max_msgs_per_subject_keeps_the_newest_remaining_message() {
+    conformance::lowering_max_msgs_per_subject_keeps_the_newest_remaining_message(&make);
 }
 
 #[test]
@@ -54,8 +54,8 @@ fn initial_first_sequence_is_honoured() {
 }
 
 #[test]
-fn deleted_sequences_are_those_between_first_and_last() {
-    conformance::deleted_sequences_are_those_between_first_and_last(&make);
+fn state_lists_only_deleted_sequences_between_the_first_and_the_last_sequence() {
+    conformance::state_lists_only_deleted_sequences_between_the_first_and_the_last_sequence(&make);
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn purge_up_to_sequence_one_removes_no_message() {
 }
 
 #[test]
-fn purge_of_a_subject_takes_only_its_messages() {
-    conformance::purge_of_a_subject_takes_only_its_messages(&make);
+fn purge_of_a_subject_removes_only_the_messages_on_that_subject() {
+    conformance::purge_of_a_subject_removes_only_the_messages_on_that_subject(&make);
 }
 
 #[test]
@@ -114,13 +114,13 @@ fn compact_past_the_end_sets_the_next_sequence() {
 }
 
 #[test]
-fn compact_forgets_subjects() {
-    conformance::compact_forgets_subjects(&make);
+fn compact_lowers_num_subjects_by_the_subjects_that_it_empties() {
+    conformance::compact_lowers_num_subjects_by_the_subjects_that_it_empties(&make);
 }
 
 #[test]
-fn truncate_removes_everything_above() {
-    conformance::truncate_removes_everything_above(&make);
+fn truncate_removes_all_messages_above_the_given_sequence() {
+    conformance::truncate_removes_all_messages_above_the_given_sequence(&make);
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last() {
 }
 
 #[test]
-fn skip_uses_up_sequences() {
-    conformance::skip_uses_up_sequences(&make);
+fn skip_advances_the_last_sequence_without_storing_a_message() {
+    conformance::skip_advances_the_last_sequence_without_storing_a_message(&make);
 }
 
 #[test]
@@ -144,8 +144,8 @@ fn skip_sets_the_last_timestamp_only_if_it_is_unset() {
 }
 
 #[test]
-fn skip_without_interest_sets_the_last_time() {
-    conformance::skip_without_interest_sets_the_last_time(&make);
+fn skipping_a_message_without_interest_updates_the_last_timestamp() {
+    conformance::skipping_a_message_without_interest_updates_the_last_timestamp(&make);
 }
 
 #[test]
@@ -154,8 +154,8 @@ fn load_next_finds_messages_that_match_any_of_several_filters() {
 }
 
 #[test]
-fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
-    conformance::next_message_of_a_wildcard_is_found_after_many_other_messages(&make);
+fn load_next_with_a_wildcard_finds_a_match_after_many_other_subjects() {
+    conformance::load_next_with_a_wildcard_finds_a_match_after_many_other_subjects(&make);
 }
 
 #[test]
@@ -179,8 +179,8 @@ fn multi_last_sequences_returns_the_last_sequence_of_each_matching_subject() {
 }
 
 #[test]
-fn last_sequences_above_the_allowed_number_are_refused() {
-    conformance::last_sequences_above_the_allowed_number_are_refused(&make);
+fn multi_last_sequences_fails_if_more_subjects_match_than_allowed() {
+    conformance::multi_last_sequences_fails_if_more_subjects_match_than_allowed(&make);
 }
 
 #[test]
@@ -194,13 +194,13 @@ fn num_pending_matches_a_full_scan() {
 }
 
 #[test]
-fn pending_last_per_subject_counts_subjects_not_messages() {
-    conformance::pending_last_per_subject_counts_subjects_not_messages(&make);
+fn num_pending_with_last_per_subject_counts_each_subject_once() {
+    conformance::num_pending_with_last_per_subject_counts_each_subject_once(&make);
 }
 
 #[test]
-fn sequence_from_time_steps_over_deletes() {
-    conformance::sequence_from_time_steps_over_deletes(&make);
+fn lookup_by_time_skips_deleted_messages() {
+    conformance::lookup_by_time_skips_deleted_messages(&make);
 }
 
 #[test]
@@ -219,8 +219,8 @@ fn max_age_removes_all_messages_except_those_with_ttl_never() {
 }
 
 #[test]
-fn last_expired_message_of_a_subject_becomes_a_marker() {
-    conformance::last_expired_message_of_a_subject_becomes_a_marker(&make);
+fn the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker() {
+    conformance::the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker(&make);
 }
 
 #[test]

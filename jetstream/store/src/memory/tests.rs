@@ -120,7 +120,7 @@ fn purge_to_a_sequence_inside_the_stream_is_unsupported() {
 }
 
 #[test]
-fn snapshot_is_not_implemented_and_stop_may_be_repeated() {
+fn a_memory_store_does_not_support_snapshots_and_can_be_stopped_twice() {
     let mut bench = bench(conformance::config());
     let snapshot = bench.store.snapshot(SnapshotRequest::default()).map(|_| ());
     assert_eq!(snapshot.map_err(|error| error.to_string()), Err("no impl".to_owned()));
@@ -205,7 +205,7 @@ fn many_removals_are_proposed_in_several_passes() {
 }
 
 #[test]
-fn a_removed_message_frees_the_entry_of_its_time_to_live() {
+fn removing_a_message_also_removes_its_ttl_timer() {
     let config = StreamConfig { allow_msg_ttl: true, ..conformance::config() };
     let mut store = MemoryStore::new(memory(config)).expect("memory storage");
     let header = b"NATS/1.0\r\nNats-TTL: 1h\r\n\r\n";

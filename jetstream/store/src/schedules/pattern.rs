@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_cron_times_fire_once() {
+    fn a_cron_schedule_that_missed_many_firings_fires_only_once() {
         let fields = "Nats-Schedule: 0 * * * * *";
         assert_eq!(
             firing(fields, "2024-01-01T00:00:00Z", "2024-01-01T05:30:30Z"),

@@ -171,7 +171,7 @@ fn several_schedules_fire_by_ascending_sequence() {
 }
 
 #[test]
-fn deadline_is_no_sooner_than_a_quarter_second_and_is_never_postponed() {
+fn the_schedule_timer_waits_at_least_250_ms_and_a_later_schedule_does_not_postpone_it() {
     let (mut schedules, mut messages) = Default::default();
     let every = "Nats-Schedule: @at 1970-01-01T00:00:00Z\r\nNats-Schedule-Target: out";
     store(&mut schedules, &mut messages, 100, (1, "in", every));

@@ -214,7 +214,7 @@ fn decoding_refuses_malformed_input() {
 }
 
 #[test]
-fn unaligned_bases_of_other_writers_are_read() {
+fn an_encoded_node_whose_base_is_not_a_multiple_of_2048_is_decoded() {
     let mut bytes = encoded(&[0, 1, 2047].into_iter().collect());
     bytes[10..18].copy_from_slice(&1000_u64.to_le_bytes());
     let (set, _) = SequenceSet::decode(&bytes).expect("legal base");

@@ -315,7 +315,7 @@ fn batch_with_satisfied_expectations_is_stored() {
 }
 
 #[test]
-fn expectation_on_one_subject_may_be_repeated() {
+fn several_messages_of_a_batch_may_expect_the_same_last_sequence_of_another_subject() {
     let last_of = "Nats-Expected-Last-Subject-Sequence";
     let subject = "Nats-Expected-Last-Subject-Sequence-Subject";
     let mut bench = Bench::new(atomic());
@@ -377,7 +377,7 @@ fn one_per_subject() -> StreamConfig {
 }
 
 #[test]
-fn empty_rollup_header_does_not_free_room_on_a_full_subject() {
+fn an_empty_rollup_header_does_not_bypass_max_msgs_per_subject() {
     let empty: &[(&str, &str)] = &[("Nats-Rollup", "")];
     let mut bench = Bench::new(one_per_subject());
     bench.put("foo.a");
@@ -392,7 +392,7 @@ fn empty_rollup_header_does_not_free_room_on_a_full_subject() {
 }
 
 #[test]
-fn raised_ttl_counts_towards_the_size_of_a_batch() {
+fn the_max_bytes_check_of_a_batch_includes_ttl_headers_rewritten_by_the_server() {
     let bytes_stored = |max_bytes| {
         let mut bench = Bench::new(StreamConfig {
             discard: DiscardPolicy::New,
@@ -412,7 +412,7 @@ fn raised_ttl_counts_towards_the_size_of_a_batch() {
 /// Regression test: `eob` added its header after the limits were checked, and the store refused the
 /// last message.
 #[test]
-fn batch_is_whole_or_absent_at_every_max_bytes() {
+fn a_batch_is_stored_completely_or_not_at_all_for_any_value_of_max_bytes() {
     for (end, count) in [("1", 3), ("eob", 2)] {
         let mut is_stored = false;
         for max_bytes in 100..300 {
@@ -450,7 +450,7 @@ fn recover(bench: &mut Bench, fields: &[(&str, &str)]) -> StoreResult<u64> {
 }
 
 #[test]
-fn recovery_ignores_account_limits_and_reports_a_refusal() {
+fn recovering_a_staged_batch_ignores_account_limits_but_fails_on_stream_limits() {
     let context = StreamContext { resources: Arc::new(Room(0)), ..StreamContext::default() };
     let mut bench = Bench::with(one_per_subject(), context);
     recover(&mut bench, &[]).expect("stored");
@@ -459,7 +459,7 @@ fn recovery_ignores_account_limits_and_reports_a_refusal() {
 }
 
 #[test]
-fn recovery_strips_request_info() {
+fn recovering_a_staged_batch_strips_the_nats_request_info_header() {
     let mut bench = Bench::new(atomic());
     recover(&mut bench, &[("Nats-Request-Info", "{}")]).expect("stored");
     assert!(!bench.header_of(1).contains("Nats-Request-Info"));
@@ -611,7 +611,7 @@ fn sequence_gap_is_reported_and_ends_a_fast_batch_in_fail_mode() {
 }
 
 #[test]
-fn ping_reports_the_progress_of_the_batch() {
+fn a_fast_batch_ping_is_answered_with_the_latest_ack_and_any_gap() {
     let gap = r#"{"type":"gap","last_seq":3,"seq":8}"#;
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.2.ok.1.0", &[]);
@@ -670,7 +670,7 @@ fn error_on_the_committing_message_still_ends_the_batch() {
 }
 
 #[test]
-fn failed_batch_of_duplicates_ends_with_sequence_zero() {
+fn a_failed_fast_batch_that_stored_only_duplicates_reports_stream_sequence_zero() {
     let mut bench = Bench::new(fast());
     bench.put_with("foo.z", &[("Nats-Msg-Id", "x")], "");
     assert_eq!(send(&mut bench, "b.2.fail.1.0", &[("Nats-Msg-Id", "x")]), [ack(0, 2)]);
@@ -786,7 +786,7 @@ fn fast_batch_on_a_stream_without_acks_still_gets_flow_control() {
 }
 
 #[test]
-fn batched_message_without_interest_is_counted() {
+fn a_fast_batch_message_without_interest_counts_in_the_final_ack_but_is_not_stored() {
     let interest = jetstream_api::config::RetentionPolicy::Interest;
     let mut bench = Bench::new(StreamConfig { retention: interest, ..fast() });
     send(&mut bench, "b.9.ok.1.0", &[]);
@@ -932,7 +932,7 @@ fn invalid_schedule_headers_in_a_batch_refuse_the_whole_batch() {
 }
 
 #[test]
-fn first_ack_interval_starts_at_one_only_if_another_fast_batch_is_open() {
+fn a_fast_batch_starts_with_an_ack_per_message_only_if_another_fast_batch_is_open() {
     let mut bench = Bench::new(fast());
     assert_eq!(send(&mut bench, "a.1000.ok.1.0", &[]), [ack(0, 500)]);
     assert_eq!(send(&mut bench, "b.1000.ok.1.0", &[])[0], ack(0, 1));

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_ack_replies_are_read() {
+    fn v1_and_v2_ack_subjects_are_parsed_and_malformed_ones_are_rejected() {
         let expected = Delivery {
             stream: b"O",
             consumer: b"C",

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delivery_gap_is_counted_once_and_only_in_the_origins_gapless_range() {
+    fn skipped_sequences_count_as_missed_once_and_only_where_the_origin_had_no_gaps() {
         let mut gaps = Gaps { settled: Some(0), gapless_after: Some(5) };
         assert_eq!([1, 4, 6, 10, 7, 10, 11].map(|at| gaps.delivered(at)), [0, 0, 0, 3, 0, 0, 0]);
         let mut normal = Gaps::default();

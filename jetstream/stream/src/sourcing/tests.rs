@@ -251,7 +251,7 @@ fn mirrored_message_keeps_sequence_and_time() {
 }
 
 #[test]
-fn mirror_info_reports_active_minus_one_before_contact_with_the_origin() {
+fn mirror_info_shows_an_active_time_of_minus_one_until_the_origin_is_reached() {
     let bench = Bench::new(mirror(filtered("O", "a")));
     let info = bench.stream.mirror_info(START).expect("a mirror");
     assert_eq!(
@@ -382,7 +382,7 @@ fn subscription_in(effects: &[StreamEffect]) -> Option<SubscriptionId> {
 }
 
 #[test]
-fn earlier_deliveries_of_an_existing_consumer_are_not_acknowledged_as_stored() {
+fn a_source_does_not_ack_messages_that_its_consumer_delivered_before_it_subscribed() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let mut bench = Bench::new(config);
         let requested = request(&mut bench);
@@ -407,7 +407,7 @@ fn mirror_neither_acknowledges_nor_skips_a_message_that_it_refused() {
 }
 
 #[test]
-fn late_create_reply_is_accepted_unless_a_retry_has_redirected_the_durable() {
+fn a_late_reply_to_the_first_consumer_request_is_used_for_an_ephemeral_but_not_a_durable() {
     for durable in ["", "C"] {
         let mut bench = Bench::new(sourcing(vec![origin("O")]));
         let first = request(&mut bench);
@@ -568,7 +568,7 @@ fn consumer_request_falls_back_to_a_plain_consumer_for_an_old_origin_server() {
 }
 
 #[test]
-fn provided_consumer_is_reset_and_must_use_flow_control() {
+fn a_user_provided_consumer_is_reset_on_connect_and_must_have_ack_policy_flow_control() {
     let consumer =
         StreamConsumerSource { name: "DUR".to_owned(), deliver_subject: "deliver.here".to_owned() };
     let durable = StreamSource { consumer: Some(consumer), ..origin("O") };
@@ -603,7 +603,7 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
 /// Regression test: while the link waited up to two minutes for its next attempt, it did not notice
 /// that the consumer was back.
 #[test]
-fn provided_consumer_that_reappears_is_reset_at_once() {
+fn a_user_provided_consumer_that_reappears_is_reset_without_waiting_for_the_backoff() {
     let consumer =
         StreamConsumerSource { name: "DUR".to_owned(), deliver_subject: "deliver.here".to_owned() };
     let durable = StreamSource { consumer: Some(consumer), ..origin("O") };
@@ -642,7 +642,7 @@ fn mirror_reports_once_that_it_has_caught_up() {
 /// A mirror with its origin's name, such as a bucket's copy in another domain, kept serving its old
 /// values under that name. This origin has no epochs, like that of a Go server.
 #[test]
-fn stopped_mirror_serves_gets_for_its_own_name_unless_named_like_its_origin() {
+fn a_stopped_mirror_still_serves_direct_gets_unless_it_has_the_same_name_as_its_origin() {
     for (name, starts_over) in [("O", false), ("M", false), ("M", true)] {
         let external = ExternalStream { api_prefix: "$JS.hub.API".into(), ..Default::default() };
         let source = StreamSource { external: Some(external), ..origin("O") };
@@ -717,7 +717,7 @@ fn messages_outside_the_filters_are_not_stored() {
 }
 
 #[test]
-fn consumer_name_includes_the_filters_if_an_origin_is_used_twice() {
+fn the_consumer_name_depends_on_the_filters_if_two_sources_have_the_same_origin() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let id = short_hash("S $G");
     let config = request(&mut bench).config();
@@ -730,7 +730,7 @@ fn consumer_name_includes_the_filters_if_an_origin_is_used_twice() {
 }
 
 #[test]
-fn source_starts_at_its_configured_start_or_at_the_last_local_time() {
+fn a_source_uses_its_configured_start_or_the_streams_last_timestamp_if_positions_are_lost() {
     let at = |text: &str| jetstream_util::time::DateTime::parse(text).expect("a time");
     let early = StreamSource { opt_start_time: Some(at("2020-01-01T00:00:00Z")), ..origin("O") };
     let by_sequence = StreamSource { opt_start_seq: 7, ..origin("O") };
@@ -883,7 +883,7 @@ fn deletions(effects: &[StreamEffect]) -> Vec<Request> {
 }
 
 #[test]
-fn old_durable_is_deleted_once_its_replacements_exist_and_deletion_is_retried() {
+fn a_replaced_source_durable_is_deleted_with_retries_once_its_successors_exist() {
     for restarts in [false, true] {
         let mut bench = Bench::new(sourcing(vec![filtered("O", "a")]));
         let former = request(&mut bench).config()["name"].as_str().expect("text").to_owned();
@@ -963,7 +963,7 @@ fn deleting_a_stream_deletes_its_source_consumers_except_user_provided_consumers
 }
 
 #[test]
-fn mirror_retries_when_a_delivery_does_not_follow_its_last_message() {
+fn a_mirror_requests_a_new_consumer_if_a_delivery_would_skip_a_refused_message() {
     let mut bench = Bench::new(StreamConfig { max_msg_size: 1, ..mirror(origin("O")) });
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -979,7 +979,7 @@ fn mirror_retries_when_a_delivery_does_not_follow_its_last_message() {
 /// Regression test: messages that each took longer than three heartbeats were dropped, and crossed
 /// the link again.
 #[test]
-fn slow_deliveries_cancel_the_request_for_a_new_consumer() {
+fn a_late_delivery_from_the_old_consumer_cancels_the_request_for_a_new_one() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let mut bench = Bench::new(config);
         let requested = request(&mut bench);
@@ -999,7 +999,7 @@ fn slow_deliveries_cancel_the_request_for_a_new_consumer() {
 }
 
 #[test]
-fn stall_timeout_grows_with_each_stall_at_the_same_message() {
+fn a_source_waits_longer_before_each_new_consumer_request_while_it_makes_no_progress() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let mut requested = request(&mut bench);
     for silence in [3, 10, 20, 40, 80, 120, 120] {
@@ -1010,7 +1010,7 @@ fn stall_timeout_grows_with_each_stall_at_the_same_message() {
 }
 
 #[test]
-fn flow_control_replies_that_do_not_arrive_are_reported_once() {
+fn a_source_warns_once_if_its_flow_control_replies_do_not_reach_the_origin() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -1049,7 +1049,7 @@ fn offer_durable(
 }
 
 #[test]
-fn full_stream_ignores_deliveries_and_requests_the_refused_message_again() {
+fn a_full_mirror_or_source_ignores_later_deliveries_and_resumes_at_the_refused_message() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for end in ["flow control", "restart", "time"] {
             let discard = DiscardPolicy::New;
@@ -1135,7 +1135,7 @@ fn oversized_texts_from_the_origin_are_not_kept_in_memory() {
 /// Regression test: the copy skipped the new messages of a restored work queue, and acknowledged
 /// them.
 #[test]
-fn durable_consumer_that_restarts_its_sequence_is_requested_again() {
+fn a_mirror_or_source_requests_its_durable_again_if_the_delivery_sequences_go_backwards() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for sign in ["sequence", "count", "heartbeat"] {
             let (mut bench, asked) = asking_again(config.clone());
@@ -1224,7 +1224,7 @@ fn mirror_or_source_rewinds_only_if_the_origin_has_reused_sequences() {
 }
 
 #[test]
-fn mirror_of_a_recreated_origin_stops_until_their_sequences_no_longer_overlap() {
+fn a_mirror_of_a_recreated_origin_resumes_only_when_their_sequence_ranges_do_not_overlap() {
     let (mut bench, mut asked) = asking_again_in_epoch(mirror(origin("O")));
     for (first, wait, asks_for) in [(1, 3, 1), (3, 13, 1), (4, 3, 4)] {
         let told = history("c:1", (first, 5), true);
@@ -1241,7 +1241,7 @@ fn mirror_of_a_recreated_origin_stops_until_their_sequences_no_longer_overlap() 
 }
 
 #[test]
-fn new_epoch_marker_makes_a_mirror_or_source_unsubscribe_without_storing_or_acking() {
+fn a_new_epoch_notice_makes_a_mirror_or_source_unsubscribe_without_storing_or_acking() {
     let flow_control = b"NATS/1.0 100 FlowControl Request\r\nNats-New-Epoch: true\r\n\r\n";
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (reply, header) in
@@ -1259,7 +1259,7 @@ fn new_epoch_marker_makes_a_mirror_or_source_unsubscribe_without_storing_or_acki
 /// A Go server does not report that it has lost messages and reused their sequences, so only the
 /// newer timestamp reveals the reuse.
 #[test]
-fn newer_message_with_a_copied_sequence_is_stored_by_a_source_but_stops_a_mirror() {
+fn an_origin_sequence_reused_with_a_newer_timestamp_is_copied_by_a_source_but_stops_a_mirror() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let is_mirror = config.mirror.is_some();
         let (mut bench, asked) = asking_again(config);
@@ -1275,7 +1275,7 @@ fn newer_message_with_a_copied_sequence_is_stored_by_a_source_but_stops_a_mirror
 }
 
 #[test]
-fn header_too_large_for_the_source_field_is_stored_unchanged() {
+fn a_message_is_still_sourced_if_its_headers_leave_no_room_for_nats_stream_source() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let asked = request(&mut bench);
     let on = connect(&mut bench, &asked, 0);

@@ -144,7 +144,7 @@ fn json_field_names_are_parsed_as_in_other_requests() {
 }
 
 #[test]
-fn subject_form_returns_the_last_message_and_refuses_most_options() {
+fn a_direct_get_by_subject_suffix_returns_the_last_message_and_refuses_seq_and_batch() {
     let mut bench = bench();
     assert_eq!(payloads(&get_last(&mut bench, "foo.b", "")), ["5"]);
     assert_eq!(
@@ -244,7 +244,7 @@ fn last_messages_of_several_subjects_come_in_order() {
 }
 
 #[test]
-fn message_removed_during_a_get_ends_the_reply() {
+fn a_multi_last_get_ends_with_404_if_a_selected_message_is_removed_meanwhile() {
     let mut bench = bench();
     let body = br#"{"multi_last":["foo.*"]}"#;
     let mut response =

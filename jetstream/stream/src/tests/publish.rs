@@ -88,7 +88,7 @@ fn acknowledgement_names_the_domain() {
 }
 
 #[test]
-fn status_and_request_info_are_not_stored() {
+fn the_status_line_and_the_nats_request_info_header_are_stripped_before_storing() {
     let mut bench = Bench::new(config(&["foo"]));
     let message = InboundMessage {
         subject: Bytes::from_static(b"foo"),
@@ -338,7 +338,7 @@ fn full_discard_new_stream_returns_the_same_errors_as_the_go_server() {
 }
 
 #[test]
-fn publish_blocked_by_an_unsynced_message_gets_that_messages_write_error() {
+fn a_publish_refused_because_of_an_unsynced_message_gets_the_error_if_that_sync_fails() {
     let mut bench = Bench::new(StreamConfig {
         discard: jetstream_api::config::DiscardPolicy::New,
         discard_new_per_subject: true,
@@ -417,7 +417,7 @@ fn subject_is_transformed_before_anything_else() {
 }
 
 #[test]
-fn republished_message_has_its_stream_position_and_precedes_the_ack() {
+fn a_republished_message_has_stream_and_sequence_headers_and_is_sent_before_the_pub_ack() {
     let republish = |headers_only| {
         Bench::new(StreamConfig {
             republish: Some(RePublish {
@@ -517,7 +517,7 @@ fn republished_message_cannot_act_as_an_api_request_or_acknowledgement() {
 }
 
 #[test]
-fn message_dropped_for_overload_is_answered_even_without_acks() {
+fn a_message_dropped_for_overload_gets_a_429_even_if_the_stream_has_no_ack() {
     let mut bench = Bench::new(StreamConfig { no_ack: true, ..config(&["foo"]) });
     bench.stream.dropped(&Bytes::new());
     bench.stream.dropped(&Bytes::from_static(b"reply"));
@@ -606,7 +606,7 @@ fn ttl_must_be_allowed_and_valid() {
 }
 
 #[test]
-fn applying_at_a_given_position_requires_the_next_sequence() {
+fn applying_a_message_out_of_sequence_is_refused_unless_it_is_the_streams_first() {
     let mut bench = Bench::new(config(&["foo"]));
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
     let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };

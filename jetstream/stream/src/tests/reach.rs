@@ -68,7 +68,7 @@ fn schedule_through_an_import_is_limited_to_the_imported_subjects() {
 }
 
 #[test]
-fn only_imports_relevant_to_the_message_headers_are_selected() {
+fn only_imports_that_cover_a_rollup_or_schedule_target_are_listed_for_a_message() {
     let imports: Vec<String> = (0..1_000).map(|n| format!("s.{n}.*")).collect();
     let listed = |field: (&str, &str)| {
         let block = header(&[field]);

@@ -26,7 +26,7 @@ fn rollup_all_keeps_only_the_rollup_message() {
 }
 
 #[test]
-fn consumers_are_told_where_to_continue_after_a_rollup() {
+fn a_rollup_reports_a_purge_with_the_new_first_sequences_to_consumers() {
     let mut bench = bench();
     let message = InboundMessage {
         subject: Bytes::from_static(b"foo.a"),

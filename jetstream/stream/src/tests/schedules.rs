@@ -154,7 +154,7 @@ fn set_limit(stream: &mut Stream, limit: Limit) {
 }
 
 #[test]
-fn schedules_resume_once_a_limit_is_lifted() {
+fn scheduled_messages_refused_by_a_limit_are_published_once_the_limit_is_lifted() {
     for limit in [Limit::Server, Limit::Account, Limit::Disk, Limit::MessageSize] {
         let mut bench = Bench::new(scheduled());
         let once = format!("@at {}", START.saturating_add(seconds(5)));
@@ -209,7 +209,7 @@ fn last_message_of_an_expired_subject_leaves_a_marker() {
 }
 
 #[test]
-fn message_ttl_is_raised_to_the_marker_ttl_unless_subjects_keep_one_message() {
+fn a_message_ttl_is_raised_to_the_delete_marker_ttl_unless_max_msgs_per_subject_is_1() {
     let marked = |max_msgs_per_subject| {
         Bench::new(StreamConfig {
             max_msgs_per_subject,

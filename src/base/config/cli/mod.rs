@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn version_help_and_errors_exit_with_success_or_usage() {
+    fn version_and_help_exit_with_0_and_an_unknown_flag_prints_the_usage_and_exits_with_1() {
         let version = Action::Exit(Exit::printing(version()));
         assert!(self::version().starts_with("nats-server: v2.15.3 (in Rust, 0."));
         for line in [["-v"], ["--version"], ["version"], ["VERSION"]] {
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_flags_replace_the_file_or_turn_tls_off() {
+    fn tls_flags_override_the_tls_block_of_the_config_file_or_disable_tls() {
         let directory = tempfile::tempdir().unwrap();
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let cert = file(&directory, "cert.pem", &made.cert.pem());

@@ -234,7 +234,7 @@ fn malformed_escapes_are_refused() {
 }
 
 #[test]
-fn a_block_ends_at_a_parenthesis_on_its_own_line() {
+fn a_parenthesized_block_string_ends_only_at_a_closing_parenthesis_on_its_own_line() {
     for text in ["\n", "one\n", "\nf(x)\n )\n) \n'\\q # \n"] {
         reads_everywhere(&format!("v ({text})\nw 1"), &format!("v=<{text}> w=1"));
     }
@@ -300,7 +300,7 @@ fn unclosed_delimiters_are_errors() {
 }
 
 #[test]
-fn the_hint_names_the_line_of_the_open_quote_despite_later_escapes() {
+fn an_unclosed_quote_is_reported_at_its_opening_line_even_if_escapes_follow() {
     let error = error("name \"edge\npass a\\\\b\nport 1\n");
     assert_eq!(error.hint(), Some("What begins on line 1 does not end: is a quote missing?"));
 }

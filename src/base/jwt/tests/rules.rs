@@ -64,7 +64,7 @@ fn placeholders_are_expanded_in_every_permission_list_of_a_template() {
 }
 
 #[test]
-fn a_present_tag_does_not_compensate_for_a_missing_tag() {
+fn a_template_subject_with_one_missing_tag_is_invalid_even_if_its_other_tag_exists() {
     for deny in ["{{tag(absent)}}.{{tag(site)}}", "{{tag(site)}}.{{tag(absent)}}"] {
         let error = fill(lists(&[], &[deny]), SubjectLists::default()).unwrap_err().to_string();
         assert!(error.contains("generated invalid subject"), "{error}");

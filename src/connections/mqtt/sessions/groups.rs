@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_keeps_its_plain_name_only_if_no_consumer_with_the_domain_suffix_exists() {
+    fn a_shared_subscription_reuses_its_unsuffixed_consumer_unless_a_domain_suffixed_one_exists() {
         let (hub, absent) = (r#"{"domain":"hub"}"#, r#"{"error":{"err_code":10014}}"#);
         let new = format!("share_a-{}", IdHash::of("hub"));
         assert_eq!(plain_name(&new), "share_a");

@@ -456,7 +456,7 @@ fn a_jetstream_outage_during_a_subscribe_closes_the_connection() {
 /// Regression test: a full account refused the record, and the consumers kept every later message
 /// permanently.
 #[test]
-fn a_refused_request_leaves_no_consumer_without_a_session() {
+fn a_refused_jetstream_request_leaves_no_orphaned_consumer() {
     for refused in [
         "$MQTT.sess",
         "CONSUMER.DURABLE.CREATE.$MQTT_out",
@@ -647,7 +647,7 @@ fn deletion_markers_of_retained_messages_are_kept_long_enough_to_be_sourced() {
 
 #[test]
 #[ignore = "long"]
-fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
+fn the_oldest_retained_delete_marker_is_removed_early_when_there_are_too_many() {
     let mut world = World::new();
     for sequence in 1..=context::MAX_MARKERS + 1 {
         world.sessions.marker_stored(format!(r#"{{"seq":{sequence}}}"#).as_bytes(), world.now);
@@ -959,7 +959,7 @@ fn a_client_that_does_not_read_retained_messages_does_not_block_the_next_connect
 }
 
 #[test]
-fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
+fn a_will_message_is_published_after_its_delay_or_at_session_expiry_if_that_is_earlier() {
     let mut world = World::new();
     let mut leave_after = |connection, after_ms, wait_ms| {
         let connect = Connect {
@@ -1156,7 +1156,7 @@ fn a_closing_connection_does_not_modify_the_record_of_its_successor_on_another_s
 }
 
 #[test]
-fn a_connect_waits_for_the_server_with_the_will_and_tolerates_its_record_update() {
+fn a_connect_waits_for_takeover_from_the_server_holding_the_will_despite_a_record_update() {
     let mut world = World::new();
     world.connect(1, "other", true);
     world.told();
@@ -1221,7 +1221,7 @@ fn the_sweep_deletes_a_consumer_only_if_its_session_is_certainly_gone() {
 }
 
 #[test]
-fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
+fn non_persistent_sessions_end_if_their_server_in_the_same_cluster_stays_unreachable() {
     for hosting in [Hosting::Cluster, Hosting::Elsewhere] {
         let mut world = World::new();
         world.replace_server(Settings { hosting, ..settings() });
@@ -1256,7 +1256,7 @@ fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
 }
 
 #[test]
-fn a_session_without_expiry_after_its_disconnect_survives_a_restart() {
+fn a_session_whose_expiry_was_removed_at_disconnect_survives_a_restart() {
     let mut world = World::new();
     world.command(1, "v5", connect_for(10));
     world.leave(1, "v5", Leave::default());
@@ -1288,7 +1288,7 @@ fn memory_consumers_are_recreated_before_any_client_can_publish() {
 /// Regression test: a sweep listed up to 100,000 subjects at once, and started a job for every
 /// session that had ended, however slowly the jobs finished.
 #[test]
-fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
+fn the_session_sweep_reads_one_record_at_a_time_and_limits_its_concurrent_deletions() {
     let mut world = World::new();
     world.connect(1, "other", false);
     for number in 0..100 {
@@ -1431,7 +1431,7 @@ fn invalid_held_ids_do_not_lock_a_client_out() {
 }
 
 #[test]
-fn a_connect_that_is_loading_held_ids_yields_to_a_later_connect_on_another_server() {
+fn a_connect_still_loading_packet_ids_fails_if_the_client_connects_to_another_server() {
     let (mut world, _) = with_held_id();
     let session = IdHash::of("sub");
     let work = Work::Connect(Connect { client_id: "sub".into(), ..Connect::default() });

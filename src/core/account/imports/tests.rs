@@ -35,7 +35,7 @@ fn text(bytes: Vec<u8>) -> String {
 }
 
 #[test]
-fn a_stream_import_rewrites_subjects_by_its_prefix_or_to() {
+fn a_stream_import_rewrites_subjects_according_to_its_prefix_or_to_option() {
     // Columns: subject, prefix, to, subject published by the exporter, subject delivered to the
     // importer.
     for (subject, prefix, to, published, delivered) in [
@@ -55,7 +55,7 @@ fn a_stream_import_rewrites_subjects_by_its_prefix_or_to() {
 }
 
 #[test]
-fn subscriptions_get_a_shadow_only_if_the_imported_stream_can_match_them() {
+fn a_shadow_subscription_is_created_in_the_exporter_only_if_the_import_can_match() {
     // Columns: subject, prefix, to, subscription in the importer, shadow in the exporter.
     for (subject, prefix, to, here, there) in [
         ("foo", "", "", "foo", Some("foo")),

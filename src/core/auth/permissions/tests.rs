@@ -57,7 +57,7 @@ fn publishing_requires_an_allow_match_and_no_deny_match() {
 }
 
 #[test]
-fn an_added_denial_acts_like_a_configured_denial_and_affects_only_that_copy() {
+fn deny_publish_on_a_clone_acts_like_a_configured_denial_and_leaves_the_original_unchanged() {
     let shared = publishing(None, &[]);
     let mut own = shared.clone();
     own.deny_publish("a");

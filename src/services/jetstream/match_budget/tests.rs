@@ -123,7 +123,7 @@ fn costly_messages_are_sent_in_order_over_several_passes_without_blocking_others
 }
 
 #[test]
-fn a_wide_fan_out_is_charged_although_its_match_is_cached() {
+fn a_large_fan_out_counts_against_the_match_budget_even_if_the_match_is_cached() {
     let mut rig = Rig::new();
     (0..1_000).for_each(|_| rig.subscribe("a", "wide"));
     assert!((0..70).all(|_| rig.send("a", "wide", b"")));

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_documents_are_named_by_their_path() {
+    fn numeric_json_fields_become_gauges_named_after_their_path() {
         let mut families = Families::default();
         let document = serde_json::json!({"a": 1, "b": {"/": 4, "/c": 2.5, "d": "text"}, "e": [3]});
         families.numbers("gnatsd", "varz", "x=\"s\"", document.as_object().unwrap());

@@ -124,7 +124,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_persistent_finding_is_reported_once_and_cleared_only_by_a_complete_survey() {
+    fn a_finding_that_persists_is_logged_once_and_cleared_only_by_a_complete_check() {
         let (mut tracker, start) = (Tracker::new("n1".to_owned()), Instant::now());
         for (second, found, is_complete, lines, since) in [
             (1_u32, 1, true, 0, None),

@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offline_peer_affects_the_quorum_only_if_it_is_not_pending() {
+    fn an_offline_peer_that_is_still_being_added_does_not_count_towards_the_quorum() {
         for (pending, expected) in [(true, Condition::Degraded), (false, Condition::Unavailable)] {
             let group = Group {
                 raft_group: "G".to_owned(),
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_asset_without_a_leader_is_starting_unless_its_server_is_offline() {
+    fn a_new_leaderless_asset_has_the_state_starting_unless_its_server_is_offline() {
         let assigned = Some((vec!["a".to_owned()], 1));
         let new = Evidence::<()> { assigned, is_new: true, ..Evidence::default() };
         assert_eq!(new.verdict(&|_| false).state, Condition::Starting);

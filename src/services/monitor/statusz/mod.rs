@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_snapshot_is_gathered_at_a_time_and_the_pause_grows_with_its_size() {
+    fn status_snapshots_never_overlap_and_a_larger_one_delays_the_next_one_longer() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         let at = |milliseconds| start + Duration::from_millis(milliseconds);
         assert!(cache.begin(at(0)));

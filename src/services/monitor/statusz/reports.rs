@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_after_the_report_counts_as_now_and_the_zero_time_as_never() {
+    fn elapsed_time_is_zero_for_a_future_timestamp_and_none_for_the_zero_timestamp() {
         let at = |text: &str| Clock::try_from(text.to_owned()).expect("a time");
         let seconds = |text| at("2026-01-01T00:00:09Z").since(at(text)).map(|it| it.as_secs());
         assert_eq!(seconds("2026-01-01T00:00:02Z"), Some(7));

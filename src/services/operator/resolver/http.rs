@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn redirections_are_followed_and_credentials_stay_with_their_host() {
+    fn redirects_are_followed_but_credentials_are_not_sent_to_another_host() {
         let token = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\ntoken\r\n0\r\n\r\n";
         let (there, last) = reply_to_all(vec![token.to_owned()]);
         let to = |location: &str| {

@@ -91,7 +91,7 @@ fn configure(history: History, action: &str) -> History {
 }
 
 #[test]
-fn a_consumer_is_recreated_only_if_it_is_the_sole_and_known_divergence() {
+fn a_diverged_consumer_is_recreated_only_if_it_is_the_only_difference_and_a_known_one() {
     let created = configure(History::new(json!({}), json!({})), "create");
     let creation = created.steps.last().expect("a step").clone();
     let delivered = "state/A.C/delivered/consumer_seq";
@@ -106,7 +106,7 @@ fn a_consumer_is_recreated_only_if_it_is_the_sole_and_known_divergence() {
 }
 
 #[test]
-fn an_outdated_reply_is_tolerated_only_for_the_first_update_and_not_in_the_state() {
+fn a_stale_go_reply_is_tolerated_only_for_the_first_consumer_update_after_a_restart() {
     let reply = json!([{"body": {"config": {"name": "C", "max_deliver": 2}}}]);
     let outdated = |ours: &History| ours.clone().with("reply", reply.clone());
     let first = configure(History::new(json!({}), json!({})).then(restart()), "update");
@@ -133,7 +133,7 @@ fn a_stream_of_another_account_is_not_mistaken_for_one_of_the_same_name() {
 }
 
 #[test]
-fn a_retention_change_excuses_a_difference_only_for_a_stream_that_is_already_copied() {
+fn a_difference_after_a_retention_change_is_tolerated_only_if_a_copy_already_existed() {
     let state = json!({"state": {"consumer_count": 2, "messages": 4, "last_seq": 4}});
     let copy = |history: History| history.create("M", json!({}), state.clone());
     let change = |history: History| history.create("A", interest(), state.clone());
@@ -150,7 +150,7 @@ fn a_retention_change_excuses_a_difference_only_for_a_stream_that_is_already_cop
 }
 
 #[test]
-fn a_purge_excuses_a_difference_only_if_a_redelivery_was_due() {
+fn a_difference_after_a_purge_is_tolerated_only_if_a_redelivery_was_due() {
     let delivery = json!([{"reply_to": {"stream": "A", "consumer": "C", "stream_seq": "1"}}]);
     let pull = |it: History| it.then(api("CONSUMER.MSG.NEXT")).with("reply", delivery.clone());
     let purge = |it: History| it.then(api("STREAM.PURGE"));
@@ -169,7 +169,7 @@ fn a_purge_excuses_a_difference_only_if_a_redelivery_was_due() {
 }
 
 #[test]
-fn a_single_go_server_may_drop_skipped_work_queue_messages_only_on_restore() {
+fn standalone_go_may_drop_work_queue_messages_skipped_by_a_reset_only_on_restore() {
     let queue = History::new(json!({"retention": "workqueue"}), json!({}));
     let reset = || queue.clone().then(api("CONSUMER.RESET"));
     assert!(reset().then(backup()).allows(Mode::Go, MESSAGES, 2));
@@ -202,7 +202,7 @@ fn last_per_subject_may_differ_only_while_its_initial_messages_are_delivered() {
 }
 
 #[test]
-fn remaining_interest_messages_may_differ_only_after_a_consumer_was_lost() {
+fn interest_stream_message_counts_may_differ_only_after_a_memory_consumer_was_lost() {
     let body = json!({"mem_storage": true});
     let in_memory = json!({"api": {"call": "CREATE", "on": "A.C", "body": body}});
     for step in [restart(), backup()] {
@@ -226,7 +226,7 @@ fn a_missing_delete_marker_is_tolerated_only_with_a_size_limit() {
 }
 
 #[test]
-fn skipped_messages_may_differ_only_with_ack_policy_all_and_pending_acks() {
+fn messages_skipped_by_last_per_subject_may_differ_only_with_ack_all_and_pending_acks() {
     for (policy, pending, is_allowed) in
         [("all", 2, true), ("all", 0, false), ("explicit", 2, false)]
     {
@@ -248,7 +248,7 @@ fn only_a_memory_consumer_may_skip_its_backlog_after_a_go_cluster_restart() {
 }
 
 #[test]
-fn a_new_source_start_excuses_a_difference_only_if_nothing_was_copied_yet() {
+fn a_difference_after_changing_a_sources_start_is_tolerated_only_if_nothing_was_copied() {
     let config = |start: u64| json!({"sources": [{"name": "A", "opt_start_seq": start}]});
     for (copied, start, is_allowed) in [(None, 2, true), (None, 4, false), (Some(4), 2, false)] {
         let history = History::default()

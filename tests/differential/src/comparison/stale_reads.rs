@@ -58,7 +58,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_stale_read_is_a_difference_only_if_the_go_server_does_not_share_it() {
+    fn a_stale_read_counts_as_a_difference_unless_the_go_servers_read_is_stale_too() {
         let step = serde_json::from_value(json!({"ack": {"back": 0, "body": ""}})).expect("a step");
         let reads =
             |counts: [u64; 2]| counts.map(|count| json!({"STREAM.INFO.A": {"messages": count}}));

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_that_the_server_reads_is_sent() {
+    fn the_generator_sends_every_request_field_that_the_server_parses() {
         let shapes = include_str!("../../../../jetstream/api/src/shapes.rs");
         // The remaining shapes describe files, and the state in a restore, which is sent as it was
         // received.

@@ -189,7 +189,7 @@ fn an_importer_of_one_bucket_cannot_change_keys_of_another_bucket() {
 }
 
 #[test]
-fn a_rollup_header_delivered_into_another_account_still_rolls_up_its_own_subject() {
+fn a_rollup_pushed_into_another_accounts_stream_rolls_up_only_its_original_subject() {
     let server = single_leaf("S", Some(""), &accounts(true), String::new());
     let (mut receiver, mut sender) = (server.client_as(0, "v"), server.client_as(0, "a"));
     receiver.create_stream(bucket("COPY", "kv.cfg.a", &[]));
@@ -207,7 +207,7 @@ fn a_rollup_header_delivered_into_another_account_still_rolls_up_its_own_subject
 /// Permission checks treat wildcards as ordinary tokens, so the deny rule does not match the
 /// subject that the delivery shows.
 #[test]
-fn a_restricted_leafnode_cannot_store_a_delivery_under_a_wildcard_or_foreign_subject() {
+fn a_restricted_leafnode_cannot_store_under_another_subject_by_forging_a_delivery() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }
@@ -238,7 +238,7 @@ fn a_restricted_leafnode_cannot_store_a_delivery_under_a_wildcard_or_foreign_sub
 /// The rule holds even within one account, because an importer may have created the consumer, and
 /// the stream may have copied the importer's messages.
 #[test]
-fn a_delivery_within_an_account_is_not_stored_under_a_wildcard() {
+fn a_pushed_message_whose_subject_has_wildcards_is_stored_under_the_deliver_subject() {
     let server = single_leaf("S", Some(""), &accounts(false), String::new());
     let mut client = server.client_as(0, "v");
     client.create_stream(bucket("BUCKET", KEY, &[]));

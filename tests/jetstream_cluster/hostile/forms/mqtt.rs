@@ -110,7 +110,7 @@ fn forged_session_state_does_not_grant_another_users_permissions() {
 }
 
 #[test]
-fn a_qos_2_message_needs_permission_from_both_the_publish_and_the_pubrel_user() {
+fn a_qos_2_message_is_released_only_if_both_the_publishing_and_the_pubrel_user_may_publish() {
     let mut servers = Servers::start();
     let mut subscriber = servers.watch("A", &["private.>", "ok.>"]);
     for (author, successor) in [("edge", "a"), ("a", "edge")] {

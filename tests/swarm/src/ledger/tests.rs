@@ -130,7 +130,7 @@ fn message_loss_is_allowed_only_for_messages_published_before_a_majority_was_los
 }
 
 #[test]
-fn an_interest_stream_keeps_a_message_until_its_consumer_has_finished() {
+fn the_ledger_expects_an_interest_stream_to_keep_a_message_exactly_until_it_is_acked() {
     let consumer = json!({ "durable_name": "c", "ack_policy": "explicit" });
     let mut history = History::new(json!({ "retention": "interest" }), Some(consumer));
     assert_eq!(history.verify(&[1, 2], false), Some(Kind::Lost));

@@ -25,7 +25,7 @@ fn first_violation(word: &str, distort: fn(&mut Message)) -> Option<Kind> {
 
 #[test]
 #[ignore = "long"]
-fn a_compare_and_set_that_always_fails_is_found() {
+fn the_swarm_detects_a_compare_and_set_that_always_fails() {
     let found = first_violation("Subject-Sequence\":\"last", |message| {
         message.header = message.header.replace("Subject-Sequence: ", "Subject-Sequence: 9999");
     });
@@ -34,7 +34,7 @@ fn a_compare_and_set_that_always_fails_is_found() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_of_new_messages_that_delivers_everything_is_found() {
+fn the_swarm_detects_a_deliver_new_consumer_that_delivers_all_messages() {
     let found = first_violation(r#""deliver_policy":"new""#, |message| {
         edit_consumer(message, r#""deliver_policy":"new""#, r#""deliver_policy":"all""#);
     });
@@ -43,7 +43,7 @@ fn a_consumer_of_new_messages_that_delivers_everything_is_found() {
 
 #[test]
 #[ignore = "long"]
-fn an_ignored_max_ack_pending_is_found() {
+fn the_swarm_detects_a_server_that_ignores_max_ack_pending() {
     let found = first_violation(r#""max_ack_pending":1,"#, |message| {
         edit_consumer(message, r#""max_ack_pending":1,"#, r#""max_ack_pending":400,"#);
     });

@@ -39,7 +39,7 @@ fn a_new_log_recovers_nothing() {
 }
 
 #[test]
-fn startup_only_reads_an_idle_log_and_closes_it_without_a_disk_call() {
+fn opening_an_idle_log_writes_nothing_and_closing_it_makes_no_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
     disk.kill_process();
@@ -119,7 +119,7 @@ fn first_snapshot_survives_a_power_loss_when_written_after_a_failed_attempt() {
 }
 
 #[test]
-fn unused_log_with_a_foreign_index_file_closes_without_a_disk_call() {
+fn an_idle_log_with_a_leftover_index_db_closes_without_a_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
     let created = at(0).to_date_time();

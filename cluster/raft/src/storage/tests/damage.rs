@@ -212,7 +212,7 @@ fn stale_mark_file_is_ignored_after_a_go_server_wrote_a_later_term() {
 }
 
 #[test]
-fn a_sound_log_does_not_warn_of_lost_entries() {
+fn an_intact_log_does_not_warn_of_lost_entries() {
     let disk = SimDisk::new(1);
     grown(&disk);
     let (mut opened, ..) = GroupFiles::open(options(&disk, GROUP), at(1)).expect("opened");
@@ -234,7 +234,7 @@ fn mark_file_of_another_group_is_ignored() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_only_entry_is_detected_even_without_a_mark() {
+fn a_flipped_bit_in_the_only_entry_is_detected_even_without_a_mark_file() {
     let (disk, block) = (SimDisk::new(1), dir(GROUP).join("msgs/1.blk"));
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(1), at(0)));

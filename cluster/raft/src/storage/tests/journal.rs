@@ -301,7 +301,7 @@ fn crash_everywhere(keys: Option<Keys>) {
 
 #[test]
 #[ignore = "long"]
-fn a_crash_at_any_call_loses_nothing_that_was_confirmed() {
+fn a_crash_at_any_disk_call_loses_no_confirmed_entry() {
     crash_everywhere(None);
 }
 
@@ -383,13 +383,13 @@ fn flip_each_byte(in_journal: bool) {
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_in_the_log_is_detected_even_without_a_mark() {
+fn a_flipped_bit_in_the_log_is_detected_even_without_a_mark_file() {
     flip_each_byte(false);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_in_the_journal_is_detected_even_without_a_mark() {
+fn a_flipped_bit_in_the_journal_is_detected_even_without_a_mark_file() {
     flip_each_byte(true);
 }
 
@@ -465,7 +465,7 @@ fn offline_recovery_moves_the_journal_into_the_logs() {
 
 /// Regression test: the logs behind the link were skipped, and the damaged journal was discarded.
 #[test]
-fn marking_logs_as_damaged_fails_while_a_linked_account_is_inaccessible() {
+fn marking_logs_as_damaged_fails_while_a_symlinked_account_directory_is_inaccessible() {
     let disk = SimDisk::new(1);
     let server = start(&disk, &None).expect("a start");
     let account = server.store_dir.join("linked");

@@ -67,7 +67,7 @@ fn power_loss_at_any_step_of_scaling_loses_no_acknowledged_data() {
 
 #[test]
 #[ignore = "long"]
-fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
+fn an_unreplicated_stream_accepts_messages_only_after_all_its_consumers_are_open() {
     let mut cluster = crowded(1);
     cluster.restart_all(false);
     assert_eq!(cluster.send("s.69", "", "again")["seq"], 2);

@@ -688,7 +688,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leader_answers_no_request_before_determining_which_messages_are_missing() {
+    fn a_leader_with_a_missing_block_answers_no_request_until_it_knows_what_was_lost() {
         let mut cluster = filled(json!({}));
         for server in 0..3 {
             kill(&mut cluster, server);

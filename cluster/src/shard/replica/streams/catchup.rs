@@ -810,7 +810,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn catch_up_messages_keep_a_follower_from_dropping_a_leader_without_heartbeats() {
+    fn a_follower_keeps_its_leader_while_catch_up_messages_arrive_even_without_heartbeats() {
         let (mut cluster, away) = catching_up();
         let has_leader = |cluster: &TestCluster| {
             let shard = cluster.cluster_of(away);

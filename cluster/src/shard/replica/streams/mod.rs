@@ -783,7 +783,7 @@ mod tests {
     /// Regression test: the leader accepted publishes without skipping sequences first, and its
     /// consumers missed those messages.
     #[test]
-    fn leader_that_must_skip_sequences_serves_only_after_its_store_job_ends() {
+    fn a_leader_that_must_skip_sequences_accepts_no_publish_until_its_store_job_ends() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.elected("S").expect("a leader");

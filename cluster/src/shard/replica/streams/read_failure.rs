@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leadership_transfers_back_off_if_no_replica_can_read() {
+    fn leadership_transfers_back_off_if_a_block_is_unreadable_on_every_replica() {
         let mut cluster = with_unreadable_leader();
         (1..3).for_each(|server| cluster.disk(server).deny(BLOCK));
         let before = elections(&cluster);

@@ -588,7 +588,7 @@ mod tests {
     /// the only copy.
     #[test]
     #[ignore = "long"]
-    fn an_assigned_peer_that_is_not_a_member_supplies_a_lost_message() {
+    fn a_corrupt_message_is_fetched_from_a_peer_that_is_assigned_but_left_the_raft_group() {
         let mut cluster = at_rest(json!({ "num_replicas": 2 }));
         let leader = cluster.leading("S");
         let other = cluster.peers("S").into_iter().find(|it| *it != leader).expect("a follower");
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn asking_a_peer_again_forgets_the_range_that_the_peer_had_not_fetched() {
+    fn a_new_repair_request_to_a_peer_clears_the_range_that_the_peer_was_known_to_lack() {
         let [fetching, other] = ["a", "b"].map(peer_id);
         let mut repair = Repair::default();
         repair.unfetched.insert(
@@ -635,7 +635,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_stream_gets_a_new_peer_although_all_its_replicas_have_lost_a_message() {
+    fn a_stream_can_scale_up_although_the_same_message_is_corrupt_on_all_its_replicas() {
         let mut cluster = at_rest(json!({ "num_replicas": 2 }));
         cluster.discard_log(Some("S"));
         cluster.seconds(130);

@@ -104,7 +104,7 @@ fn clients_of_every_server_make_progress_while_one_connection_of_a_route_stalls(
 
 #[test]
 #[ignore = "long"]
-fn slow_disks_and_disks_that_all_hang_cause_no_election() {
+fn no_election_is_caused_by_slow_disks_or_by_all_disks_hanging_at_once() {
     for (slow, hung) in [(0..1, 0..0), (0..3, 0..0), (0..0, 0..3)] {
         let mut cluster = prepare(0);
         let (before, until) =

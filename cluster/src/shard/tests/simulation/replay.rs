@@ -299,7 +299,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
 /// value was applied.
 #[test]
 #[ignore = "long"]
-fn a_key_list_after_a_catch_up_has_every_key() {
+fn listing_kv_keys_right_after_a_catch_up_returns_every_key() {
     assert!(run(184, &mut Coverage::new()));
 }
 
@@ -307,7 +307,7 @@ fn a_key_list_after_a_catch_up_has_every_key() {
 /// that an update had removed.
 #[test]
 #[ignore = "long"]
-fn regression_seeds_with_a_failed_reset_and_two_lowered_limits_converge() {
+fn replicas_converge_in_the_seeds_with_a_failed_store_reset_or_two_lowered_limits() {
     assert!(run(2106, &mut Coverage::new()) && run(2361, &mut Coverage::new()));
 }
 

@@ -354,7 +354,7 @@ fn overlaps_are_also_detected_among_many_filters() {
 }
 
 #[test]
-fn start_must_fit_the_deliver_policy() {
+fn opt_start_seq_and_opt_start_time_must_match_the_deliver_policy() {
     let time = DateTime::parse("2024-01-01T00:00:00Z").ok();
     let also = |policy: &str, start: &str| {
         format!(
@@ -518,7 +518,7 @@ fn configurations_that_differ_only_in_version_metadata_are_the_same() {
 }
 
 #[test]
-fn consumers_of_a_stream_are_limited() {
+fn max_consumers_of_the_stream_account_or_server_is_enforced_except_for_direct_consumers() {
     let others: Vec<(String, ConsumerConfig)> =
         vec![("A".to_owned(), pull()), ("B".to_owned(), ConsumerConfig { direct: true, ..push() })];
     let others = || others.iter().map(|(name, config)| (name.as_str(), config));
@@ -694,7 +694,7 @@ fn update_preserves_pause_until_and_the_start_of_a_sourcing_consumer() {
 }
 
 #[test]
-fn earlier_start_rewinds_a_sourcing_consumer_unless_its_filters_change() {
+fn requesting_an_earlier_start_rewinds_a_sourcing_consumer_unless_its_filters_change() {
     let asked = |filter: &str, opt_start_seq: u64| ConsumerConfig {
         sourcing: true,
         filter_subject: filter.to_owned(),

@@ -146,7 +146,7 @@ fn remaining_batch_is_computed_only_after_the_request_withdrawn_status() {
 }
 
 #[test]
-fn resent_requests_ask_for_the_outstanding_messages_up_to_their_original_batch() {
+fn resent_pulls_ask_only_for_undelivered_messages_and_never_exceed_their_original_batch() {
     for (delivered, expected) in [(0, vec![8, 4]), (3, vec![5, 4]), (9, vec![3]), (11, vec![1])] {
         let mut bench = Bench::new();
         bench.pull(&continuous(8));
@@ -162,7 +162,7 @@ fn resent_requests_ask_for_the_outstanding_messages_up_to_their_original_batch()
 }
 
 #[test]
-fn a_busy_client_whose_requests_overlap_has_few_open_requests() {
+fn at_most_two_pulls_are_tracked_for_a_client_that_keeps_sending_overlapping_pulls() {
     let mut bench = Bench::new();
     bench.pull(&continuous(10));
     for _ in 0..1_000 {
@@ -173,13 +173,13 @@ fn a_busy_client_whose_requests_overlap_has_few_open_requests() {
 }
 
 #[test]
-fn first_request_has_the_replaces_flag_only_if_it_asks_for_heartbeats() {
+fn the_first_pull_is_flagged_to_replace_older_pulls_only_if_it_asks_for_heartbeats() {
     assert!(has_flag(&Bench::new().pull(&continuous(1)), REPLACES));
     assert!(!has_flag(&Bench::new().pull(&json!({ "batch": 1 })), REPLACES));
 }
 
 #[test]
-fn two_connections_share_an_inbox_tag_only_for_a_unique_random_inbox() {
+fn two_connections_get_the_same_pull_tag_only_if_they_use_the_same_random_inbox() {
     for (subscription, is_shared) in [
         ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE", true),
         ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE.*", true),
@@ -245,7 +245,7 @@ fn a_client_has_one_open_request_throughout_a_long_outage() {
 }
 
 #[test]
-fn request_gets_no_responders_unless_its_consumer_is_expected_to_return() {
+fn an_unreachable_consumer_yields_a_503_unless_it_has_served_this_continuous_puller() {
     let fetch = json!({ "batch": 1, "expires": SECOND });
     for (was_served, body, outcome, waits) in [
         (true, continuous(1), PullOutcome::Unreachable, true),
@@ -314,7 +314,7 @@ fn final_statuses_from_a_go_server_end_the_tracked_request() {
 }
 
 #[test]
-fn untrackable_request_stops_the_withholding_of_statuses() {
+fn after_a_pull_that_cannot_be_tracked_statuses_are_passed_on_to_the_client() {
     let long = json!({ "batch": 1, "group": "g".repeat(MAX_REQUEST_BYTES) });
     for (subject, body, times) in [
         ("other", continuous(1), 1),
@@ -394,7 +394,7 @@ fn only_requests_known_to_be_lost_are_resent_if_the_consumer_refuses_probes() {
 
 /// A consumer of version 0.3 refuses probes, and repeats the tag of the original request.
 #[test]
-fn a_request_keeps_its_tag_after_a_refused_probe() {
+fn a_pull_is_still_tracked_by_its_original_tag_after_the_consumer_refuses_a_probe() {
     let mut bench = Bench::new();
     let first = bench.pull(&continuous(10));
     bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
@@ -468,7 +468,7 @@ fn the_status_of_an_untracked_request_reaches_the_client() {
 }
 
 #[test]
-fn request_ended_by_the_pull_owner_gets_no_second_status() {
+fn a_pull_that_the_pull_owner_has_timed_out_gets_no_second_status() {
     let mut bench = Bench::new();
     bench.pull(&json!({ "batch": 1, "expires": SECOND }));
     assert_eq!(bench.run().1.len(), 1);

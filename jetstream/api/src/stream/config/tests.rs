@@ -225,7 +225,7 @@ fn counter_streams_refuse_settings_that_would_lose_counts() {
 }
 
 #[test]
-fn async_persistence_is_for_single_file_streams_without_atomic_batches() {
+fn persist_mode_async_requires_an_unreplicated_file_stream_without_allow_atomic() {
     let plain = StreamConfig { persist_mode: PersistMode::Async, ..named("S") };
     valid(&plain);
     for (config, text) in [
@@ -290,7 +290,7 @@ fn duplicate_window_is_limited_by_max_age_and_the_server_limit() {
 }
 
 #[test]
-fn delete_markers_and_schedules_enable_the_features_that_they_need() {
+fn subject_delete_marker_ttl_and_allow_msg_schedules_turn_on_the_options_they_require() {
     let markers =
         StreamConfig { subject_delete_marker_ttl: 1_000_000_000, deny_purge: true, ..named("S") };
     let config = valid(&markers);
@@ -342,7 +342,7 @@ fn subjects_are_valid_distinct_and_outside_of_the_api() {
 }
 
 #[test]
-fn account_may_require_and_limit_max_bytes() {
+fn max_bytes_required_and_max_stream_bytes_of_the_account_are_enforced() {
     let required = ConfigContext { max_bytes_required: true, ..ConfigContext::default() };
     assert_eq!(error_in(&named("S"), &required).0, 10113);
     let limited = ConfigContext {

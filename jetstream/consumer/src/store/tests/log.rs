@@ -284,7 +284,7 @@ fn log_records_are_encrypted_and_survive_a_change_of_cipher() {
 }
 
 #[test]
-fn merging_moves_the_records_into_the_state_file_under_the_same_key() {
+fn merging_the_log_into_the_state_file_keeps_the_state_and_the_encryption_key() {
     for encryption in [None, key("secret", Cipher::ChaCha)] {
         let (files, store) = with_three_records(encryption);
         let key_file = files.read("meta.key");

@@ -259,7 +259,7 @@ fn append_job_fails_if_a_failed_checkpoint_sync_may_have_lost_its_bytes() {
 }
 
 #[test]
-fn journal_keeps_only_the_records_of_a_failing_file_until_the_file_is_deleted() {
+fn a_checkpoint_keeps_only_the_records_of_a_file_whose_sync_fails_until_it_is_deleted() {
     let (disk, store, [block, _]) = with_two_blocks();
     disk.set(failing_syncs(&block, u64::MAX));
     store.journal().scrub().expect("others can erase");
@@ -299,7 +299,7 @@ fn a_path_that_replay_cannot_restore_is_inaccessible_until_the_next_startup() {
 }
 
 #[test]
-fn a_start_syncs_a_mounted_directory() {
+fn startup_syncs_files_that_a_killed_server_left_on_a_separate_mount() {
     let (disk, path) = (FailingDisk::new(1), dir("M/file"));
     disk.create_dir_all(&dir("M")).expect("made");
     write_new(&disk, &path, b"of a killed server").expect("written");
@@ -319,7 +319,7 @@ fn a_lack_of_descriptors_fails_the_whole_replay_instead_of_one_path() {
 }
 
 #[test]
-fn removing_a_file_clears_its_suspected_data_loss() {
+fn a_removed_file_is_no_longer_flagged_as_having_possibly_lost_data() {
     let (mut known, path) = (failures::Failures::default(), dir("A/msgs/1"));
     known.add_suspect(&path, 8);
     assert!(known.may_have_lost(&path));

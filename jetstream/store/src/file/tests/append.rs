@@ -202,7 +202,7 @@ fn skip_uses_up_one_sequence() {
 }
 
 #[test]
-fn trailing_skips_survive_with_and_without_index() {
+fn skipped_sequences_at_the_end_survive_a_restart_with_or_without_the_index() {
     let mut rig = Rig::new();
     let now = rig.time();
     rig.put("foo", "x");
@@ -243,7 +243,7 @@ fn skipping_a_huge_range_uses_at_most_three_blocks_and_survives_recovery() {
 }
 
 #[test]
-fn only_a_skip_without_interest_sets_the_last_time() {
+fn skipping_a_sequence_updates_the_last_timestamp_only_for_a_message_without_interest() {
     let mut rig = Rig::new();
     rig.put("foo", "x");
     let stored_at = rig.now;
@@ -260,7 +260,7 @@ fn only_a_skip_without_interest_sets_the_last_time() {
 }
 
 #[test]
-fn last_time_is_remembered_over_removal_purge_and_restart() {
+fn the_last_timestamp_survives_a_removal_a_purge_and_a_restart() {
     let mut rig = Rig::new();
     rig.put_many("foo", 3);
     let last = rig.state().last_time;
@@ -277,7 +277,7 @@ fn last_time_is_remembered_over_removal_purge_and_restart() {
 }
 
 #[test]
-fn sequence_from_time_steps_over_deletes() {
+fn lookup_by_time_skips_deleted_messages() {
     let mut rig = Rig::small(300, |_| {});
     let mut times = Vec::new();
     for _ in 0..20 {
@@ -329,7 +329,7 @@ fn a_clock_that_is_set_back_hides_no_message_from_a_search_by_time() {
 }
 
 #[test]
-fn next_and_previous_agree_with_a_scan() {
+fn load_next_and_load_previous_agree_with_a_full_scan() {
     let mut rig = Rig::small(600, |_| {});
     let mut random = TestRandom(3);
     let subjects = ["a.x", "a.y", "b.x", "b.y.z", "c"];
@@ -375,7 +375,7 @@ fn next_and_previous_agree_with_a_scan() {
 }
 
 #[test]
-fn discard_new_refuses_with_the_limit_that_is_reached() {
+fn discard_new_returns_an_error_that_names_the_exceeded_limit() {
     let mut rig = Rig::with(|config| {
         config.discard = DiscardPolicy::New;
         config.max_msgs = 2;

@@ -6,7 +6,7 @@ use crate::file::cache::BlockCache;
 use jetstream_util::work_counter;
 
 #[test]
-fn last_message_of_a_wildcard_loads_its_block_only() {
+fn load_last_with_a_wildcard_loads_only_the_block_of_the_match() {
     let mut rig = Rig::small(512, |_| {});
     rig.put("bus.40.dep", "08:15");
     rig.put("bus.40.arr", "08:15");
@@ -21,7 +21,7 @@ fn last_message_of_a_wildcard_loads_its_block_only() {
 
 #[test]
 #[ignore = "long"]
-fn a_put_reads_no_block_between_the_earlier_values_of_its_key() {
+fn a_put_does_not_scan_the_blocks_between_earlier_values_of_its_key() {
     for reopens in [false, true] {
         let mut rig = Rig::small(4 << 10, |config| {
             config.max_msgs_per_subject = 1;
@@ -73,7 +73,7 @@ fn search_skips_blocks_that_cannot_match() {
 }
 
 #[test]
-fn first_message_of_a_late_subject_loads_one_block() {
+fn load_next_loads_only_one_block_for_a_subject_that_first_appears_near_the_end() {
     let mut rig = Rig::small(4096, |_| {});
     for _ in 0..500 {
         rig.put("foo.A", &"ZZZ".repeat(33));
@@ -122,7 +122,7 @@ fn search_starting_in_a_removed_block_finds_the_next_match() {
 }
 
 #[test]
-fn search_after_the_last_match_loads_only_the_first_block() {
+fn a_search_that_starts_after_the_last_match_loads_only_its_starting_block() {
     let mut rig = Rig::small(128, |_| {});
     for _ in 0..2 {
         rig.put("bus.40.arr", "08:15");
@@ -388,7 +388,7 @@ fn corruption_found_by_a_single_record_read_marks_only_that_message_as_lost() {
 }
 
 #[test]
-fn blocks_are_found_however_unevenly_they_span_sequences() {
+fn block_lookup_by_sequence_is_correct_when_blocks_cover_very_uneven_ranges() {
     let mut rig = Rig::small(200, |_| {});
     let mut random = TestRandom(5);
     for _ in 0..60 {
@@ -507,7 +507,7 @@ fn repeated_purges_of_subjects_visit_only_their_messages() {
 }
 
 #[test]
-fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
+fn the_cost_of_a_flush_does_not_grow_with_earlier_flushes_of_the_block() {
     let mut rig = Rig::new();
     let steps = Vec::from_iter((0..300).map(|_| {
         rig.put("foo", "");
@@ -534,7 +534,7 @@ fn stream_at_max_bytes_does_not_reread_its_blocks_if_they_fit_the_cache() {
 }
 
 #[test]
-fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
+fn the_write_buffer_of_a_removed_block_is_kept_for_reuse_until_the_stream_is_idle() {
     let mut rig = Rig::with(|config| config.max_msgs_per_subject = 1);
     // Store a large value, because only a full-sized buffer is kept for reuse.
     rig.put("key", &"x".repeat(300 << 10));

@@ -318,7 +318,7 @@ fn removing_all_messages_in_stages_keeps_the_last_sequence_after_recovery() {
 }
 
 #[test]
-fn byte_limit_below_the_block_size_still_rolls_blocks() {
+fn new_blocks_are_still_started_when_max_bytes_is_below_the_block_size() {
     Rig::each(
         512,
         |config| config.max_bytes = 300,
@@ -427,7 +427,7 @@ fn erase_does_not_change_whether_a_block_is_compressed() {
 }
 
 #[test]
-fn truncate_leaves_the_last_block_uncompressed_and_the_others_as_they_were() {
+fn truncate_decompresses_only_the_block_that_becomes_the_last_block() {
     for erased in [false, true] {
         Rig::each(
             0,
@@ -524,7 +524,7 @@ fn removing_a_block_removes_its_schedules() {
 }
 
 #[test]
-fn block_of_still_needed_tombstones_is_not_compacted_repeatedly() {
+fn a_block_full_of_tombstones_that_are_still_needed_is_not_compacted_repeatedly() {
     let mut rig = Rig::small(1000, |_| {});
     rig.put_many("foo", 60);
     let spans = rig.spans();

@@ -99,7 +99,7 @@ fn failed_meta_write_keeps_the_old_configuration() {
 }
 
 #[test]
-fn first_sequence_of_the_configuration_is_kept() {
+fn the_configured_first_seq_is_used_and_survives_a_restart() {
     let mut rig = Rig::with(|config| config.first_seq = 1000);
     assert_eq!(rig.shape(), (0, 1000, 999));
     rig.store().sync().unwrap();

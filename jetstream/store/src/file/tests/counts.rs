@@ -121,7 +121,7 @@ fn blocks_are_read_once_to_count_their_subjects() {
 }
 
 #[test]
-fn pending_by_last_of_subject_agrees_with_a_recount() {
+fn num_pending_with_last_per_subject_matches_a_full_scan() {
     for reopened in [false, true] {
         let (mut rig, all) = build(1 << 20);
         if reopened {

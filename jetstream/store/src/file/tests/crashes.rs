@@ -132,7 +132,7 @@ fn last_sequence_survives_when_the_only_block_recording_it_is_dropped() {
 }
 
 #[test]
-fn replaced_value_does_not_reappear_after_a_power_loss_when_its_key_was_deleted() {
+fn an_old_value_of_a_deleted_key_does_not_reappear_after_a_power_loss() {
     // The block with the older values was dropped, but its file remains until the next sync. The
     // tombstone of the message that displaced those values must not reach the disk before the file
     // is gone.

@@ -190,7 +190,7 @@ fn erase_in_an_encrypted_store_removes_the_message_permanently() {
 }
 
 #[test]
-fn the_key_of_a_block_is_removed_with_its_last_message() {
+fn the_encryption_key_file_of_a_block_is_removed_once_the_block_is_empty() {
     let mut rig = rig(Cipher::Aes, |_| {});
     for n in 0..101 {
         rig.put(&format!("x.{n}"), "a payload that fills blocks soon");
@@ -204,7 +204,7 @@ fn the_key_of_a_block_is_removed_with_its_last_message() {
 
 /// Regression test: every new block synced its key file in the middle of storing a message.
 #[test]
-fn maintenance_writes_the_key_of_the_next_block() {
+fn the_key_file_of_the_next_block_is_written_in_advance_so_that_appends_do_not_sync() {
     for chance in 0..8 {
         let mut rig = Rig::small(250, |_| {});
         rig.close_roughly();

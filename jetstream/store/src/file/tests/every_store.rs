@@ -45,8 +45,8 @@ fn stored_message_reads_back() {
 }
 
 #[test]
-fn limit_on_messages_drops_the_oldest() {
-    on_every_form(conformance::limit_on_messages_drops_the_oldest);
+fn max_msgs_evicts_the_oldest_message() {
+    on_every_form(conformance::max_msgs_evicts_the_oldest_message);
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn subject_limit_is_enforced_when_set_or_lowered() {
 
 #[test]
 #[ignore = "long"]
-fn subject_limit_keeps_the_newest() {
-    on_every_form(conformance::subject_limit_keeps_the_newest);
+fn lowering_max_msgs_per_subject_keeps_the_newest_remaining_message() {
+    on_every_form(conformance::lowering_max_msgs_per_subject_keeps_the_newest_remaining_message);
 }
 
 #[test]
@@ -93,8 +93,10 @@ fn initial_first_sequence_is_honoured() {
 }
 
 #[test]
-fn deleted_sequences_are_those_between_first_and_last() {
-    on_every_form(conformance::deleted_sequences_are_those_between_first_and_last);
+fn state_lists_only_deleted_sequences_between_the_first_and_the_last_sequence() {
+    on_every_form(
+        conformance::state_lists_only_deleted_sequences_between_the_first_and_the_last_sequence,
+    );
 }
 
 #[test]
@@ -123,8 +125,8 @@ fn purge_up_to_sequence_one_removes_no_message() {
 }
 
 #[test]
-fn purge_of_a_subject_takes_only_its_messages() {
-    on_every_form(conformance::purge_of_a_subject_takes_only_its_messages);
+fn purge_of_a_subject_removes_only_the_messages_on_that_subject() {
+    on_every_form(conformance::purge_of_a_subject_removes_only_the_messages_on_that_subject);
 }
 
 #[test]
@@ -154,13 +156,13 @@ fn compact_past_the_end_sets_the_next_sequence() {
 
 #[test]
 #[ignore = "long"]
-fn compact_forgets_subjects() {
+fn compact_lowers_num_subjects_by_the_subjects_that_it_empties() {
     on_every_form(conformance::compact_forgets_subjects);
 }
 
 #[test]
-fn truncate_removes_everything_above() {
-    on_every_form(conformance::truncate_removes_everything_above);
+fn truncate_removes_all_messages_above_the_given_sequence() {
+    on_every_form(conformance::truncate_removes_all_messages_above_the_given_sequence);
 }
 
 #[test]
@@ -175,8 +177,8 @@ fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last() {
 }
 
 #[test]
-fn skip_uses_up_sequences() {
-    on_every_form(conformance::skip_uses_up_sequences);
+fn skip_advances_the_last_sequence_without_storing_a_message() {
+    on_every_form(conformance::skip_advances_the_last_sequence_without_storing_a_message);
 }
 
 #[test]
@@ -185,8 +187,8 @@ fn skip_sets_the_last_timestamp_only_if_it_is_unset() {
 }
 
 #[test]
-fn skip_without_interest_sets_the_last_time() {
-    on_every_form(conformance::skip_without_interest_sets_the_last_time);
+fn skipping_a_message_without_interest_updates_the_last_timestamp() {
+    on_every_form(conformance::skipping_a_message_without_interest_updates_the_last_timestamp);
 }
 
 #[test]
@@ -196,8 +198,8 @@ fn load_next_finds_messages_that_match_any_of_several_filters() {
 }
 
 #[test]
-fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
-    on_every_form(conformance::next_message_of_a_wildcard_is_found_after_many_other_messages);
+fn load_next_with_a_wildcard_finds_a_match_after_many_other_subjects() {
+    on_every_form(conformance::load_next_with_a_wildcard_finds_a_match_after_many_other_subjects);
 }
 
 #[test]
@@ -223,8 +225,8 @@ fn multi_last_sequences_returns_the_last_sequence_of_each_matching_subject() {
 }
 
 #[test]
-fn last_sequences_above_the_allowed_number_are_refused() {
-    on_every_form(conformance::last_sequences_above_the_allowed_number_are_refused);
+fn multi_last_sequences_fails_if_more_subjects_match_than_allowed() {
+    on_every_form(conformance::multi_last_sequences_fails_if_more_subjects_match_than_allowed);
 }
 
 #[test]
@@ -239,13 +241,13 @@ fn num_pending_matches_a_full_scan() {
 }
 
 #[test]
-fn pending_last_per_subject_counts_subjects_not_messages() {
-    on_every_form(conformance::pending_last_per_subject_counts_subjects_not_messages);
+fn num_pending_with_last_per_subject_counts_each_subject_once() {
+    on_every_form(conformance::num_pending_with_last_per_subject_counts_each_subject_once);
 }
 
 #[test]
-fn sequence_from_time_steps_over_deletes() {
-    on_every_form(conformance::sequence_from_time_steps_over_deletes);
+fn lookup_by_time_skips_deleted_messages() {
+    on_every_form(conformance::lookup_by_time_skips_deleted_messages);
 }
 
 #[test]
@@ -264,8 +266,10 @@ fn max_age_removes_all_messages_except_those_with_ttl_never() {
 }
 
 #[test]
-fn last_expired_message_of_a_subject_becomes_a_marker() {
-    on_every_form(conformance::last_expired_message_of_a_subject_becomes_a_marker);
+fn the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker() {
+    on_every_form(
+        conformance::the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker,
+    );
 }
 
 #[test]

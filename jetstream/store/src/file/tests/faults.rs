@@ -106,7 +106,7 @@ fn write_that_failed_on_a_full_disk_succeeds_once_there_is_space() {
 }
 
 #[test]
-fn read_errors_are_passed_on_and_not_remembered() {
+fn a_read_error_is_returned_to_the_caller_and_a_later_read_succeeds() {
     let mut rig = Rig::new();
     rig.put_many("foo", 3);
     rig.reopen();
@@ -300,7 +300,7 @@ fn purge_with_keep_retains_the_same_range_when_a_record_is_corrupt() {
 /// Regression test: while a volume was unavailable, its blocks counted as empty and their messages
 /// as lost.
 #[test]
-fn no_reader_treats_a_missing_directory_as_data_loss() {
+fn no_read_operation_treats_a_temporarily_missing_directory_as_data_loss() {
     type Reader = fn(&mut FileStore) -> bool;
     let readers: [Reader; 6] = [
         |store| store.load(seq(2)).is_ok(),
@@ -376,7 +376,7 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
 
 /// Regression test: the purge was confirmed, although a restart could bring its messages back.
 #[test]
-fn purge_is_not_durable_until_its_failed_job_is_retried() {
+fn a_purge_whose_sync_failed_counts_as_durable_only_after_a_successful_retry() {
     let mut rig = Rig::new();
     rig.put_many("foo", 3);
     rig.store().sync().unwrap();

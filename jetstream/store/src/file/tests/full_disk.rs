@@ -161,7 +161,7 @@ fn compaction_of_a_full_disk_is_durable_with_the_next_sync() {
 
 /// Unlike the simulated disk, a file system frees an unlinked file only when the file is closed.
 #[test]
-fn unsynced_blocks_are_closed_when_they_are_unlinked_to_make_room() {
+fn blocks_unlinked_early_to_free_space_are_also_closed() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 40);
     assert_eq!(rig.store().compact(seq(34)), Ok(33));

@@ -201,7 +201,7 @@ fn searches_by_a_wide_filter_agree_with_a_scan() {
 }
 
 #[test]
-fn a_consumer_does_not_list_the_subjects_of_a_wide_filter_at_the_end_of_each_block() {
+fn a_wildcard_search_at_the_end_of_a_block_does_not_enumerate_all_matching_subjects() {
     let mut rig = Rig::new();
     for number in 0..20_000 {
         store(&mut rig, &format!("wide.{number}"), b"x");
@@ -218,7 +218,7 @@ fn a_consumer_does_not_list_the_subjects_of_a_wide_filter_at_the_end_of_each_blo
 
 #[test]
 #[ignore = "long"]
-fn a_search_reads_at_most_the_tail_of_the_last_block() {
+fn a_search_reads_only_the_unindexed_tail_of_the_last_block() {
     const BLOCK_BYTES: u64 = 2 << 20;
     fn publish(rig: &mut Rig, messages: u64) {
         for number in 0..messages {
@@ -417,7 +417,7 @@ fn indexed_search_reports_the_loss_in_a_truncated_block() {
 }
 
 #[test]
-fn index_directories_stay_cached_when_idle_and_are_freed_with_their_blocks() {
+fn block_index_directories_stay_in_memory_when_idle_and_are_freed_by_a_purge() {
     let mut rig = spread();
     let held = rig.store().index_bytes.total();
     assert!((4_000..4_600 * 3).contains(&held), "{held} bytes");
@@ -457,7 +457,7 @@ fn a_consumer_with_many_matches_reads_the_stream_about_once() {
 
 #[test]
 #[ignore = "long"]
-fn consumers_with_many_matches_share_the_blocks_of_a_stream_that_fits_the_cache() {
+fn filtered_readers_do_not_each_reread_a_stream_that_fits_in_the_cache() {
     let mut rig = Rig::small(512 << 10, |_| {});
     rig.summaries_from = 0;
     rig.reopen();
@@ -483,7 +483,7 @@ fn consumers_with_many_matches_share_the_blocks_of_a_stream_that_fits_the_cache(
 }
 
 #[test]
-fn a_reader_that_follows_the_writer_needs_only_the_new_records() {
+fn reading_newly_appended_messages_does_not_load_the_rest_of_the_block() {
     let mut rig = Rig::new();
     rig.put_many("old", 1_000);
     rig.unload();

@@ -89,7 +89,7 @@ fn put_reads_only_a_small_range_around_the_replaced_value() {
 }
 
 #[test]
-fn a_corrupt_oldest_value_does_not_cause_a_second_value_to_be_removed() {
+fn max_msgs_per_subject_evicts_no_extra_value_when_the_oldest_value_is_corrupt() {
     let mut rig = bucket(0, |config| config.max_msgs_per_subject = 2);
     for (name, payload) in [("first", ""), ("key", "damaged"), ("key", "sound")] {
         rig.put(name, payload);
@@ -126,7 +126,7 @@ fn a_search_that_finds_corruption_returns_the_intact_messages_of_that_block() {
 
 /// Removing the values one by one would stall the shard, because each needs a lookup and an effect.
 #[test]
-fn a_lowered_history_removes_many_values_in_one_scan() {
+fn lowering_max_msgs_per_subject_removes_many_values_in_one_bulk_removal() {
     let mut rig = Rig::new();
     rig.put_many("key", 1_100);
     rig.effects();

@@ -42,7 +42,7 @@ fn memory_is_charged_per_purpose_and_released_when_the_stream_is_idle() {
 
 /// Regression test: each stream had a buffer of 272 KiB from its first message on.
 #[test]
-fn a_quiet_stream_has_a_small_buffer_and_a_flush_is_one_write() {
+fn a_quiet_stream_uses_a_small_write_buffer_and_flush_calls_do_not_grow_with_messages() {
     let mut rig = Rig::new();
     rig.put("foo", "x");
     rig.store().sync().unwrap();
@@ -113,7 +113,7 @@ fn store_opened_under_memory_pressure_caches_no_block() {
 
 #[test]
 #[ignore = "long"]
-fn index_directories_are_evicted_only_above_half_of_the_budget() {
+fn block_index_directories_are_evicted_only_when_they_exceed_half_of_the_memory_budget() {
     let mut rig = Rig::small(64 << 10, |_| {});
     (rig.cache_bytes, rig.summaries_from) = (64 << 10, 0);
     rig.reopen();
@@ -149,7 +149,7 @@ fn index_directories_are_evicted_only_above_half_of_the_budget() {
 /// Regression test: each search of a small stream loaded its last block, which the next round
 /// trimmed again.
 #[test]
-fn under_pressure_only_the_first_search_loads_the_last_block() {
+fn under_memory_pressure_only_the_first_search_loads_the_last_block() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     (1..=200).for_each(|number| _ = rig.put(&format!("s.{number}"), &"x".repeat(4_000)));
     let memory = budget(&mut rig);

@@ -536,7 +536,7 @@ fn store_that_releases_its_memory_behaves_like_its_model() {
 }
 
 #[test]
-fn store_of_a_go_server_behaves_like_its_model() {
+fn store_behaves_like_its_model_across_simulated_go_server_shutdowns() {
     for seed in seeds(SEEDS / 2, &[]) {
         let mut rig = rig_for(seed);
         let mut random = TestRandom(seed);

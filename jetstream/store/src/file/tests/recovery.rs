@@ -316,7 +316,7 @@ fn blocks_removed_by_a_limit_after_the_index_was_written_are_not_reported_as_los
 }
 
 #[test]
-fn missing_block_is_reported_as_lost_if_max_msgs_is_not_reached() {
+fn a_missing_first_block_is_reported_as_lost_if_max_msgs_cannot_explain_its_removal() {
     let mut rig = Rig::small(250, |config| config.max_msgs = 1000);
     rig.put_many("foo", 20);
     rig.reopen();
@@ -345,7 +345,7 @@ fn garbage_block_is_set_aside_not_destroyed() {
 }
 
 #[test]
-fn old_index_with_newer_blocks_is_not_trusted() {
+fn a_stale_index_is_ignored_if_newer_blocks_exist() {
     let (mut rig, _) = sample(|_| {});
     let old = rig.read_file("index.db");
     rig.open();
@@ -508,7 +508,7 @@ fn store_opens_and_serves_only_stored_messages_after_random_corruption() {
 /// Regression test: the message reappeared when the store was opened a second time. No store writes
 /// a tombstone before its message, so the test builds the files itself.
 #[test]
-fn a_tombstone_that_precedes_its_message_removes_it_permanently() {
+fn a_tombstone_stored_before_its_message_still_removes_the_message_permanently() {
     a_message_behind_a_block_with(&NewRecord::tombstone(1, 7));
 }
 
@@ -671,7 +671,7 @@ fn a_power_loss_leaves_the_key_of_a_new_store_whole_or_absent() {
 }
 
 #[test]
-fn a_snapshot_resolves_the_last_block_of_each_subject() {
+fn a_snapshot_corrects_the_last_block_of_a_subject_whose_newest_message_was_removed() {
     let mut rig = Rig::new();
     rig.put("a", "kept");
     rig.roll();
@@ -707,7 +707,7 @@ fn missing_block_is_reported_as_lost_unless_the_stream_is_at_max_bytes() {
 /// that had found the block.
 #[test]
 #[ignore = "long"]
-fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {
+fn a_thousand_missing_blocks_do_not_overflow_the_stack() {
     const BLOCKS: u64 = 1_000;
     let mut rig = Rig::small(256, |_| {});
     for _ in 0..BLOCKS {
@@ -764,7 +764,7 @@ fn an_interrupted_creation_is_completed_and_reports_no_loss() {
 }
 
 #[test]
-fn a_start_from_the_index_knows_the_uncompressed_length_of_each_block() {
+fn opening_from_the_index_restores_the_uncompressed_length_of_each_block() {
     let mut rig = Rig::small(4000, |config| config.compression = StoreCompression::S2);
     for n in 0..300 {
         rig.put("foo", &format!("payload that compresses well, well, well {n}"));
@@ -794,7 +794,7 @@ fn blocks_that_a_recovery_has_read_do_not_stay_in_memory() {
 }
 
 #[test]
-fn damaged_positions_of_former_sources_are_reported() {
+fn a_corrupt_sources_db_logs_a_warning_and_loses_no_message() {
     let (mut rig, all) = sample(|it| it.retention = RetentionPolicy::Interest);
     rig.disk.write_atomic(&Rig::dir().join("sources.db"), b"?", Durability::Synced).unwrap();
     rig.open();

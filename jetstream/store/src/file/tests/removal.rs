@@ -181,7 +181,7 @@ fn purge_honours_its_subject_sequence_and_keep_options() {
 }
 
 #[test]
-fn purge_of_one_message_reports_the_filter_as_its_subject() {
+fn a_purge_that_removes_one_message_reports_the_filter_as_the_removed_subject() {
     let mut rig = Rig::new();
     rig.put("foo.a", "x");
     rig.put("bar", "x");

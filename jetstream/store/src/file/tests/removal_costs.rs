@@ -72,7 +72,7 @@ fn expired_messages_add_no_sync_to_a_removal() {
 }
 
 #[test]
-fn tombstones_for_limit_evictions_are_written_only_while_explicit_removals_occur() {
+fn evictions_by_a_limit_get_individual_tombstones_only_while_explicit_removals_also_occur() {
     let mut rig = rig_with_spare(10, 0, |config| config.max_msgs = 5);
     let bytes_of = |rig: &mut Rig, count| {
         let before = rig.store().utilization().unwrap().0;
@@ -96,7 +96,7 @@ fn tombstones_for_limit_evictions_are_written_only_while_explicit_removals_occur
 
 /// Each record is a write of its own, so that a power loss may keep any of them.
 #[test]
-fn power_loss_neither_restores_a_replaced_value_nor_leaves_its_key_empty() {
+fn a_power_loss_during_a_rollup_keeps_either_the_rollup_message_or_the_previous_values() {
     for chance in 0..100 {
         let mut rig = Rig::with(|config| config.max_msgs_per_subject = 3);
         rig.close_roughly();
@@ -123,7 +123,7 @@ fn power_loss_neither_restores_a_replaced_value_nor_leaves_its_key_empty() {
 }
 
 #[test]
-fn rollup_needs_no_prefetch_only_if_it_removes_few_cached_messages() {
+fn a_rollup_counts_as_cached_only_if_it_removes_few_messages_from_loaded_blocks() {
     let mut rig = Rig::new();
     rig.put_many("many", 200);
     rig.put_many("few", 3);
@@ -251,7 +251,7 @@ fn erasing_several_journaled_messages_needs_only_one_checkpoint() {
 }
 
 #[test]
-fn a_small_stream_frees_its_large_last_block_when_it_has_become_quiet() {
+fn a_small_stream_frees_the_dead_space_in_its_last_block_once_it_is_idle() {
     let mut rig = Rig::with(|config| config.max_bytes = 10_000);
     let payload = "x".repeat(4_000);
     while rig.store().blocks.back().is_none_or(|last| last.raw_len < 500_000) {

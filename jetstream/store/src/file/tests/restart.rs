@@ -231,7 +231,7 @@ fn skip_many_must_start_at_the_next_sequence_and_counts_as_deleted() {
 
 #[test]
 #[ignore = "long"]
-fn skip_after_a_large_message_is_appended_and_does_not_overwrite_it() {
+fn a_skipped_sequence_after_a_large_message_is_recovered_without_the_index() {
     Rig::each(
         0,
         |_| {},
@@ -754,7 +754,7 @@ fn missing_block_loses_only_its_own_messages() {
 }
 
 #[test]
-fn old_index_of_a_block_that_grew_is_replaced() {
+fn a_stale_index_is_rewritten_if_messages_were_appended_after_it_was_saved() {
     Rig::each(
         0,
         |config| config.max_msgs_per_subject = 1,

@@ -32,7 +32,7 @@ fn kill_and_compare(rig: &mut Rig, context: &str) {
 }
 
 #[test]
-fn a_kill_neither_revives_nor_repeats_nor_skips_a_schedule() {
+fn schedules_that_are_pending_fired_or_cancelled_keep_that_state_after_a_kill() {
     for has_file in [false, true] {
         let mut rig = scheduling();
         for subject in ["missed", "cancelled", "fired", "ended"] {

@@ -106,7 +106,7 @@ fn source_positions_survive_a_crash_during_a_truncation() {
 
 #[test]
 #[ignore = "long"]
-fn source_position_rewinds_to_an_unwritten_gap_but_not_to_a_corrupt_record() {
+fn a_source_position_is_rewound_before_a_zero_filled_record_but_not_before_a_corrupt_one() {
     for (filler, is_indexed, expected) in [(0, false, 1), (0, true, 3), (0xff, false, 3)] {
         for start in [0, 3, 40] {
             Rig::each(

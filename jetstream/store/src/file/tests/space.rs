@@ -135,7 +135,7 @@ fn purge_of_a_subject_after_a_restart_frees_its_blocks() {
 /// Only a snapshot syncs a replica's store, and only a sync unlinks files.
 #[test]
 #[ignore = "long"]
-fn a_purge_frees_a_full_disk_without_a_sync_by_the_driver() {
+fn a_purge_frees_space_on_a_full_disk_without_an_explicit_sync() {
     for (count, len) in [(80, 50_000), (3_500, 1_000)] {
         let mut rig = Rig::small(2 << 20, |_| {});
         for _ in 0..count {

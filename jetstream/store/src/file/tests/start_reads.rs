@@ -117,7 +117,7 @@ fn startup_of_a_stream_with_sources_reads_summaries_instead_of_blocks() {
 }
 
 #[test]
-fn the_search_for_a_source_skips_blocks_without_its_messages() {
+fn recovering_a_source_position_skips_blocks_without_messages_from_that_source() {
     let mut rig = sourced();
     restart(&mut rig);
     let is_wanted = |header: &[u8]| memchr::memmem::find(header, b": B ").is_some();
@@ -212,7 +212,7 @@ fn size_of_files(rig: &Rig, suffix: &str) -> u64 {
 /// again.
 #[test]
 #[ignore = "long"]
-fn a_bucket_of_small_values_reads_each_summary_once() {
+fn startup_of_a_bucket_of_small_values_reads_each_block_summary_once() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs_per_subject = 1);
     let mut random = TestRandom(1);
     for _ in 0..4_000 {
@@ -240,7 +240,7 @@ fn a_bucket_of_small_values_reads_each_summary_once() {
 /// be read again.
 #[test]
 #[ignore = "long"]
-fn a_stream_without_summaries_reads_each_block_once() {
+fn startup_without_block_summaries_reads_each_block_only_once() {
     let edit = |config: &mut StreamConfig| {
         add_sources(config);
         config.allow_msg_ttl = true;
@@ -280,7 +280,7 @@ fn a_stream_without_summaries_reads_each_block_once() {
 /// Without summaries, the search for a source walks backwards. Regression test: each message cost a
 /// read of 16 KiB.
 #[test]
-fn a_backward_walk_reads_little_more_than_the_blocks() {
+fn iterating_backwards_reads_each_block_about_once() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     rig.cache_bytes = 100_000;
     rig.reopen();

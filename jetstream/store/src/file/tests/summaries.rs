@@ -137,7 +137,7 @@ fn filled() -> Rig {
 
 #[test]
 #[ignore = "long"]
-fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
+fn neither_startup_nor_truncation_reads_blocks_that_have_summaries() {
     for max_bytes in [-1, 3_200_000] {
         let check = |rig: &mut Rig| {
             let mut random = TestRandom(1);
@@ -198,7 +198,7 @@ fn a_block_is_summarised_from_memory_once_its_sync_has_ended() {
 }
 
 #[test]
-fn blocks_of_another_server_are_summarised_gradually_once_the_stream_changes() {
+fn blocks_without_summaries_get_them_gradually_after_the_first_write_to_the_stream() {
     let mut rig = filled();
     for name in rig.files(".fss") {
         rig.disk.remove_file(&rig.file(&name)).unwrap();
@@ -215,7 +215,7 @@ fn blocks_of_another_server_are_summarised_gradually_once_the_stream_changes() {
 
 #[test]
 #[ignore = "long"]
-fn no_crash_in_a_change_of_blocks_leaves_a_false_summary() {
+fn a_crash_during_an_erase_compaction_truncation_or_purge_leaves_no_wrong_summary() {
     type Change = fn(&mut FileStore, Timestamp) -> StoreResult<()>;
     let changes: [(&str, Change); 6] = [
         ("erase", |store, _| store.erase(seq(7), &mut TestRandom(1)).map(drop)),
@@ -347,7 +347,7 @@ fn store_with_a_mutated_summary_opens_and_serves_only_stored_messages() {
 }
 
 #[test]
-fn summaries_reveal_no_erased_or_encrypted_subject_and_are_removed_with_their_blocks() {
+fn summaries_leak_no_subject_of_erased_or_encrypted_messages_and_are_deleted_with_blocks() {
     let check = |rig: &mut Rig| {
         fill(rig);
         assert_eq!(rig.any_file_has("subject.07"), rig.encryption.is_none());
@@ -422,7 +422,7 @@ fn summary_without_its_block_is_reported_as_data_loss() {
 }
 
 #[test]
-fn only_blocks_with_message_ids_are_listed_for_the_duplicate_window() {
+fn next_span_with_ids_returns_only_blocks_that_contain_message_ids() {
     let mut rig = filled();
     assert_eq!(rig.put_with("foo", WITH_ID, "x"), 49);
     rig.put_many("foo", 20);
@@ -535,7 +535,7 @@ fn bucket_with_distant_versions(history: i64) -> Rig {
 
 #[test]
 #[ignore = "long"]
-fn a_start_reads_no_blocks_between_the_values_of_a_key() {
+fn startup_does_not_scan_the_blocks_between_the_values_of_a_key() {
     for hundreds in [1, 11] {
         let mut rig = bucket_with_distant_versions(1);
         for round in 0..hundreds {

@@ -29,7 +29,7 @@ fn bucket_of_go(block_size: u64) -> Rig {
 }
 
 #[test]
-fn a_key_that_is_removed_after_a_takeover_stays_removed_after_a_kill() {
+fn a_key_removed_from_a_store_written_by_go_stays_removed_after_a_kill() {
     for block_size in [0, 80] {
         let mut rig = bucket_of_go(block_size);
         rig.open();

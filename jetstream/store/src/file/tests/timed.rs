@@ -47,7 +47,7 @@ fn messages_expire_while_the_store_is_closed() {
 }
 
 #[test]
-fn message_with_ttl_never_outlives_max_age_even_across_a_restart() {
+fn a_message_whose_ttl_is_never_is_exempt_from_max_age_even_after_a_restart() {
     let mut rig = Rig::with(|config| {
         config.max_age = SECOND;
         config.allow_msg_ttl = true;
@@ -83,7 +83,7 @@ fn messages_expired_by_ttl_stay_removed_without_the_index() {
 }
 
 #[test]
-fn time_to_live_is_recovered_without_its_file_and_from_a_damaged_one() {
+fn message_ttls_are_recovered_if_thw_db_is_missing_or_corrupt_or_the_index_is_lost() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
     for n in 1..=8 {
         rig.put_with("foo", &format!("NATS/1.0\r\nNats-TTL: {}\r\n\r\n", 2 * n), "x");
@@ -125,7 +125,7 @@ fn enabling_ttls_applies_stored_ttl_headers_and_disabling_drops_the_timers() {
 }
 
 #[test]
-fn last_message_of_a_subject_becomes_a_marker() {
+fn the_last_expired_message_of_a_subject_is_replaced_by_a_delete_marker() {
     let mut rig = Rig::with(|config| {
         config.max_age = SECOND;
         config.allow_msg_ttl = true;
@@ -169,7 +169,7 @@ fn last_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
-fn expiry_proposal_for_a_compacted_message_causes_no_marker_over_a_newer_value() {
+fn a_stale_expiry_proposal_does_not_cause_a_delete_marker_while_a_newer_value_exists() {
     let mut rig = Rig::with(|config| {
         config.max_age = 10 * SECOND;
         config.subject_delete_marker_ttl = 60 * SECOND;
@@ -199,7 +199,7 @@ fn store_that_proposes_expiry_removes_a_message_itself_only_when_long_overdue() 
 }
 
 #[test]
-fn markers_themselves_are_removed_without_a_marker() {
+fn an_expired_delete_marker_is_not_replaced_by_another_marker() {
     let mut rig = Rig::with(|config| {
         config.allow_msg_ttl = true;
         config.subject_delete_marker_ttl = SECOND;
@@ -257,7 +257,7 @@ fn idle_blocks_are_unloaded_and_reloaded_on_demand() {
 }
 
 #[test]
-fn index_is_written_in_time_and_trusted_after_a_kill() {
+fn the_index_is_written_periodically_and_is_accepted_after_a_kill() {
     let mut rig = Rig::new();
     rig.put_many("foo", 10);
     rig.tick_after(1.0);
@@ -290,7 +290,7 @@ fn dropping_a_block_removes_its_ttl_timers() {
 }
 
 #[test]
-fn messages_with_ttl_never_are_read_by_only_one_expiry_pass() {
+fn never_expiring_messages_are_not_read_again_by_later_expiry_passes() {
     let mut rig = Rig::small(4_000, |config| {
         config.max_age = SECOND;
         config.allow_msg_ttl = true;
@@ -348,7 +348,7 @@ fn committed_expiry_keeps_later_messages_and_messages_with_ttl_never() {
 }
 
 #[test]
-fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
+fn a_replicated_message_with_an_old_timestamp_expires_by_that_timestamp() {
     let mut rig = Rig::with(|config| {
         config.max_age = 60 * SECOND;
         config.allow_msg_ttl = true;
@@ -371,7 +371,7 @@ fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
 /// Regression test: recovery counted expired messages against the limits, and so removed an older
 /// message that never expires.
 #[test]
-fn recovery_keeps_the_same_messages_with_limits_and_ttl_never_combined() {
+fn recovery_with_stream_limits_and_never_expiring_messages_keeps_the_same_messages() {
     for seed in 0..60 {
         let mut random = TestRandom(seed);
         let mut rig = Rig::small([300, 4_000][random.below(2) as usize], |config| {

@@ -153,7 +153,7 @@ fn a_full_directory_accepts_new_claims_after_others_expire() {
 /// Regression test: without the file, `/healthz` in a cluster failed for the account's streams
 /// after the next restart.
 #[test]
-fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
+fn a_full_resolver_but_not_a_cache_keeps_the_file_of_an_expired_jetstream_account() {
     for is_cache in [false, true] {
         let (dir, account) = (tempfile::tempdir().unwrap(), Subject::new());
         let mut claims = AccountClaims::new(&account.id);

@@ -115,7 +115,7 @@ fn a_full_directory_rejects_claims_and_a_full_cache_evicts_unused_ones() {
 }
 
 #[test]
-fn claims_are_removed_on_expiry_and_cached_claims_when_unused() {
+fn expired_claims_are_removed_and_a_cache_also_removes_claims_unused_for_its_ttl() {
     let a = KeyPair::new_account();
     let key = a.public_key();
     let dir = tempfile::tempdir().unwrap();
