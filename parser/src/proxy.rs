@@ -104,7 +104,7 @@ pub enum ProxyError {
 #[derive(Debug, Clone, Default)]
 pub struct Decoder {
     stage: Stage,
-    /// Bytes carried when the last call asked for more.
+    /// The number of bytes that `decode` left unconsumed when it last returned `NeedMore`.
     carried: usize,
 }
 

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_purpose_accepts_only_its_allowed_subjects() {
+    fn the_valid_subjects_of_a_destination_depend_on_what_the_server_sends_there() {
         let long = "a".repeat(MAX_DEAD_LETTER_BYTES + 1);
         for (subject, expected) in [
             ("orders.out", "yyyyy"),

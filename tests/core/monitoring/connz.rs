@@ -322,7 +322,7 @@ fn sorting_by_pending_lists_the_largest_backlog_first() {
 }
 
 #[test]
-fn closed_connections_can_be_listed_concurrently_with_and_without_subscriptions() {
+fn concurrent_requests_for_closed_connections_get_subscriptions_only_if_they_ask_for_them() {
     let m = start();
     for _ in 0..20 {
         let mut wire = m.client("");

@@ -75,7 +75,8 @@ impl Surface {
         self
     }
 
-    /// Leaves out the origins of a stream, which need examples of their own to be accepted.
+    /// Drops the mutations of fields in `mirror` and `sources`. The server accepts those fields
+    /// only in a request with a valid mirror or source, so separate surfaces test them.
     fn without_origins(mut self) -> Self {
         let is_origin = |at: &str| at.contains("/mirror/") || at.contains("/sources/");
         self.mutations.retain(|mutation| !is_origin(&mutation.pointer));

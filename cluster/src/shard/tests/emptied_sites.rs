@@ -217,7 +217,7 @@ fn two_groups(profiles: Vec<Profile>) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn of_two_merging_meta_groups_the_one_with_streams_or_else_the_higher_cluster_id_survives() {
+fn a_merge_keeps_the_meta_group_with_streams_or_else_the_group_with_the_higher_cluster_id() {
     for with_stream in [Some(0), Some(3), None] {
         let mut cluster = two_groups(profiles(Others::Gateway));
         let mut expected = id_of(&cluster, 0).max(id_of(&cluster, 3));

@@ -17,8 +17,9 @@ use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The maximum number of concurrent jobs that prepare scale-downs, for one stream. The number is
-/// limited because a state that waits a long time for its job becomes stale.
+/// The maximum number of a stream's consumers whose state is being saved for a scale-down at one
+/// time. A job copies the consumer's state when it is queued, so in a long queue the copies would
+/// become stale.
 const MAX_SAVING: usize = 2;
 
 /// The work on the files of a stream's replicated consumers.

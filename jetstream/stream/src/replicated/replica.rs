@@ -36,8 +36,8 @@ enum Phase {
     Leading(Box<Leader>),
     /// The replica still leads, but has unsubscribed from the stream's subjects.
     HandingOver(Box<Leader>),
-    /// The replica is a follower that unsubscribed before it stepped down. No successor has
-    /// received the publishes that are still queued on this server, so the replica refuses them.
+    /// The replica has unsubscribed from the stream's subjects and no longer leads. It refuses the
+    /// publishes that are still queued on this server, because no new leader has received them.
     HandedOver,
 }
 

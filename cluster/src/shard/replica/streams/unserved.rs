@@ -195,8 +195,8 @@ impl StreamReplica {
         false
     }
 
-    /// Records whether no peer has the rest of the catch-up. Returns the first and the last
-    /// sequence of the rest, and the consent, if the messages must be given up now.
+    /// Records a loss if no peer has the messages that the catch-up still needs. If the stream may
+    /// now continue without them, returns their first and last sequence and the reason why it may.
     fn review_loss(&mut self, cx: &ClusterContext<'_>) -> Option<(u64, u64, Consent)> {
         let assignment = &cx.meta.assignments().stream(&self.account, &self.name)?.assignment;
         let config = &assignment.stream.config;

@@ -531,7 +531,7 @@ fn encrypted_stream_emptied_by_max_age_accepts_new_messages() {
 
 #[test]
 #[ignore = "long"]
-fn purge_of_an_encrypted_stream_interrupted_between_key_and_block_is_undone() {
+fn an_encrypted_purge_is_undone_after_a_crash_between_staging_the_key_and_staging_the_block() {
     Rig::each(
         4 << 10,
         |_| {},
