@@ -157,7 +157,7 @@ fn compact_past_the_end_sets_the_next_sequence() {
 #[test]
 #[ignore = "long"]
 fn compact_lowers_num_subjects_by_the_subjects_that_it_empties() {
-    on_every_form(conformance::compact_forgets_subjects);
+    on_every_form(conformance::compact_lowers_num_subjects_by_the_subjects_that_it_empties);
 }
 
 #[test]
