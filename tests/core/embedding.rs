@@ -39,6 +39,7 @@ fn over_tcp(server: &EmbeddedServer) -> Wire {
 
 /// The connection, if the server admits it.
 fn login(mut wire: Wire, options: &str) -> Option<Wire> {
+    wire.reply_to_pings();
     wire.send(connect_line(options));
     match &*wire.line() {
         "PONG" => Some(wire),
