@@ -195,6 +195,8 @@ struct Lifetime {
     /// The latest time at which the stream may have lost the consumers of its mirrors and sources.
     replaced: Time,
     has_changed_retention: bool,
+    /// A purge may have ended beyond the last sequence.
+    has_skipped_sequences: bool,
     has_been_in_memory: bool,
     has_been_full_mirror: bool,
     /// The latest time at which file corruption may have destroyed the record of a removal on a
@@ -566,6 +568,11 @@ impl Ledger {
             settled: NEXT_CHECK,
             outcome: Outcome::Unknown,
         });
+    }
+
+    /// Records that a purge may make a stream skip sequences that the stream has not used yet.
+    pub(crate) fn purge_beyond_the_end(&mut self, name: &str) {
+        self.stream(name).lifetime.has_skipped_sequences = true;
     }
 
     pub(crate) fn answer_removal(&mut self, name: &str, outcome: Outcome, now: Time) {

@@ -91,7 +91,9 @@ impl Ledger {
                     self.has_rewound(origin)
                         || content.is_none_or(|it| it.last_sequence > it.messages.len() as u64)
                 };
-                self.has_been_rough && lifetime.origins.iter().any(has_removed)
+                let has_skipped = |it: &String| self.streams[it].lifetime.has_skipped_sequences;
+                (self.has_been_rough && lifetime.origins.iter().any(has_removed))
+                    || lifetime.origins.iter().any(has_skipped)
             }
             "mirror_diverged" => self.has_rewound(name),
             "origin_unreachable" => {

@@ -175,6 +175,11 @@ impl Consumer {
         pending.count >= self.rules.max_deliver
     }
 
+    /// Whether the last delivery of a pending message has timed out.
+    pub(crate) fn has_spent(&self, now: Time) -> bool {
+        self.pending.values().any(|it| self.is_spent(it) && it.timeout.latest <= now)
+    }
+
     /// The windows in which a timeout, or the end of a pause, can cause a delivery.
     pub(crate) fn timers(&self) -> impl Iterator<Item = Window> {
         self.pending.values().map(|it| it.timeout).chain(self.pause)
@@ -340,9 +345,15 @@ impl Consumer {
 
     pub(super) fn reopen(&mut self, now: Time) -> Predicted {
         unpredictable_if(self.has_lost_latest_value, "a superseded value may return")?;
+        self.restart_timeouts(now);
+        Ok(())
+    }
+
+    /// A new leader does not know which messages were queued for redelivery, and first gives the
+    /// workers time to answer. Meanwhile, new messages overtake the overdue messages.
+    pub(super) fn restart_timeouts(&mut self, now: Time) {
         let longest = self.ack_wait(1).max(self.ack_wait(2));
         self.blur_timeouts(Time::MAX, now + longest + STORED_PRECISION + self.slack);
-        Ok(())
     }
 
     fn reset(&mut self, stream: &Stream, sequence: u64) -> Predicted<Value> {

@@ -37,10 +37,34 @@ impl Model {
 
     pub(super) fn assume_copies_are_current(&mut self) -> Predicted {
         for (name, link) in self.links() {
-            let last = self.origin(&link)?.last_sequence;
+            let origin = self.origin(&link)?;
+            let (last, offered) =
+                (origin.last_sequence, Vec::from_iter(origin.messages.keys().copied()));
             let copy = self.streams.get_mut(&name).expect("a link has its copy");
             unpredictable_if(copy.rules.may_refuse(), "a copy may be full")?;
+            if copy.rules.limits.retention == Retention::Interest && !copy.rules.is_mirror {
+                copy.unwanted.extend(offered.into_iter().map(|at| (link.name.clone(), at)));
+            }
             copy.positions.insert(link.name, last);
+        }
+        Ok(())
+    }
+
+    /// Records that all sources have reached their origins again by the end of an outage.
+    pub(crate) fn resume_sources(&mut self, outage: Window, has_crashed: bool) -> Predicted {
+        // No stored message records these positions. See `docs/limitations.md`.
+        let may_read_again = self.streams.values().flat_map(|it| &it.unwanted).any(|(name, at)| {
+            self.streams.get(name).is_some_and(|origin| origin.messages.contains_key(at))
+        });
+        unpredictable_if(
+            has_crashed && may_read_again,
+            "a source may read unwanted messages again",
+        )?;
+
+        for entry in self.streams.values_mut().flat_map(|it| it.messages.values_mut()) {
+            if entry.stored.earliest >= outage.earliest && entry.body.headers.contains_key(SOURCE) {
+                entry.stored.latest = outage.latest + self.slack + SOURCE_LAG;
+            }
         }
         Ok(())
     }
@@ -105,6 +129,11 @@ impl Model {
                 let source =
                     format!("{} {sequence} {filter} > {} {ANY_IDENTITY}", link.name, body.subject);
                 body.headers.insert(SOURCE.to_owned(), source);
+                if copy.wants(&body.subject) {
+                    copy.unwanted.retain(|(origin, _)| *origin != link.name);
+                } else {
+                    copy.unwanted.push((link.name.clone(), *sequence));
+                }
                 copy.store_copied(Rc::new(body), when.extended_by(self.slack + SOURCE_LAG), when)?;
             }
         }

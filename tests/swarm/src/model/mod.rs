@@ -257,6 +257,15 @@ impl Model {
         self.streams.values_mut().try_for_each(|stream| stream.reopen(now))
     }
 
+    /// Records that the consumer `STREAM.NAME`, if the model has that consumer, has got a new leader.
+    pub(crate) fn elect(&mut self, asset: &str, now: Time) {
+        let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
+        let stream = self.streams.get_mut(stream);
+        if let Some(consumer) = stream.and_then(|it| it.consumers.get_mut(name)) {
+            consumer.restart_timeouts(now);
+        }
+    }
+
     /// The consumer `STREAM.NAME`, with its stream.
     pub(crate) fn consumer(&self, asset: &str) -> Option<(&Stream, &Consumer)> {
         let (stream, name) = asset.split_once('.')?;

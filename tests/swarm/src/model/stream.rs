@@ -106,6 +106,9 @@ pub(crate) struct Stream {
 
     /// The last sequence of each origin that this copy has passed.
     pub(super) positions: BTreeMap<String, u64>,
+    /// The origins and sequences of the messages that a source has dropped for lack of interest,
+    /// since the source has last stored a message of the same origin.
+    pub(super) unwanted: Vec<(String, u64)>,
     /// The sequence to which a mirror may have skipped. A mirror skips its origin's gaps either
     /// immediately or with the next message.
     pub(super) may_skip_to: u64,
@@ -131,6 +134,7 @@ impl Stream {
             knows_ids_from: None,
             last_id: Some(String::new()),
             positions: BTreeMap::new(),
+            unwanted: Vec::new(),
             may_skip_to: 0,
             readers: Vec::new(),
             removed: Vec::new(),
@@ -424,7 +428,7 @@ impl Stream {
     }
 
     /// Whether the retention policy stores a message with this subject.
-    fn wants(&self, subject: &str) -> bool {
+    pub(super) fn wants(&self, subject: &str) -> bool {
         self.rules.limits.retention != Retention::Interest
             || self.consumers.values().any(|it| it.rules.matches(subject))
             || self.readers.iter().any(|filter| matches(filter, subject))

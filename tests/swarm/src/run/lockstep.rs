@@ -15,7 +15,7 @@ use crate::model::pattern::{excerpt, fits};
 use crate::model::{Body, Model, Request, Unpredictable, Window};
 use crate::program::Step;
 use crate::violation::{Checked, require};
-use crate::{Account, Content, Kind, Message, Setup, Time, Violation};
+use crate::{Account, Content, Kind, Message, Setup, Subscription, Time, Violation};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,6 +74,8 @@ pub(super) struct Lockstep {
     /// A busy machine has kept a worker from leaving in time.
     pub is_late: bool,
     pub outage: Option<Outage>,
+    /// The subscription for the advisories of new consumer leaders.
+    pub elections: Option<Subscription>,
 }
 
 impl Lockstep {

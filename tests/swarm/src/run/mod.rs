@@ -231,6 +231,7 @@ impl Runner<'_> {
             self.ledger.allow_stale_reads();
         }
 
+        self.watch_elections();
         let outcome = self.receive_replies().and_then(|()| self.run_workers());
         let outcome = outcome.and_then(|()| self.run_devices()).and_then(|()| self.run_faults());
         self.has_client_failed |= outcome.is_err();

@@ -121,12 +121,16 @@ impl Runner<'_> {
         Ok(request)
     }
 
+    /// The counters of any replica of a stream.
+    fn state_of(&mut self, stream: &str) -> State {
+        (0..self.servers).find_map(|it| self.deployment.state(it, stream)).unwrap_or_default()
+    }
+
     /// The value of a term such as `last-1`.
     fn evaluate(&mut self, stream: &str, term: &str) -> Checked<Value> {
         let (name, offset) = term.split_at(term.find(['+', '-']).unwrap_or(term.len()));
         let offset: i64 = offset.parse().unwrap_or(0);
-        let state = (0..self.servers).find_map(|server| self.deployment.state(server, stream));
-        let State { messages, bytes, first_sequence, last_sequence } = state.unwrap_or_default();
+        let State { messages, bytes, first_sequence, last_sequence } = self.state_of(stream);
         let middle = first_sequence.midpoint(last_sequence);
         let number = match name {
             "first" => first_sequence,
@@ -164,6 +168,9 @@ impl Runner<'_> {
     ) -> Checked {
         let request = &self.resolve(stream, request)?;
         self.ledger.request_removal(stream, is_purge, request, self.deployment.now());
+        if is_purge && request["seq"].as_u64() > Some(self.state_of(stream).last_sequence + 1) {
+            self.ledger.purge_beyond_the_end(stream);
+        }
         let api = if is_purge { "STREAM.PURGE" } else { "STREAM.MSG.DELETE" };
         let (outcome, _) = self.call(&format!("{api}.{stream}"), request)?;
         self.ledger.answer_removal(stream, outcome, self.deployment.now());

@@ -12,6 +12,7 @@ use crate::model::pattern::fits;
 use crate::model::{Model, Request, Unpredictable, Window};
 use crate::program::Step;
 use crate::violation::Checked;
+use crate::{Account, Time};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ const REST: Duration = Duration::from_millis(300);
 const LONGEST: Duration = Duration::from_secs(200);
 
 pub(super) struct Outage {
+    start: Time,
     /// [`Ledger::losses`](crate::ledger::Ledger::losses) at the start.
     losses: usize,
     /// No request has an unknown outcome, and no mirror or source has messages left to copy.
@@ -56,9 +58,29 @@ impl Runner<'_> {
         }
         self.keep_clear(Duration::ZERO)?;
         let takes_requests = !self.lockstep.has_timer_by(self.now() + LONGEST);
-        self.lockstep.outage =
-            Some(Outage { losses: self.ledger.losses, takes_requests, alternative: None });
+        let (start, losses) = (self.now(), self.ledger.losses);
+        self.lockstep.outage = Some(Outage { start, losses, takes_requests, alternative: None });
         Ok(self.lockstep.model.reopen(self.deployment.now())?)
+    }
+
+    /// Tells the model of each new consumer leader. Leaders also move between outages, because the
+    /// servers spread their leaders for a minute after a restart.
+    pub(super) fn watch_elections(&mut self) {
+        const ELECTED: &str = "$JS.EVENT.ADVISORY.CONSUMER.LEADER_ELECTED.";
+        if self.servers == 1 || !self.lockstep.is_active {
+            return;
+        }
+        let Some(advisories) = self.lockstep.elections.and_then(|it| self.deployment.receive(it))
+        else {
+            let server = (0..self.servers).find(|it| self.deployment.accepts_clients(*it));
+            self.lockstep.elections = server.map(|server| {
+                self.deployment.subscribe(server, Account::Application, &format!("{ELECTED}>"))
+            });
+            return;
+        };
+        for advisory in advisories {
+            self.lockstep.model.elect(&advisory.subject[ELECTED.len()..], self.deployment.now());
+        }
     }
 
     /// Whether a fault of this outage is documented to lose data.
@@ -150,7 +172,8 @@ impl Runner<'_> {
     fn recover(&mut self) -> Stepped {
         self.outlast_faults()?;
         let ended = self.now();
-        let mut alternative = self.lockstep.outage.as_mut().and_then(|it| it.alternative.take());
+        let outage = self.lockstep.outage.as_mut().expect("an outage");
+        let (start, mut alternative) = (outage.start, outage.alternative.take());
         if alternative.is_some() {
             self.sleep_until(ended + REQUESTS_END_WITHIN)?;
         }
@@ -169,10 +192,11 @@ impl Runner<'_> {
         }
 
         let now = self.now();
-        alternative
-            .iter_mut()
-            .chain([&mut self.lockstep.model])
-            .try_for_each(|it| it.reopen(now))?;
+        for model in alternative.iter_mut().chain([&mut self.lockstep.model]) {
+            model.reopen(now)?;
+            model
+                .resume_sources(Window { earliest: start, latest: now }, self.faults.has_crashed)?;
+        }
         self.lockstep.refresh_timers();
         let found = self.await_match(HEALS_WITHIN, |runner| {
             let outcome = runner.compare_contents();

@@ -8,7 +8,7 @@
 use super::lockstep::{OVERRUN, SHOWS_WITHIN, Stepped};
 use super::workers::Worker;
 use super::{BUSY_TICK, REQUEST_TIMEOUT, Runner};
-use crate::model::{Body, Delivery, Model, Request, Window};
+use crate::model::{Body, Delivery, Model, Request, Unpredictable, Window};
 use crate::program::Answer;
 use crate::violation::{Checked, require};
 use crate::{Kind, Time, Violation};
@@ -170,14 +170,17 @@ impl Runner<'_> {
                 self.judge_delivery(asset, is_at_rest)?;
                 continue;
             }
-            if worker.present_since.is_none() {
-                return Ok(());
-            }
+            let Some(since) = worker.present_since else { return Ok(()) };
 
             let (stream, consumer) =
                 self.lockstep.model.consumer(asset).expect("a worker is present");
             let choices = consumer.choices(stream, self.now());
             if choices.is_empty() {
+                // The consumer gives up on a message only once the consumer has noticed the worker.
+                if consumer.has_spent(self.now()) && self.now() < since + self.lockstep.notice {
+                    self.tick(BUSY_TICK)?;
+                    continue;
+                }
                 self.lockstep.model.idle(asset, self.deployment.now());
                 return Ok(());
             }
@@ -324,6 +327,10 @@ impl Runner<'_> {
         // Use short ticks, so that an early delivery is observed before the time at which it was
         // due.
         while self.workers[&asset].arrived.is_empty() {
+            let (_, consumer) = self.lockstep.model.consumer(&asset).expect("it has a wake-up");
+            if consumer.timers().all(|it| it != window) {
+                return Err(Unpredictable("a leader has moved while a worker waited").into());
+            }
             let is_late = self.now() > deadline.max(sent + self.lockstep.slack);
             require!(
                 !is_late,
