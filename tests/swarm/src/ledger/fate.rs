@@ -162,8 +162,7 @@ impl<'a> Judge<'a> {
         // A restart can undo a purge whose sync has failed, after the consumer has already skipped
         // the purged messages. The same applies to a rollup if the disk of the only replica fails
         // to write the rollup's message.
-        let has_failed_disk =
-            stream.fewest_replicas() == 1 && stream.lifetime.events.contains("read error");
+        let has_failed_disk = self.ledger.has_failed_disk(name);
         let may_be_purged = stream.removals.iter().any(|removal| {
             removal.outcome == Outcome::Unknown
                 && (removal.rollup.is_none() || has_failed_disk)

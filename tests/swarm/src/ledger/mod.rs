@@ -402,6 +402,12 @@ impl Ledger {
         self.streams.get(name).is_some_and(|stream| stream.lifetime.damaged.is_some())
     }
 
+    /// Whether the disk of a stream's only replica may have failed a call.
+    pub(crate) fn has_failed_disk(&self, name: &str) -> bool {
+        let has_failed = |it: &Stream| it.lifetime.events.contains("read error");
+        self.streams.get(name).is_some_and(|it| it.fewest_replicas() == 1 && has_failed(it))
+    }
+
     /// A stream, and all streams that it has ever copied from, directly or not.
     fn with_origins(&self, name: &str) -> Vec<&Stream> {
         let Some(stream) = self.streams.get(name) else { return Vec::new() };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// How much later than its origin a source may store a message. A source gives a message its own
 /// timestamp, and may wait for a heartbeat before it gets more messages.
-const SOURCE_LAG: Duration = Duration::from_secs(2);
+pub(crate) const SOURCE_LAG: Duration = Duration::from_secs(2);
 
 impl Model {
     pub(super) fn readers_of(&self, origin: &str) -> impl Iterator<Item = &Stream> {

@@ -15,6 +15,7 @@ mod settings;
 mod stream;
 
 pub(crate) use consumer::{Consumer, Delivery};
+pub(crate) use copies::SOURCE_LAG;
 pub(crate) use stream::{Body, Stream};
 
 use crate::Time;
@@ -22,7 +23,7 @@ use crate::ledger::Survey;
 use crate::ledger::rules::{Retention, text};
 use crate::program::Answer;
 use crate::violation::Checked;
-use pattern::{anything, refusal, success};
+use pattern::{anything, one_of, refusal, success};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -162,7 +163,10 @@ impl Model {
             "ERASE" => Ok(stream.delete_message(body["seq"].as_u64().unwrap_or(0))),
             // Accept any reply, because a mirror may answer for its origin from its own messages.
             "DIRECT" if has_mirror => Ok(anything()),
-            "DIRECT" if !stream.has("allow_direct") => Ok(json!({ "status": 503 })),
+            // The simulated router takes the subscription of the API for a responder.
+            "DIRECT" if !stream.has("allow_direct") => {
+                Ok(one_of(&[json!({ "status": 503 }), json!({ "status": "none" })]))
+            }
             "GET" | "DIRECT" => stream.get(body),
             "INFO" => Ok(success(json!({ "state": stream.state() }))),
             "SNAPSHOT" => {

@@ -5,6 +5,8 @@ use crate::ledger::rules::{ConsumerRules, Retention, StreamRules, elements, limi
 use serde_json::Value;
 
 const INVALID_STREAM: u64 = 10052;
+/// The flags that a sealed stream has, and that no update may clear.
+const SET_BY_SEALING: [&str; 3] = ["sealed", "deny_delete", "deny_purge"];
 
 /// The code of the first rule that is broken.
 pub(super) fn first_error<const N: usize>(rules: [(bool, u64); N]) -> Option<u64> {
@@ -30,7 +32,10 @@ pub(super) fn update_error(stream: &Stream, config: &Value) -> Option<u64> {
             .any(|it| (max_ack_pending(config) + 1..u64::MAX).contains(&it.max_ack_pending));
     first_error([
         (is_queue(&stream.rules) != is_queue(&StreamRules::new(config)), INVALID_STREAM),
-        (stream.has("sealed") && config["sealed"] != true, INVALID_STREAM),
+        (
+            stream.has("sealed") && !SET_BY_SEALING.iter().all(|it| config[it] == true),
+            INVALID_STREAM,
+        ),
         (is_exceeded, 10069),
     ])
 }

@@ -161,7 +161,7 @@ impl Stream {
         Ok(stream)
     }
 
-    pub(super) fn has(&self, flag: &str) -> bool {
+    pub(crate) fn has(&self, flag: &str) -> bool {
         self.config[flag] == true
     }
 

@@ -23,7 +23,7 @@ pub(super) const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
 pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(30);
 /// How long a consumer may make no progress. A worker replaces a lost pull after two heartbeats of
 /// 15 s, and a lost delivery then waits for `ack_wait`.
-const DELIVERS_WITHIN: Duration = Duration::from_secs(40);
+pub(super) const DELIVERS_WITHIN: Duration = Duration::from_secs(40);
 /// How long a copy may take to resume, and a disk error may stay in the list of problems. The
 /// manual gives two minutes for both.
 const RESUMES_WITHIN: Duration = Duration::from_secs(150);

@@ -8,7 +8,7 @@
 //! next check, from whose survey the model starts again.
 
 use super::outages::Outage;
-use super::{BUSY_TICK, Runner};
+use super::{BUSY_TICK, IDLE_TICK, REQUEST_TIMEOUT, Runner};
 use crate::ledger::rules::{elements, text};
 use crate::ledger::{MessageId, Outcome, Survey, id_of};
 use crate::model::pattern::{excerpt, fits};
@@ -287,9 +287,7 @@ impl Runner<'_> {
     /// Waits until no timer can fire during a request. Returns `false` if the request is
     /// unpredictable.
     fn prepare(&mut self, request: &Request) -> Stepped<bool> {
-        // Some calls wait for an election, or for a copy's first messages.
-        let is_slow = matches!(request, Request::Call(api, _) if !api.contains("GET"));
-        let duration = self.lockstep.slack * if is_slow { 3 } else { 1 };
+        let duration = self.longest_time_of(request);
         loop {
             let is_calm = self.lockstep.is_calm();
             if is_calm {
@@ -304,6 +302,17 @@ impl Runner<'_> {
             if !is_calm || !self.dismiss_endangered_workers(request, &trial, when) {
                 return Ok(true);
             }
+        }
+    }
+
+    fn longest_time_of(&self, request: &Request) -> Duration {
+        let Lockstep { model, slack, .. } = &self.lockstep;
+        let Request::Call(api, _) = request else { return *slack };
+        match api.strip_prefix("DIRECT.GET.").and_then(|name| model.streams.get(name)) {
+            Some(stream) if !stream.has("allow_direct") => REQUEST_TIMEOUT + IDLE_TICK + *slack,
+            _ if api.contains("GET") => *slack,
+            // Some calls wait for an election, or for a copy's first messages.
+            _ => 3 * *slack,
         }
     }
 

@@ -176,6 +176,9 @@ impl Runner<'_> {
         let (start, mut alternative) = (outage.start, outage.alternative.take());
         if alternative.is_some() {
             self.sleep_until(ended + REQUESTS_END_WITHIN)?;
+        } else if self.servers > 1 {
+            // The meta leader confirms a move before the stream's leader shows the move.
+            self.sleep_until(ended + self.lockstep.slack)?;
         }
         self.eventually(|runner| {
             if !runner.may_have_lost() {
@@ -198,10 +201,14 @@ impl Runner<'_> {
                 .resume_sources(Window { earliest: start, latest: now }, self.faults.has_crashed)?;
         }
         self.lockstep.refresh_timers();
+        let before = stored(&self.lockstep.model);
+        let removes = alternative.as_ref().is_some_and(|it| !stored(it).is_superset(&before));
+        let mut has_taken_effect = false;
         let found = self.await_match(HEALS_WITHIN, |runner| {
             let outcome = runner.compare_contents();
             if let (Err(_), Some(other)) = (&outcome, &mut alternative) {
                 std::mem::swap(other, &mut runner.lockstep.model);
+                has_taken_effect = !has_taken_effect;
                 return runner.compare_contents();
             }
             outcome
@@ -209,7 +216,12 @@ impl Runner<'_> {
         self.excuse(found, alternative.is_some())?;
         self.lockstep.verified.clear();
         let found = self.await_match(HEALS_WITHIN, Runner::compare_infos);
-        self.excuse(found, false)
+        // After a disk error, a restart can undo a removal that consumers have already passed. See
+        // `docs/limitations.md`.
+        let is_undone = removes
+            && !has_taken_effect
+            && matches!(&found, Err(Halt::Broken(it)) if self.ledger.has_failed_disk(&it.stream));
+        self.excuse(found, is_undone)
     }
 
     /// If an operation in flight explains a difference from the model, lets the ledger judge that

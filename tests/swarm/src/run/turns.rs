@@ -5,10 +5,11 @@
 //! any timer could cause or prevent a delivery, and returns afterwards. A worker stays only to
 //! check the time of a redelivery, and then pulls a single message.
 
+use super::check::DELIVERS_WITHIN;
 use super::lockstep::{OVERRUN, SHOWS_WITHIN, Stepped};
 use super::workers::Worker;
 use super::{BUSY_TICK, REQUEST_TIMEOUT, Runner};
-use crate::model::{Body, Delivery, Model, Request, Unpredictable, Window};
+use crate::model::{Body, Delivery, Model, Request, SOURCE_LAG, Unpredictable, Window};
 use crate::program::Answer;
 use crate::violation::{Checked, require};
 use crate::{Kind, Time, Violation};
@@ -19,8 +20,6 @@ pub(super) const PULL_LASTS: Duration = Duration::from_secs(60);
 /// The number of turns that each worker gets after a step. The rest of a backlog waits for later
 /// steps.
 const TURNS: usize = 4;
-/// How long a consumer whose worker acknowledges everything may have nothing to deliver.
-const DRAINS_WITHIN: Duration = Duration::from_secs(30);
 
 impl Runner<'_> {
     fn with_worker<T>(&mut self, asset: &str, act: impl FnOnce(&mut Self, &mut Worker) -> T) -> T {
@@ -126,7 +125,12 @@ impl Runner<'_> {
             races_with_itself || trial.next_timers().is_some_and(|it| it.earliest <= end);
 
         let endangered = self.worker_names(|worker| {
-            let after = self.next_timeout(trial, &worker.behaviour.consumer, Some(when));
+            let asset = &worker.behaviour.consumer;
+            let after = self.next_timeout(trial, asset, Some(when));
+            let end_in = |model: &Model| model.streams.get(&asset[..1]).map(|it| it.last_sequence);
+            let awaits_copy = end_in(trial) != end_in(&self.lockstep.model)
+                && trial.consumer(asset).is_some_and(|(it, _)| !it.rules.limits.origins.is_empty());
+            let end = if awaits_copy { end + SOURCE_LAG } else { end };
             self.last_moment(worker)
                 .is_some_and(|it| endangers_all || it.min(after.unwrap_or(it)) <= end)
         });
@@ -152,46 +156,67 @@ impl Runner<'_> {
 
     /// Waits for the deliveries that the request under way causes.
     pub(super) fn receive_deliveries(&mut self) -> Stepped {
-        self.worker_names(|it| it.present_since.is_some())
-            .iter()
-            .try_for_each(|it| self.receive_due(it, false))
+        self.receive_due(self.worker_names(|it| it.present_since.is_some()), false)
     }
 
-    /// Waits until a worker has all that its consumer can deliver. `is_at_rest` says that the stream
-    /// is not changing.
-    fn receive_due(&mut self, asset: &str, is_at_rest: bool) -> Stepped {
+    /// Waits until these workers have all that their consumers can deliver. `is_at_rest` says that
+    /// the streams are not changing.
+    fn receive_due(&mut self, mut awaited: Vec<String>, is_at_rest: bool) -> Stepped {
         let deadline = self.now() + SHOWS_WITHIN;
         loop {
-            let worker = &self.workers[asset];
-            if self.last_moment(worker).is_some_and(|it| it <= self.now() + BUSY_TICK) {
-                return Err(OVERRUN.into());
-            }
-            if !worker.arrived.is_empty() {
-                self.judge_delivery(asset, is_at_rest)?;
-                continue;
-            }
-            let Some(since) = worker.present_since else { return Ok(()) };
-
-            let (stream, consumer) =
-                self.lockstep.model.consumer(asset).expect("a worker is present");
-            let choices = consumer.choices(stream, self.now());
-            if choices.is_empty() {
-                // The consumer gives up on a message only once the consumer has noticed the worker.
-                if consumer.has_spent(self.now()) && self.now() < since + self.lockstep.notice {
-                    self.tick(BUSY_TICK)?;
-                    continue;
+            for asset in std::mem::take(&mut awaited) {
+                if self.judge_arrived(&asset, is_at_rest, deadline)? {
+                    awaited.push(asset);
                 }
-                self.lockstep.model.idle(asset, self.deployment.now());
+            }
+            if awaited.is_empty() {
                 return Ok(());
             }
-            require!(
-                self.now() < deadline,
-                NotDelivered,
-                &asset[..1],
-                "{asset} has delivered none of {choices:?}"
-            );
-            self.tick(SHOWS_WITHIN)?;
+
+            // A copy may take seconds. Meanwhile, the workers that have all their deliveries must
+            // leave in time.
+            let end = self.now() + BUSY_TICK + self.lockstep.notice;
+            for asset in self.worker_names(|it| self.last_moment(it).is_some_and(|it| it <= end)) {
+                if !awaited.contains(&asset) && self.workers[&asset].arrived.is_empty() {
+                    self.with_worker(&asset, Runner::close_inbox);
+                }
+            }
+            let earliest = self.now() - self.lockstep.slack;
+            self.lockstep.busy_since = self.lockstep.busy_since.max(Some(earliest));
+            self.tick(BUSY_TICK)?;
         }
+    }
+
+    /// Checks the deliveries that a worker has received. Returns whether the worker must wait longer.
+    fn judge_arrived(&mut self, asset: &str, is_at_rest: bool, deadline: Time) -> Stepped<bool> {
+        let now = self.now();
+        loop {
+            let worker = &self.workers[asset];
+            if self.last_moment(worker).is_some_and(|it| it <= now + BUSY_TICK) {
+                return Err(OVERRUN.into());
+            }
+            if worker.arrived.is_empty() {
+                break;
+            }
+            self.judge_delivery(asset, is_at_rest)?;
+        }
+        let Some(since) = self.workers[asset].present_since else { return Ok(false) };
+
+        let (stream, consumer) = self.lockstep.model.consumer(asset).expect("a worker is present");
+        let choices = consumer.choices(stream, now);
+        require!(
+            choices.is_empty() || now < deadline,
+            NotDelivered,
+            &asset[..1],
+            "{asset} has delivered none of {choices:?}"
+        );
+        // The consumer gives up on a message only once the consumer has noticed the worker.
+        let may_be_unnoticed = consumer.has_spent(now) && now < since + self.lockstep.notice;
+        if !choices.is_empty() || may_be_unnoticed {
+            return Ok(true);
+        }
+        self.lockstep.model.idle(asset, now);
+        Ok(false)
     }
 
     /// Checks the next delivery that has arrived, and chooses the answer.
@@ -299,7 +324,7 @@ impl Runner<'_> {
 
         self.lockstep.busy_since = Some(self.now());
         self.with_worker(asset, |runner, worker| runner.present(worker, None));
-        self.receive_due(asset, true)?;
+        self.receive_due(vec![asset.to_owned()], true)?;
         self.lockstep.busy_since = None;
         Ok(true)
     }
@@ -371,21 +396,25 @@ impl Runner<'_> {
         let (mut before, mut deadline) = (usize::MAX, Time::MAX);
         loop {
             self.settle()?;
-            let streams = self.lockstep.model.streams.values();
-            let owed =
-                streams.flat_map(|stream| stream.consumers.values().flat_map(|it| it.owed(stream)));
-            let owed = owed.count();
+            let model = &self.lockstep.model;
+            let mut open = Vec::new();
+            for asset in model.consumer_names() {
+                let (stream, consumer) = model.consumer(&asset).expect("listed");
+                open.extend(consumer.owed(stream).map(|sequence| (asset.clone(), sequence)));
+            }
+            let owed = open.len();
             if owed == 0 {
                 return self.await_contents();
             }
             if owed < before {
-                (before, deadline) = (owed, self.now() + DRAINS_WITHIN);
+                (before, deadline) = (owed, self.now() + DELIVERS_WITHIN);
             } else {
                 require!(
                     self.now() < deadline,
                     Stalled,
                     "",
-                    "the workers cannot finish {owed} messages"
+                    "the workers cannot finish {owed} messages, such as {:?}",
+                    open[0]
                 );
                 self.pass_time(Duration::from_secs(1))?;
             }
