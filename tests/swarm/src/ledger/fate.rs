@@ -159,6 +159,25 @@ impl<'a> Judge<'a> {
             && consumer.exists_since.is_some()
             && consumer.configs.always(|rules| rules.reads_backlog)
             && present.is_some();
+        if self.may_have_returned(name, id, sequence) {
+            Err("a request or limit may have come first")
+        } else if !is_backlog && !is_older(consumer, message) {
+            Err("the consumer may be later")
+        } else if !selects(consumer, message, sequence) {
+            Err("a filter or reset may have skipped it")
+        } else if self.ledger.may_lose_delivery(message.sent)
+            && !consumer.configs.always(|rules| rules.is_reliable)
+        {
+            Err("the consumer need not repeat a lost delivery")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether a restart may have undone the removal of a message, which the consumers have
+    /// forgotten by then.
+    fn may_have_returned(&self, name: &str, id: MessageId, sequence: Option<u64>) -> bool {
+        let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         // A restart can undo a purge whose sync has failed, after the consumer has already skipped
         // the purged messages. The same applies to a rollup if the disk of the only replica fails
         // to write the rollup's message.
@@ -182,19 +201,7 @@ impl<'a> Judge<'a> {
             && Smallest::of(stream).any()
             && stream.entries.range(id + 1..).any(|(_, entry)| *entry == Entry::Unanswered)
             && self.may_be_outnumbered(name, stay);
-        if may_be_purged || may_be_evicted || may_be_displaced {
-            Err("a request or limit may have come first")
-        } else if !is_backlog && !is_older(consumer, message) {
-            Err("the consumer may be later")
-        } else if !selects(consumer, message, sequence) {
-            Err("a filter or reset may have skipped it")
-        } else if self.ledger.may_lose_delivery(message.sent)
-            && !consumer.configs.always(|rules| rules.is_reliable)
-        {
-            Err("the consumer need not repeat a lost delivery")
-        } else {
-            Ok(())
-        }
+        may_be_purged || may_be_evicted || may_be_displaced
     }
 
     /// Whether a stream has certainly never had a message.
@@ -784,8 +791,9 @@ impl<'a> Judge<'a> {
                 && selects(consumer, message, stay.sequence)
                 && !may_have_finished(consumer)
         });
-        let is_possible =
-            !is_held || stream.configs.ever(|it| it.limits.retention == Retention::WorkQueue);
+        let is_possible = !is_held
+            || self.may_have_returned(name, id, stay.sequence)
+            || stream.configs.ever(|it| it.limits.retention == Retention::WorkQueue);
         // A consumer that was deleted needs nothing.
         let is_done = |reader: &(&String, &Consumer)| {
             has_finished(reader)

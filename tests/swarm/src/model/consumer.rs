@@ -47,6 +47,9 @@ pub(crate) struct Consumer {
     next: u64,
     /// The superseded values that `last_per_subject` leaves out.
     superseded: BTreeSet<u64>,
+    /// The matching messages that the stream has stored below a start that lay beyond the stream's
+    /// end. As on the Go server, `num_pending` may include those messages.
+    stored_below_start: u64,
     deliveries: u64,
     last_delivered: u64,
     pending: BTreeMap<u64, Pending>,
@@ -82,6 +85,7 @@ impl Consumer {
             slack: stream.slack,
             next,
             superseded: BTreeSet::new(),
+            stored_below_start: 0,
             deliveries: 0,
             last_delivered: 0,
             pending: BTreeMap::new(),
@@ -282,6 +286,12 @@ impl Consumer {
         Vec::new()
     }
 
+    /// Notes a message that the stream has stored.
+    pub(super) fn notice(&mut self, sequence: u64, body: &Body) {
+        self.stored_below_start +=
+            u64::from(sequence < self.next && self.rules.matches(&body.subject));
+    }
+
     /// Forgets a message that has left the stream.
     pub(super) fn forget(&mut self, sequence: u64) {
         self.has_unclear_floor |= self.pending.remove(&sequence).is_some();
@@ -387,8 +397,9 @@ impl Consumer {
         let last_passed = self.acknowledged.range(..first_pending).next_back();
         let floor = if self.has_unclear_floor { 0 } else { last_passed.copied().unwrap_or(0) };
 
+        let undelivered = self.undelivered(stream).count() as u64;
         let mut info = json!({
-            "num_pending": self.undelivered(stream).count(),
+            "num_pending": between(undelivered, undelivered + self.stored_below_start),
             "num_ack_pending": between(live.len() as u64, self.pending.len() as u64),
             "delivered": {
                 "consumer_seq": self.deliveries,
@@ -481,6 +492,7 @@ impl Stream {
 
         let before = consumer.pending.get(sequence).map_or(0, |it| it.count);
         let rest = consumer.undelivered(self).filter(|it| it != sequence).count() as u64;
+        let rest = left.map_or(rest, |it| it.clamp(rest, rest + consumer.stored_below_start));
         let (expected, found) = (
             [before + 1, consumer.deliveries + 1, rest],
             [*count, *consumer_sequence, left.unwrap_or(rest)],

@@ -27,9 +27,12 @@ pub(super) fn stream_error(config: &Value) -> Option<u64> {
 pub(super) fn update_error(stream: &Stream, config: &Value) -> Option<u64> {
     let is_queue = |rules: &StreamRules| rules.limits.retention == Retention::WorkQueue;
     let max_ack_pending = |config: &Value| limit(&config["consumer_limits"]["max_ack_pending"]);
+    // The durable consumer of a mirror or source counts too.
+    let has_durable = !stream.readers.is_empty() && !stream.keeps_what_it_stores();
+    let of_durable = has_durable.then(|| self::max_ack_pending(&stream.config, &Value::Null));
+    let mut given = stream.consumers.values().map(|it| it.max_ack_pending).chain(of_durable);
     let is_exceeded = max_ack_pending(config) < max_ack_pending(&stream.config)
-        && (stream.consumers.values())
-            .any(|it| (max_ack_pending(config) + 1..u64::MAX).contains(&it.max_ack_pending));
+        && given.any(|it| (max_ack_pending(config) + 1..u64::MAX).contains(&it));
     first_error([
         (is_queue(&stream.rules) != is_queue(&StreamRules::new(config)), INVALID_STREAM),
         (

@@ -474,6 +474,7 @@ impl Stream {
             unpredictable_if(may_be_taken, "a consumer may take a schedule")?;
         }
         if self.wants(&body.subject) {
+            self.consumers.values_mut().for_each(|consumer| consumer.notice(sequence, &body));
             self.insert(sequence, body.clone(), stored);
             self.enforce_limits();
         }

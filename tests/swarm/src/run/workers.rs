@@ -206,10 +206,13 @@ impl Runner<'_> {
         }
         if let Some(inbox) = worker.inbox.take() {
             self.deployment.unsubscribe(inbox.subscription);
-            if was_pulling && self.deployment.is_go() {
-                // Send an info request, because only then does the Go server drop the abandoned
-                // pull. Otherwise it would assign a redelivery to that pull, and then put the
-                // redelivery at the end of the queue again.
+            let config = self.configs.get(&worker.behaviour.consumer);
+            let has_few_places =
+                self.lockstep.is_active && config.is_some_and(|it| it["max_waiting"].is_u64());
+            if was_pulling && (has_few_places || self.deployment.is_go()) {
+                // Send an info request, which makes a server drop the abandoned pull. Otherwise
+                // such pulls would count towards `max_waiting`. The Go server would also assign a
+                // redelivery to the pull, and then put the redelivery at the end of the queue again.
                 let subject = format!("$JS.API.CONSUMER.INFO.{}", worker.behaviour.consumer);
                 self.send(
                     inbox.server,

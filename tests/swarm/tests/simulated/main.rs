@@ -54,7 +54,8 @@ fn defect_name(violation: &Violation) -> Option<&'static str> {
 /// Shrinks a failing program, saves the result, and prints the command that replays it.
 fn explain(program: Program, violation: &Violation, runs: usize) {
     let is_same = |other: Violation| {
-        other.kind == violation.kind && defect_name(&other) == defect_name(violation)
+        (other.kind, &other.stream) == (violation.kind, &violation.stream)
+            && defect_name(&other) == defect_name(violation)
     };
     let program = shrink(program, runs, |candidate| violation_of(candidate).is_some_and(is_same));
     let violation = violation_of(&program).expect("a program runs the same way twice");
