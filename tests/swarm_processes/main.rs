@@ -12,6 +12,7 @@ mod topology;
 use jetstream_util::seeds;
 use parking_lot::Mutex;
 use processes::Processes;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -26,10 +27,8 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/swarm_proces
 /// The programs that run at once, unless `JOBS` says otherwise. A run mostly waits.
 const JOBS: usize = 3;
 
-/// The seeds that run against the Go server. The other seeds below 12 hit differences that
-/// `docs/differences.md` lists for purges and for messages past `max_deliver`, and the model does
-/// not imitate those.
-const PORTABLE_SEEDS: [u64; 8] = [1, 3, 4, 5, 6, 7, 10, 11];
+/// The seeds that run against the Go server.
+const PORTABLE_SEEDS: Range<u64> = 0..12;
 
 fn number(variable: &str) -> Option<usize> {
     env::var(variable).ok().map(|value| value.parse().expect(variable))

@@ -179,6 +179,18 @@ impl Consumer {
         pending.count >= self.rules.max_deliver
     }
 
+    /// Whether any delivered message may still be unacknowledged.
+    pub(super) fn has_open(&self) -> bool {
+        !self.pending.is_empty() || self.has_given_up()
+    }
+
+    /// Whether any unacknowledged message may have had its last delivery.
+    pub(super) fn has_given_up(&self) -> bool {
+        !self.exhausted.is_empty()
+            || self.has_unknown_exhausted
+            || self.pending.values().any(|it| self.is_spent(it))
+    }
+
     /// Whether the last delivery of a pending message has timed out.
     pub(crate) fn has_spent(&self, now: Time) -> bool {
         self.pending.values().any(|it| self.is_spent(it) && it.timeout.latest <= now)
@@ -315,10 +327,11 @@ impl Consumer {
             |field: &&str| !config[field].is_null() && config[field] != self.config[field];
         unpredictable_if(FIXED.iter().any(is_changed), "an update changes a fixed setting")?;
         let changed = Consumer::new(stream, config, self.next)?;
-        let has_open =
-            !self.pending.is_empty() || !self.exhausted.is_empty() || self.has_unknown_exhausted;
         let has_new_limit = changed.rules.max_deliver != self.rules.max_deliver;
-        unpredictable_if(has_new_limit && has_open, "a message may or may not be given up yet")?;
+        unpredictable_if(
+            has_new_limit && self.has_open(),
+            "a message may or may not be given up yet",
+        )?;
 
         if changed.rules.filters != self.rules.filters {
             // The server's read position in the stream is somewhere between the last delivery and

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// How much later than its origin a source may store a message. A source gives a message its own
-/// timestamp, and may wait for a heartbeat before it gets more messages.
-pub(crate) const SOURCE_LAG: Duration = Duration::from_secs(2);
+/// timestamp. If the source must reconnect first, the source waits up to 2.2 s, and then for the reply.
+pub(crate) const SOURCE_LAG: Duration = Duration::from_millis(2_500);
 
 impl Model {
     pub(super) fn readers_of(&self, origin: &str) -> impl Iterator<Item = &Stream> {

@@ -10,6 +10,7 @@
 
 mod consumer;
 mod copies;
+mod go;
 pub(crate) mod pattern;
 mod settings;
 mod stream;

@@ -12,7 +12,7 @@ use super::{BUSY_TICK, IDLE_TICK, REQUEST_TIMEOUT, Runner};
 use crate::ledger::rules::{elements, text};
 use crate::ledger::{MessageId, Outcome, Survey, id_of};
 use crate::model::pattern::{excerpt, fits};
-use crate::model::{Body, Model, Request, Unpredictable, Window};
+use crate::model::{Body, Model, Predicted, Request, Unpredictable, Window};
 use crate::program::Step;
 use crate::violation::{Checked, require};
 use crate::{Account, Content, Kind, Message, Setup, Subscription, Time, Violation};
@@ -249,10 +249,21 @@ impl Runner<'_> {
         if !self.lockstep.is_active {
             return true;
         }
-        let (mut trial, when) =
-            (self.lockstep.model.clone(), Window::new(self.now(), Duration::ZERO));
-        let outcome = requests.iter().try_for_each(|it| trial.apply(it, when).map(drop));
+        let outcome = self.try_out(requests, Window::new(self.now(), Duration::ZERO));
         outcome.map_err(|reason| self.skip(reason)).is_ok()
+    }
+
+    /// Returns the model as it would be after these requests.
+    fn try_out(&self, requests: &[Request], when: Window) -> Predicted<Model> {
+        let mut trial = self.lockstep.model.clone();
+        for request in requests {
+            if self.deployment.is_go() {
+                trial.require_same_on_go(request)?;
+            }
+            trial.apply(request, when)?;
+        }
+        trial.foresee()?;
+        Ok(trial)
     }
 
     /// Calls `send`, which sends a request and waits for the replies, unless lockstep skips the
@@ -293,12 +304,9 @@ impl Runner<'_> {
             if is_calm {
                 self.keep_clear(duration)?;
             }
-            let (mut trial, when) =
-                (self.lockstep.model.clone(), Window::new(self.now(), duration));
-            if let Err(reason) = trial.apply(request, when).and_then(|_| trial.foresee()) {
-                self.skip(reason);
-                return Ok(false);
-            }
+            let when = Window::new(self.now(), duration);
+            let trial = self.try_out(std::slice::from_ref(request), when);
+            let Ok(trial) = trial.map_err(|reason| self.skip(reason)) else { return Ok(false) };
             if !is_calm || !self.dismiss_endangered_workers(request, &trial, when) {
                 return Ok(true);
             }
@@ -477,17 +485,8 @@ impl Runner<'_> {
                 continue;
             }
             let api = format!("CONSUMER.INFO.{asset}");
-            let (_, mut info) = self.call_as(Account::Application, &api, &Value::Null)?;
+            let (_, info) = self.call_as(Account::Application, &api, &Value::Null)?;
             let pattern = expected(self);
-            if self.deployment.is_go() {
-                // Accept a lower `num_redelivered` from the Go server, which forgets the messages
-                // past `max_deliver` after a purge or when a schedule fires.
-                let (found, most) =
-                    (info["num_redelivered"].as_u64(), pattern["num_redelivered"].as_u64());
-                if found.is_some() && found < most {
-                    info["num_redelivered"] = pattern["num_redelivered"].clone();
-                }
-            }
             require!(
                 info.is_object() && fits(&info, &pattern),
                 WrongCount,
