@@ -58,7 +58,10 @@ impl Model {
 const PURGE: &str = "on Go, a purge affects the unacknowledged messages that it leaves";
 
 fn check_purge(stream: &Stream) -> Predicted {
-    unpredictable_if(stream.consumers.values().any(Consumer::has_open), PURGE)
+    unpredictable_if(stream.consumers.values().any(Consumer::has_open), PURGE)?;
+    let mut policies = stream.consumers.values().map(|it| &it.config["deliver_policy"]);
+    let recounts = policies.any(|it| it == "last_per_subject");
+    unpredictable_if(recounts, "after a purge, Go counts each subject once")
 }
 
 fn check_restore(backup: &Stream) -> Predicted {

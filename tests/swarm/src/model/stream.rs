@@ -292,7 +292,7 @@ impl Stream {
             return Ok(refusal(code));
         }
 
-        let mut changed = self.clone();
+        let (mut changed, mut bytes) = (self.clone(), self.bytes());
         for (position, body) in batch.iter().enumerate() {
             let mut body = Body::clone(body);
             body.headers.remove("Nats-Required-Api-Level");
@@ -302,7 +302,10 @@ impl Stream {
             if let Some(reply) = self.batch_error(&body, &batch[..position], when)? {
                 return Ok(reply);
             }
-            unpredictable_if(changed.full_limit(&body).is_some(), "a batch meets a full stream")?;
+            bytes += self.stored_bytes(&body);
+            if let Some(limit) = self.full_limit_of_batch(&body, &batch[..position], bytes) {
+                return Ok(refusal_with(STORE_FAILED, limit));
+            }
             changed.store(Rc::new(body), when)?;
         }
         *self = changed;
@@ -413,6 +416,33 @@ impl Stream {
             Some("maximum messages exceeded")
         } else if self.bytes() + size > limits.bytes && replaced < Some(size) {
             Some("maximum bytes exceeded")
+        } else {
+            None
+        }
+    }
+
+    /// The limit at which `discard: new` refuses a batch. The whole batch must fit beside the stored
+    /// messages, even if the batch would replace some. `bytes` includes the batch up to `body`.
+    fn full_limit_of_batch(
+        &self,
+        body: &Body,
+        earlier: &[Rc<Body>],
+        bytes: u64,
+    ) -> Option<&'static str> {
+        let limits = &self.rules.limits;
+        let of_subject = self.matching(&body.subject).len()
+            + earlier.iter().filter(|it| it.subject == body.subject).count();
+        if !self.rules.discards_new {
+            None
+        } else if (self.messages.len() + earlier.len()) as u64 >= limits.messages {
+            Some("maximum messages exceeded")
+        } else if bytes > limits.bytes {
+            Some("maximum bytes exceeded")
+        } else if self.rules.discards_new_per_subject
+            && body.header("Nats-Rollup").is_none()
+            && of_subject as u64 >= limits.messages_per_subject
+        {
+            Some("maximum messages per subject exceeded")
         } else {
             None
         }

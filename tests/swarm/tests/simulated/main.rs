@@ -19,9 +19,11 @@ const USUAL_SEEDS: Range<u64> = 22..44;
 const SHRINK_RUNS: usize = 400;
 
 /// The percentage of uncertain verdicts, on messages and on deliveries, must be lower than this.
-/// The limit applies only to the default seeds, because other ranges have more programs whose
-/// clients race.
 const UNCERTAIN_PERCENT: u64 = 10;
+
+/// That limit applies to the usual seeds, and to sweeps of at least this many seeds. In a smaller
+/// sweep, the share depends on how many of the programs happen to race.
+const REPRESENTATIVE_SEEDS: usize = 1_000;
 
 /// Returns the outcome of a program, and its log.
 fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {
@@ -84,7 +86,8 @@ fn generated_programs_break_no_rule() {
     let shrink_runs = env::var("SHRINK").ok().map(|runs| runs.parse().expect("a number"));
     let is_usual = !seeds::are_chosen() && env::var_os("PROGRAM").is_none();
     let is_single = programs.len() == 1;
-    let has_statistics = words.is_empty() && is_usual && seeds::includes_long_tests();
+    let has_statistics = words.is_empty()
+        && ((is_usual && seeds::includes_long_tests()) || programs.len() >= REPRESENTATIVE_SEEDS);
 
     let (mut tally, mut failed) = (Tally::default(), Vec::new());
     for program in programs {
