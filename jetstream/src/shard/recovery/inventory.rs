@@ -9,6 +9,7 @@ use crate::shard::{DirectoryError, Files, Host, Level, ShardContext, StreamKey};
 use jetstream_api::config::ConsumerMeta;
 use jetstream_disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
 use jetstream_disk::{remove_dir_if_exists, staging_path};
+use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -250,7 +251,9 @@ impl Files {
             if sums.iter().any(|sum| sum == expected.as_bytes()) {
                 return Ok(true);
             }
-            is_whole |= !meta.is_empty() && sums.iter().any(|sum| sum.len() == expected.len());
+            let is_cut_short =
+                serde_json::from_slice::<IgnoredAny>(&meta).is_err_and(|it| it.is_eof());
+            is_whole |= !is_cut_short && sums.iter().any(|sum| sum.len() == expected.len());
         }
         // A power loss can tear metadata that was never synced. An operator's copy of a stream, in
         // contrast, has complete files and a directory of messages.
