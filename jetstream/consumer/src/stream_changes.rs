@@ -120,7 +120,7 @@ impl Consumer {
             // is counted.
             if self.skip_list.remove(sequence, &mut self.progress, self.retention, &mut self.outbox)
             {
-                self.num_pending.decrement();
+                self.num_pending.removed(sequence);
             }
         } else if sequence >= self.progress.next_stream() && self.filter.matches(subject) {
             self.num_pending.removed(sequence);
