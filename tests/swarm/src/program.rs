@@ -81,6 +81,8 @@ pub struct Setup {
     pub short_turns: bool,
     /// The caches of a server's stores may take only a few blocks.
     pub small_caches: bool,
+    /// The servers scrub and compare their replicas every few seconds.
+    pub frequent_scrubs: bool,
     /// The clients take turns, so that the model can predict every reply and delivery.
     pub lockstep: bool,
 }
@@ -109,7 +111,8 @@ pub(crate) enum Step {
         stream: String,
         request: Value,
     },
-    /// Gets a message from the leader, or from any replica if `direct`.
+    /// Gets a message from the leader, or from any replica if `direct`. A direct get of several
+    /// messages is sent only in lockstep.
     Get {
         stream: String,
         direct: bool,
@@ -204,6 +207,9 @@ pub(crate) struct Publish {
     pub steady: bool,
     /// The messages form an atomic batch.
     pub atomic: bool,
+    /// If not 0, the messages form a fast batch with this interval of acknowledgements. That happens
+    /// only in lockstep, and only if the stream will store all messages.
+    pub flow: u64,
     /// Each message is a schedule that fires once, after this many milliseconds.
     pub schedule: u64,
     /// The messages go to the subject of the stream's latest schedule, which cancels the schedule.

@@ -1,7 +1,7 @@
 //! The phases of programs in lockstep. They are longer than racing phases because the model's
 //! verdicts, unlike the ledger's, do not weaken with every step.
 
-use super::{Generator, Operation, Style};
+use super::{Generator, Operation, Style, vocabulary};
 use crate::program::{FaultStep, Step};
 
 impl Generator {
@@ -35,6 +35,7 @@ impl Generator {
         let mut actions = vec![Generator::operate as Operation; 5];
         actions.extend([Generator::publish as Operation; 6]);
         actions.extend([Generator::wait, Generator::wait, Generator::get, Generator::add_reader]);
+        actions.extend([Generator::inspect, Generator::inspect, Generator::remove_some]);
         if !self.faults.is_empty() {
             actions.extend([Generator::fault as Operation; 1]);
         }
@@ -53,6 +54,33 @@ impl Generator {
     fn add_reader(&mut self) {
         if self.consumers.len() < 4 {
             self.add_consumer();
+        }
+    }
+
+    /// Removes messages whatever the workload is, so that streams have gaps.
+    fn remove_some(&mut self) {
+        let removals: [Operation; 3] =
+            [Generator::purge, Generator::delete_message, Generator::lower_limit];
+        self.pick(&removals)(self);
+    }
+
+    /// Adds the reads whose replies only the model can judge.
+    fn inspect(&mut self) {
+        let stream = self.any_stream();
+        let request = self.one_setting(vocabulary::STREAM_DETAILS, stream).into();
+        self.steps.push(Step::Call { api: format!("STREAM.INFO.{stream}"), request });
+
+        let stream = self.any_origin();
+        if self.streams[stream]["allow_direct"] == true && !self.streams.contains_key("M") {
+            for _ in 0..2 {
+                let request = self.one_setting(vocabulary::GET_MANY, stream).into();
+                self.steps.push(Step::Get { stream: stream.to_owned(), direct: true, request });
+            }
+        }
+        if self.style != Style::Portable {
+            let api = format!("CONSUMER.UNACKED.{}", self.any_consumer());
+            let request = self.one_setting(vocabulary::UNACKED, stream).into();
+            self.steps.push(Step::Call { api, request });
         }
     }
 

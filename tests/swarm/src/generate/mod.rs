@@ -311,6 +311,7 @@ impl Generator {
             setup.extra_shards = self.pick(&[0, 0, 1, 2]);
             setup.extra_delay = self.pick(&[0, 4, 24]);
             setup.compact_after = self.pick(&[8, 40, 0]);
+            setup.frequent_scrubs = self.one_in(3);
             // With faults that silence a leader, use fast elections less often, because they
             // shorten the time in which that leader has no successor.
             let silences = self.faults.iter().any(|it| matches!(it, Fault::Pause | Fault::Isolate));
@@ -435,7 +436,9 @@ impl Generator {
         if retention != "limits" && (is_origin || self.one_in(3)) {
             config.insert("retention".into(), retention.into());
         }
-        if self.chance("in memory", 7) && !self.one_in(3) && !self.spares_data {
+        // Without faults, a stream in memory is as predictable as a stream in files.
+        let rarity = if self.faults.is_empty() { 1 } else { 7 };
+        if self.chance("in memory", rarity) && !self.one_in(3) && !self.spares_data {
             config.insert("storage".into(), "memory".into());
         }
         if self.has("large messages", 4) && !self.one_in(4) {
@@ -930,6 +933,9 @@ impl Generator {
             }
         }
         publish.atomic = config["allow_atomic"] == true && self.one_in(3);
+        if config["allow_batched"] == true && self.one_in(2) {
+            publish.flow = self.pick(&[1, 2, 10]);
+        }
         if config["allow_msg_schedules"] == true && self.chance("timers", 3) {
             publish.schedule = self.pick(&[1_000, 1_000, 6_000]);
             publish.count = publish.count.min(3);
@@ -975,6 +981,12 @@ impl Generator {
     fn fill(&mut self) {
         let padding = if self.has("large messages", 4) { 9_000 } else { 0 };
         self.publish_everywhere("A", 9, padding);
+        if padding > 0 && self.takes_turns && self.has("many blocks", 3) {
+            // A store keeps its small blocks when the limit is lifted. From eight blocks on, the
+            // store writes summaries.
+            self.update("A", json!({ "max_bytes": -1 }));
+            self.publish_everywhere("A", 27, padding);
+        }
         let millis = self.pick(&[200, 1_000]);
         self.steps.push(Step::Wait { millis });
     }
@@ -1008,9 +1020,9 @@ impl Generator {
     fn fault(&mut self) {
         use Fault::*;
         let mut kind = self.pick(&self.faults.clone());
-        if self.spares_data
-            && matches!(kind, Wipe | FlipBit | RemoveFile | EmptyFile | OlderDirectory)
-        {
+        let is_replicated = self.streams.values().all(|config| config["num_replicas"] != 1);
+        let is_damage = matches!(kind, Wipe | FlipBit | RemoveFile | EmptyFile);
+        if self.spares_data && (kind == OlderDirectory || (is_damage && !is_replicated)) {
             kind = self.pick(&[PowerLossInWrite, FailedCall]);
         }
         let stops = matches!(

@@ -59,6 +59,7 @@ pub(super) const NEW_ORIGIN: Table = table(
     "allow_rollup_hdrs": [true]
     "allow_msg_ttl": [true]
     "allow_atomic": [true]
+    "allow_batched": [true]
     "allow_direct": [true]
     "allow_msg_schedules": [true]
 "#,
@@ -156,6 +157,31 @@ pub(super) const PURGE: Table = table(
     "filter": ["", "$.x"], "seq": [3, 10, 30, "$.x"]
     "filter": ["", "$.x"], "seq": ["@first", "@first+1", "@middle", "@last", "@last+1", "@last+2"]
     "filter": ["", "$.x"], "keep": [1, 5, "@messages", "@messages-1"]
+"#,
+);
+
+/// Direct gets of several messages.
+pub(super) const GET_MANY: Table = table(
+    1,
+    r#"
+    "batch": [1, 3, 100], "next_by_subj": ["$.x", "$.*", "$.>"], "seq": [1, "@middle", "@last", "@last+1"]
+    "batch": [3, 100], "next_by_subj": ["$.y", ">"], "start_time": ["@time", "@time+1"], "max_bytes": [0, 20, 10000]
+    "multi_last": [["$.*"], ["$.>"], ["$.x"], ["$.y", "$.z"]], "up_to_seq": [0, "@first", "@middle", "@last-1"]
+    "multi_last": [["$.*"], ["$.x", "$.y"]], "up_to_time": ["@time", "@time+1"], "batch": [0, 1, 2]
+"#,
+);
+
+pub(super) const STREAM_DETAILS: Table = table(
+    1,
+    r#"
+    "subjects_filter": [">", "$.*", "$.x", "*.y"], "deleted_details": [true, true, false]
+"#,
+);
+
+pub(super) const UNACKED: Table = table(
+    1,
+    r#"
+    "seq": [0, 0, 5], "limit": [1, 3, 200]
 "#,
 );
 

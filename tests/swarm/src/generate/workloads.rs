@@ -42,9 +42,10 @@ impl Default for Workload {
     }
 }
 
-pub(super) const WORKLOADS: [Workload; 20] = [
+pub(super) const WORKLOADS: [Workload; 23] = [
     MIXED, MIXED, JOBS, JOBS, FAN_OUT, FAN_OUT, FAN_OUT, RETRIES, RETRIES, BATCHES, TIMERS, TIMERS,
-    COPIES, COPIES, COPIES, BUCKET, READERS, CACHE, ARCHIVE, OPERATOR,
+    COPIES, COPIES, COPIES, BUCKET, READERS, CACHE, ARCHIVE, FULL_DISKS, REPAIRS, REPAIRS,
+    OPERATOR,
 ];
 
 /// Any feature with any other feature.
@@ -209,6 +210,7 @@ const ARCHIVE: Workload = Workload {
     likely: &[
         "large messages",
         "history",
+        "many blocks",
         "idleness",
         "compression",
         "reads back",
@@ -230,6 +232,17 @@ const ARCHIVE: Workload = Workload {
         Fault::EmptyFile,
         Fault::FlipBit,
     ],
+};
+
+/// An archive fills its disk.
+const FULL_DISKS: Workload =
+    Workload { cluster_percent: 30, faults: &[Fault::FullDisk], ..ARCHIVE };
+
+/// The replicas of an archive lose files, and repair each other.
+const REPAIRS: Workload = Workload {
+    cluster_percent: 100,
+    faults: &[Fault::FlipBit, Fault::FlipBit, Fault::RemoveFile, Fault::EmptyFile, Fault::Wipe],
+    ..ARCHIVE
 };
 
 /// An operator changes the limits and the placement of a stream in use.

@@ -398,6 +398,25 @@ impl Consumer {
         Ok(success(if sequence == 0 { json!({}) } else { json!({ "reset_seq": sequence }) }))
     }
 
+    /// The pattern of a page of the unacknowledged messages.
+    fn unacked(&self, request: &Value) -> Value {
+        if self.has_unknown_exhausted || self.rules.max_deliver == 1 {
+            return success(json!({}));
+        }
+        let pending = self.pending.iter().map(|(at, it)| match self.is_spent(it) {
+            true => (*at, json!({ "seq": at })),
+            false => (*at, json!({ "seq": at, "state": "pending", "deliveries": it.count })),
+        });
+        let exhausted =
+            self.exhausted.iter().map(|at| (*at, json!({ "seq": at, "state": "exhausted" })));
+        let open = BTreeMap::from_iter(pending.chain(exhausted));
+
+        let mut rest = open.range(request["seq"].as_u64().unwrap_or(0)..);
+        let size = request["limit"].as_u64().unwrap_or(256) as usize;
+        let page = Vec::from_iter(rest.by_ref().take(size).map(|(_, pattern)| pattern));
+        success(json!({ "messages": page, "next_seq": rest.next().map(|(at, _)| at) }))
+    }
+
     /// The pattern of the consumer's info.
     pub(crate) fn info(&self, stream: &Stream, now: Time) -> Value {
         let is_live = |it: &&Pending| !self.is_spent(it) || now < it.timeout.earliest;
@@ -469,6 +488,7 @@ impl Stream {
                 consumer.pause = (end > when.earliest).then_some(window);
                 success(json!({}))
             }
+            "UNACKED" => consumer.unacked(body),
             "INFO" => consumer.info(self, when.latest),
             _ => anything(),
         };

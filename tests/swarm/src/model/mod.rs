@@ -12,11 +12,13 @@ mod consumer;
 mod copies;
 mod go;
 pub(crate) mod pattern;
+mod reads;
 mod settings;
 mod stream;
 
 pub(crate) use consumer::{Consumer, Delivery};
 pub(crate) use copies::SOURCE_LAG;
+pub(crate) use reads::asks_for_many;
 pub(crate) use stream::{Body, Stream};
 
 use crate::Time;
@@ -168,8 +170,9 @@ impl Model {
             "DIRECT" if !stream.has("allow_direct") => {
                 Ok(one_of(&[json!({ "status": 503 }), json!({ "status": "none" })]))
             }
+            "DIRECT" if asks_for_many(body) => stream.get_many(body),
             "GET" | "DIRECT" => stream.get(body),
-            "INFO" => Ok(success(json!({ "state": stream.state() }))),
+            "INFO" => Ok(success(json!({ "state": stream.detailed_state(body) }))),
             "SNAPSHOT" => {
                 let mut backup = stream.clone();
                 backup.consumers.retain(|_, _| body["no_consumers"] != true);

@@ -31,6 +31,11 @@ pub(super) fn one_of(patterns: &[Value]) -> Value {
     json!({ "one of": patterns })
 }
 
+/// A value without further fields. Servers omit an empty list or map.
+pub(super) fn exactly(value: Value) -> Value {
+    if value == json!([]) || value == json!({}) { Value::Null } else { json!({ "exactly": value }) }
+}
+
 /// Whether a reply fits a pattern. Servers omit fields that are zero or false.
 pub(crate) fn fits(reply: &Value, pattern: &Value) -> bool {
     let number = if reply.is_null() { Some(0) } else { reply.as_u64() };
@@ -38,7 +43,11 @@ pub(crate) fn fits(reply: &Value, pattern: &Value) -> bool {
         Value::Object(fields) => fields.iter().all(|(name, part)| match name.as_str() {
             "between" => (part[0].as_u64()..=part[1].as_u64()).contains(&number),
             "one of" => part.as_array().into_iter().flatten().any(|it| fits(reply, it)),
+            "exactly" => reply == part,
             _ => fits(&reply[name], part),
+        }),
+        Value::Array(parts) => reply.as_array().is_some_and(|list| {
+            list.len() == parts.len() && list.iter().zip(parts).all(|(it, part)| fits(it, part))
         }),
         Value::Number(expected) => expected.as_u64() == number,
         Value::Bool(false) => *reply != true,
@@ -49,7 +58,9 @@ pub(crate) fn fits(reply: &Value, pattern: &Value) -> bool {
 /// The parts of a reply that a pattern mentions, for the text of a violation.
 pub(crate) fn excerpt(reply: &Value, pattern: &Value) -> Value {
     match pattern.as_object() {
-        Some(fields) if reply.is_object() && reply["error"].is_null() => {
+        Some(fields)
+            if reply.is_object() && reply["error"].is_null() && !fields.contains_key("exactly") =>
+        {
             let parts = fields.iter().map(|(name, it)| (name.clone(), excerpt(&reply[name], it)));
             Value::Object(parts.collect())
         }

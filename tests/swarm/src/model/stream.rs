@@ -59,7 +59,7 @@ impl Body {
     }
 
     /// The bytes of the header block and the payload.
-    fn size(&self) -> u64 {
+    pub(super) fn size(&self) -> u64 {
         let lines = self.headers.iter().map(|(name, value)| name.len() + value.len() + 4);
         let frame = if self.headers.is_empty() { 0 } else { "NATS/1.0\r\n\r\n".len() };
         (frame + lines.sum::<usize>() + self.payload.len()) as u64
@@ -187,7 +187,7 @@ impl Stream {
     }
 
     /// The sequences of the messages that match a filter.
-    fn matching(&self, filter: &str) -> Vec<u64> {
+    pub(super) fn matching(&self, filter: &str) -> Vec<u64> {
         let matching = self.messages.iter().filter(|(_, it)| matches(filter, &it.body.subject));
         matching.map(|(sequence, _)| *sequence).collect()
     }

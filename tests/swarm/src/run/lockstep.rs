@@ -506,7 +506,10 @@ impl Runner<'_> {
         if copy.is_none_or(|it| it.rules.limits.origins.is_empty()) {
             return Ok(());
         }
-        self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))
+        self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))?;
+        // A message that is published while the copy is still connecting can take 2 s longer, and
+        // could expire meanwhile.
+        self.sleep_until(self.now() + self.lockstep.slack)
     }
 
     /// Fails unless a stream has a leader, is not moving, and has heard from its origins after the

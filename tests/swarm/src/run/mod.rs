@@ -340,6 +340,30 @@ impl Runner<'_> {
         Ok(self.response.take())
     }
 
+    /// Sends messages through a server, and collects their replies up to the reply that `is_last`.
+    /// Each message's `reply` is appended to the subject of a new inbox.
+    fn converse(
+        &mut self,
+        server: usize,
+        messages: Vec<Message>,
+        is_last: impl Fn(&Message) -> bool,
+    ) -> Checked<Vec<Message>> {
+        let prefix = format!("_INBOX.many.{}", self.turn);
+        let inbox = self.deployment.subscribe(server, Account::Application, &format!("{prefix}.>"));
+        for mut message in messages {
+            message.reply = format!("{prefix}.reply{}", message.reply);
+            self.send(server, Account::Application, message, Requester::Nobody);
+        }
+
+        let (mut replies, deadline) = (Vec::new(), self.now() + REQUEST_TIMEOUT);
+        while !replies.last().is_some_and(&is_last) && self.now() < deadline {
+            self.tick(REQUEST_TIMEOUT)?;
+            replies.extend(self.deployment.receive(inbox).unwrap_or_default());
+        }
+        self.deployment.unsubscribe(inbox);
+        Ok(replies)
+    }
+
     /// Calls the API through the next server. The reply is `null` if there is none.
     fn call_as(&mut self, account: Account, api: &str, request: &Value) -> Checked<Reply> {
         let Some(server) = self.next_server() else { return Ok((Outcome::Refused, Value::Null)) };

@@ -35,7 +35,7 @@ fn merged(mut config: Value, changes: &Value) -> Value {
 
 /// Whether a call of the vocabulary only reads.
 pub(super) fn is_read(api: &str) -> bool {
-    ["INFO", "NAMES", "LIST"].iter().any(|read| api.contains(read))
+    ["INFO", "NAMES", "LIST", "UNACKED"].iter().any(|read| api.contains(read))
 }
 
 impl Runner<'_> {

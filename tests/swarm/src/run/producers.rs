@@ -5,7 +5,7 @@ use super::{REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
 use crate::ledger::{FIRED, MessageId, Outcome, Published, padding};
 use crate::model::{Body, Request, Window};
 use crate::program::Publish;
-use crate::violation::Checked;
+use crate::violation::{Checked, require};
 use crate::{Account, Message, Time};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -76,11 +76,20 @@ impl Runner<'_> {
         let whole = request_of(&self.compose(step, 0..step.count), step.atomic);
         let (mut trial, when) =
             (self.lockstep.model.clone(), Window::new(self.now(), self.lockstep.slack));
-        let is_orderly = trial.apply(&whole, when).is_ok()
+        let patterns = trial.apply(&whole, when);
+        let is_orderly = patterns.is_ok()
             && (trial.displaced == self.lockstep.model.displaced || !self.ledger.has_copies())
             && (step.headers.is_empty()
                 || trial.streams.values().all(|it| it.keeps_what_it_stores()));
         let is_burst = step.atomic || (step.every == 0 && is_orderly && self.lockstep.is_calm());
+        let stream = trial.streams.get(&step.subject[..1]);
+        let is_fast = step.flow > 0
+            && is_burst
+            && !step.atomic
+            && step.headers.is_empty()
+            && step.schedule == 0
+            && stream.is_some_and(|it| it.config["allow_batched"] == true)
+            && patterns.is_ok_and(|all| all.iter().all(|it| it["error"].is_null()));
         let (rounds, size) = if is_burst {
             (step.count.min(1), step.count)
         } else {
@@ -90,7 +99,11 @@ impl Runner<'_> {
         for round in 0..rounds {
             let drafts = self.compose(step, round * size..(round + 1) * size);
             let request = request_of(&drafts, step.atomic);
-            if self.exchange(&request, |runner| runner.publish_and_wait(drafts))?.is_none() {
+            let send = |runner: &mut Self| match is_fast && runner.lockstep.is_calm() {
+                true => runner.publish_fast(drafts, step.flow),
+                false => runner.publish_and_wait(drafts),
+            };
+            if self.exchange(&request, send)?.is_none() {
                 break;
             }
             if self.lockstep.is_calm() {
@@ -116,6 +129,46 @@ impl Runner<'_> {
         let mut replies = std::mem::take(&mut self.lockstep.acknowledgements);
         let missing = || (Outcome::Unknown, json!({ "status": "none" }));
         Ok(awaited.iter().map(|id| replies.remove(id).unwrap_or_else(missing)).collect())
+    }
+
+    /// Publishes a fast batch, and checks its flow control. Returns the acknowledgement that the end
+    /// of the batch implies for each message.
+    fn publish_fast(&mut self, drafts: Vec<Draft>, flow: u64) -> Checked<Vec<Reply>> {
+        let server = self.next_server().expect("no fault is under way");
+        let (first, count, sent) = (self.ledger.next_id(), drafts.len() as u64, self.now());
+        let stream = drafts[0].message.subject[..1].to_owned();
+        let mut messages = Vec::new();
+        for (Draft { message, records, .. }, number) in drafts.into_iter().zip(1..) {
+            records.into_iter().for_each(|it| self.ledger.publish(Published { sent, ..it }));
+            // The operations 0, 1 and 2 start, continue and commit a batch.
+            let operation = if number == count { 2 } else { u8::from(number > 1) };
+            let reply = format!(".{first}.{flow}.fail.{number}.{operation}.$FI");
+            messages.push(Message { reply, ..message });
+        }
+
+        let replies = self.converse(server, messages, |it| classify(it).1["type"].is_null())?;
+        let mut acks = Vec::from_iter(replies.iter().map(|it| classify(it).1));
+        let end = acks.pop().unwrap_or_default();
+        let due = (0..count).step_by(flow as usize).filter(|_| count > 1);
+        let due = Vec::from_iter(due.map(|it| json!({ "type": "ack", "seq": it, "msgs": flow })));
+        require!(
+            acks == due && end["count"] == count,
+            WrongReply,
+            &stream,
+            "a fast batch of {count} with the interval {flow} gets {} and {end}",
+            json!(acks)
+        );
+        self.tally.add("fast batches", 1);
+
+        let last = end["seq"].as_u64().unwrap_or(0);
+        let implied = (0..count).map(|position| {
+            let ack = json!({ "seq": (last + position + 1).saturating_sub(count) });
+            let reply = Message::new("", ack.to_string());
+            self.publish_answered(first + position as usize, &reply).map(|()| reply_of(&reply))
+        });
+        let replies = implied.collect();
+        self.lockstep.acknowledgements.clear();
+        replies
     }
 
     /// Returns the messages that get a reply.

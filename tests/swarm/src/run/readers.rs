@@ -1,9 +1,9 @@
-//! Clients that get single messages.
+//! Clients that get messages.
 
 use super::lockstep::{Reply, reply_of};
 use super::{Requester, Runner};
-use crate::ledger::Outcome;
-use crate::model::Request;
+use crate::ledger::{Outcome, id_of};
+use crate::model::{Request, asks_for_many};
 use crate::violation::Checked;
 use crate::{Account, Message, Time};
 use serde_json::{Value, json};
@@ -24,6 +24,30 @@ fn as_response(reply: &Message) -> Reply {
         (Outcome::Refused, json!({ "error": { "err_code": NO_MESSAGE } }))
     } else {
         reply_of(reply)
+    }
+}
+
+/// The replies to a direct get of several messages, in the form that the model predicts.
+fn as_list(replies: &[Message]) -> Reply {
+    let describe = |reply: &Message| {
+        let number = |name| reply.header_value(name).and_then(|it| it.parse::<u64>().ok());
+        let subject = reply.header_value("Nats-Subject").unwrap_or_default();
+        json!({
+            "seq": number("Nats-Sequence"),
+            "subject": subject,
+            "id": id_of(subject, &reply.payload),
+            "length": reply.payload.len(),
+            "pending": number("Nats-Num-Pending"),
+            "previous": number("Nats-Last-Sequence"),
+        })
+    };
+    match replies.split_last() {
+        Some((end, messages)) if end.status() == Some(204) => {
+            let messages = Vec::from_iter(messages.iter().map(describe));
+            (Outcome::Confirmed, json!({ "messages": messages, "end": describe(end) }))
+        }
+        Some((status, [])) => reply_of(status),
+        _ => (Outcome::Unknown, json!({ "status": "none" })),
     }
 }
 
@@ -53,10 +77,18 @@ impl Runner<'_> {
     }
 
     pub(super) fn get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
+        if asks_for_many(request) && !self.lockstep.is_calm() {
+            return Ok(());
+        }
         let get = self.new_get(stream, is_direct, request)?;
         let call = Request::Call(format!("{}.{stream}", get.api()), get.request.clone());
         let send = |runner: &mut Self| {
             let Some(server) = runner.next_server() else { return Ok(Vec::new()) };
+            if asks_for_many(request) {
+                let replies =
+                    runner.converse(server, vec![get.message()], |it| it.status().is_some())?;
+                return Ok(vec![as_list(&replies)]);
+            }
             let get = Get { time: runner.now(), ..get };
             let Some(reply) = runner.request_at(server, Account::Application, get.message())?
             else {

@@ -1,7 +1,7 @@
 //! The swarm's [`Deployment`] on simulated disks and a simulated network.
 
 use cluster::shard::test_cluster::{Profile, TestCluster};
-use cluster::shard::{Compaction, ServerShard, Settings};
+use cluster::shard::{Compaction, Scrub, ServerShard, Settings};
 use cluster_raft::Parameters;
 use jetstream_api::guarantees::Commit;
 use jetstream_disk::{Disk, OpenMode, SimDisk};
@@ -61,6 +61,9 @@ fn cluster_settings(setup: &Setup) -> Settings {
             inquiry: ms(1_500),
             ..Parameters::default()
         };
+    }
+    if setup.frequent_scrubs {
+        settings.scrub = Scrub { first_after: ms(3_000), pause: ms(5_000), ..settings.scrub };
     }
     if setup.compact_after > 0 {
         settings.compaction = Compaction {
