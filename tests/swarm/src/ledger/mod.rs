@@ -404,7 +404,9 @@ impl Ledger {
 
     /// Whether the disk of a stream's only replica may have failed a call.
     pub(crate) fn has_failed_disk(&self, name: &str) -> bool {
-        let has_failed = |it: &Stream| it.lifetime.events.contains("read error");
+        const FAILURES: [&str; 2] = ["read error", "missing directory"];
+        let has_failed =
+            |it: &Stream| FAILURES.iter().any(|name| it.lifetime.events.contains(name));
         self.streams.get(name).is_some_and(|it| it.fewest_replicas() == 1 && has_failed(it))
     }
 

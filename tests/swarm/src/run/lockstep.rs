@@ -219,9 +219,9 @@ impl Runner<'_> {
         let mut survey = Ok(survey);
         if !self.ledger.has_plain_copies() {
             survey = Err(Unpredictable("a copy or its origin may have gone back"));
-        } else if self.ledger.has_copies() {
-            // Wait and survey again, because the check has not waited for the messages that a
-            // mirror or source may, but need not, copy.
+        } else if self.ledger.has_copies() || self.servers > 1 {
+            // Wait and survey again, because the check has not waited for what may, but need not,
+            // happen: a copy stores a message, or a replicated stream removes an acknowledged one.
             self.wait(SHOWS_WITHIN / 2)?;
             survey = self.survey(false).map_err(|_| Unpredictable("the servers are not at rest"));
         }
