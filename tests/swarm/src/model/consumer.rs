@@ -68,7 +68,8 @@ pub(crate) struct Consumer {
     /// The latest message of a subject may have been removed, so after a restart `last_per_subject`
     /// could deliver a value that it has left out as superseded.
     has_lost_latest_value: bool,
-    /// A crash may undo a delivery or an answer, because no later acknowledgement was confirmed.
+    /// A crash may undo a delivery, an answer or the creation, because no later acknowledgement was
+    /// confirmed.
     pub has_unconfirmed: bool,
 }
 
@@ -103,6 +104,8 @@ impl Consumer {
     /// A consumer at the start that its deliver policy names.
     fn starting(stream: &Stream, config: &Value) -> Predicted<Consumer> {
         let mut consumer = Consumer::new(stream, config, 1)?;
+        // The creation of an ephemeral consumer waits for no sync.
+        consumer.has_unconfirmed = consumer.rules.is_ephemeral;
         let mut matching = Vec::from_iter(consumer.undelivered(stream));
         consumer.next = match config["deliver_policy"].as_str().unwrap_or("all") {
             "new" => stream.last_sequence + 1,

@@ -19,6 +19,8 @@ impl Model {
                 }
                 ["CONSUMER", "CREATE", ..] => {
                     let config = &body["config"];
+                    let has_initial = config["deliver_policy"] == "last_per_subject";
+                    unpredictable_if(has_initial, "on Go, any removal upsets last_per_subject")?;
                     let may_cover =
                         config["ack_policy"] == "all" && limit(&config["max_deliver"]) < u64::MAX;
                     unpredictable_if(
@@ -58,10 +60,7 @@ impl Model {
 const PURGE: &str = "on Go, a purge affects the unacknowledged messages that it leaves";
 
 fn check_purge(stream: &Stream) -> Predicted {
-    unpredictable_if(stream.consumers.values().any(Consumer::has_open), PURGE)?;
-    let mut policies = stream.consumers.values().map(|it| &it.config["deliver_policy"]);
-    let recounts = policies.any(|it| it == "last_per_subject");
-    unpredictable_if(recounts, "after a purge, Go counts each subject once")
+    unpredictable_if(stream.consumers.values().any(Consumer::has_open), PURGE)
 }
 
 fn check_restore(backup: &Stream) -> Predicted {
