@@ -19,6 +19,8 @@ use std::time::Duration;
 /// After this time, a consumer has in practice stored its unconfirmed state, although that is not
 /// guaranteed.
 const REST: Duration = Duration::from_millis(300);
+/// The interval of RAFT's heartbeats.
+const HEARTBEAT: Duration = Duration::from_secs(1);
 /// No outage, with its recovery, lasts this long.
 const LONGEST: Duration = Duration::from_secs(200);
 
@@ -177,8 +179,8 @@ impl Runner<'_> {
         if alternative.is_some() {
             self.sleep_until(ended + REQUESTS_END_WITHIN)?;
         } else if self.servers > 1 {
-            // The meta leader confirms a move before the stream's leader shows the move.
-            self.sleep_until(ended + self.lockstep.slack)?;
+            // A server looks recovered until the server learns of a move or of a new leader.
+            self.sleep_until(ended + HEARTBEAT + self.lockstep.slack)?;
         }
         self.eventually(|runner| {
             if !runner.may_have_lost() {
