@@ -195,6 +195,8 @@ struct Lifetime {
     /// The latest time at which the stream may have lost the consumers of its mirrors and sources.
     replaced: Time,
     has_changed_retention: bool,
+    /// A purge may have ended beyond the last sequence.
+    has_skipped_sequences: bool,
     has_been_in_memory: bool,
     has_been_full_mirror: bool,
     /// The latest time at which file corruption may have destroyed the record of a removal on a
@@ -400,6 +402,14 @@ impl Ledger {
         self.streams.get(name).is_some_and(|stream| stream.lifetime.damaged.is_some())
     }
 
+    /// Whether the disk of a stream's only replica may have failed a call.
+    pub(crate) fn has_failed_disk(&self, name: &str) -> bool {
+        const FAILURES: [&str; 2] = ["read error", "missing directory"];
+        let has_failed =
+            |it: &Stream| FAILURES.iter().any(|name| it.lifetime.events.contains(name));
+        self.streams.get(name).is_some_and(|it| it.fewest_replicas() == 1 && has_failed(it))
+    }
+
     /// A stream, and all streams that it has ever copied from, directly or not.
     fn with_origins(&self, name: &str) -> Vec<&Stream> {
         let Some(stream) = self.streams.get(name) else { return Vec::new() };
@@ -566,6 +576,11 @@ impl Ledger {
             settled: NEXT_CHECK,
             outcome: Outcome::Unknown,
         });
+    }
+
+    /// Records that a purge may make a stream skip sequences that the stream has not used yet.
+    pub(crate) fn purge_beyond_the_end(&mut self, name: &str) {
+        self.stream(name).lifetime.has_skipped_sequences = true;
     }
 
     pub(crate) fn answer_removal(&mut self, name: &str, outcome: Outcome, now: Time) {

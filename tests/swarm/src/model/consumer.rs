@@ -47,6 +47,9 @@ pub(crate) struct Consumer {
     next: u64,
     /// The superseded values that `last_per_subject` leaves out.
     superseded: BTreeSet<u64>,
+    /// The matching messages that the stream has stored below a start that lay beyond the stream's
+    /// end. As on the Go server, `num_pending` may include those messages.
+    stored_below_start: u64,
     deliveries: u64,
     last_delivered: u64,
     pending: BTreeMap<u64, Pending>,
@@ -65,7 +68,8 @@ pub(crate) struct Consumer {
     /// The latest message of a subject may have been removed, so after a restart `last_per_subject`
     /// could deliver a value that it has left out as superseded.
     has_lost_latest_value: bool,
-    /// A crash may undo a delivery or an answer, because no later acknowledgement was confirmed.
+    /// A crash may undo a delivery, an answer or the creation, because no later acknowledgement was
+    /// confirmed.
     pub has_unconfirmed: bool,
 }
 
@@ -82,6 +86,7 @@ impl Consumer {
             slack: stream.slack,
             next,
             superseded: BTreeSet::new(),
+            stored_below_start: 0,
             deliveries: 0,
             last_delivered: 0,
             pending: BTreeMap::new(),
@@ -99,6 +104,8 @@ impl Consumer {
     /// A consumer at the start that its deliver policy names.
     fn starting(stream: &Stream, config: &Value) -> Predicted<Consumer> {
         let mut consumer = Consumer::new(stream, config, 1)?;
+        // The creation of an ephemeral consumer waits for no sync.
+        consumer.has_unconfirmed = consumer.rules.is_ephemeral;
         let mut matching = Vec::from_iter(consumer.undelivered(stream));
         consumer.next = match config["deliver_policy"].as_str().unwrap_or("all") {
             "new" => stream.last_sequence + 1,
@@ -173,6 +180,23 @@ impl Consumer {
     /// Whether a pending message has had its last delivery.
     fn is_spent(&self, pending: &Pending) -> bool {
         pending.count >= self.rules.max_deliver
+    }
+
+    /// Whether any delivered message may still be unacknowledged.
+    pub(super) fn has_open(&self) -> bool {
+        !self.pending.is_empty() || self.has_given_up()
+    }
+
+    /// Whether any unacknowledged message may have had its last delivery.
+    pub(super) fn has_given_up(&self) -> bool {
+        !self.exhausted.is_empty()
+            || self.has_unknown_exhausted
+            || self.pending.values().any(|it| self.is_spent(it))
+    }
+
+    /// Whether the last delivery of a pending message has timed out.
+    pub(crate) fn has_spent(&self, now: Time) -> bool {
+        self.pending.values().any(|it| self.is_spent(it) && it.timeout.latest <= now)
     }
 
     /// The windows in which a timeout, or the end of a pause, can cause a delivery.
@@ -277,6 +301,12 @@ impl Consumer {
         Vec::new()
     }
 
+    /// Notes a message that the stream has stored.
+    pub(super) fn notice(&mut self, sequence: u64, body: &Body) {
+        self.stored_below_start +=
+            u64::from(sequence < self.next && self.rules.matches(&body.subject));
+    }
+
     /// Forgets a message that has left the stream.
     pub(super) fn forget(&mut self, sequence: u64) {
         self.has_unclear_floor |= self.pending.remove(&sequence).is_some();
@@ -300,10 +330,11 @@ impl Consumer {
             |field: &&str| !config[field].is_null() && config[field] != self.config[field];
         unpredictable_if(FIXED.iter().any(is_changed), "an update changes a fixed setting")?;
         let changed = Consumer::new(stream, config, self.next)?;
-        let has_open =
-            !self.pending.is_empty() || !self.exhausted.is_empty() || self.has_unknown_exhausted;
         let has_new_limit = changed.rules.max_deliver != self.rules.max_deliver;
-        unpredictable_if(has_new_limit && has_open, "a message may or may not be given up yet")?;
+        unpredictable_if(
+            has_new_limit && self.has_open(),
+            "a message may or may not be given up yet",
+        )?;
 
         if changed.rules.filters != self.rules.filters {
             // The server's read position in the stream is somewhere between the last delivery and
@@ -340,9 +371,15 @@ impl Consumer {
 
     pub(super) fn reopen(&mut self, now: Time) -> Predicted {
         unpredictable_if(self.has_lost_latest_value, "a superseded value may return")?;
+        self.restart_timeouts(now);
+        Ok(())
+    }
+
+    /// A new leader does not know which messages were queued for redelivery, and first gives the
+    /// workers time to answer. Meanwhile, new messages overtake the overdue messages.
+    pub(super) fn restart_timeouts(&mut self, now: Time) {
         let longest = self.ack_wait(1).max(self.ack_wait(2));
         self.blur_timeouts(Time::MAX, now + longest + STORED_PRECISION + self.slack);
-        Ok(())
     }
 
     fn reset(&mut self, stream: &Stream, sequence: u64) -> Predicted<Value> {
@@ -364,6 +401,25 @@ impl Consumer {
         Ok(success(if sequence == 0 { json!({}) } else { json!({ "reset_seq": sequence }) }))
     }
 
+    /// The pattern of a page of the unacknowledged messages.
+    fn unacked(&self, request: &Value) -> Value {
+        if self.has_unknown_exhausted || self.rules.max_deliver == 1 {
+            return success(json!({}));
+        }
+        let pending = self.pending.iter().map(|(at, it)| match self.is_spent(it) {
+            true => (*at, json!({ "seq": at })),
+            false => (*at, json!({ "seq": at, "state": "pending", "deliveries": it.count })),
+        });
+        let exhausted =
+            self.exhausted.iter().map(|at| (*at, json!({ "seq": at, "state": "exhausted" })));
+        let open = BTreeMap::from_iter(pending.chain(exhausted));
+
+        let mut rest = open.range(request["seq"].as_u64().unwrap_or(0)..);
+        let size = request["limit"].as_u64().unwrap_or(256) as usize;
+        let page = Vec::from_iter(rest.by_ref().take(size).map(|(_, pattern)| pattern));
+        success(json!({ "messages": page, "next_seq": rest.next().map(|(at, _)| at) }))
+    }
+
     /// The pattern of the consumer's info.
     pub(crate) fn info(&self, stream: &Stream, now: Time) -> Value {
         let is_live = |it: &&Pending| !self.is_spent(it) || now < it.timeout.earliest;
@@ -376,8 +432,9 @@ impl Consumer {
         let last_passed = self.acknowledged.range(..first_pending).next_back();
         let floor = if self.has_unclear_floor { 0 } else { last_passed.copied().unwrap_or(0) };
 
+        let undelivered = self.undelivered(stream).count() as u64;
         let mut info = json!({
-            "num_pending": self.undelivered(stream).count(),
+            "num_pending": between(undelivered, undelivered + self.stored_below_start),
             "num_ack_pending": between(live.len() as u64, self.pending.len() as u64),
             "delivered": {
                 "consumer_seq": self.deliveries,
@@ -434,6 +491,7 @@ impl Stream {
                 consumer.pause = (end > when.earliest).then_some(window);
                 success(json!({}))
             }
+            "UNACKED" => consumer.unacked(body),
             "INFO" => consumer.info(self, when.latest),
             _ => anything(),
         };
@@ -470,6 +528,7 @@ impl Stream {
 
         let before = consumer.pending.get(sequence).map_or(0, |it| it.count);
         let rest = consumer.undelivered(self).filter(|it| it != sequence).count() as u64;
+        let rest = left.map_or(rest, |it| it.clamp(rest, rest + consumer.stored_below_start));
         let (expected, found) = (
             [before + 1, consumer.deliveries + 1, rest],
             [*count, *consumer_sequence, left.unwrap_or(rest)],

@@ -10,11 +10,15 @@
 
 mod consumer;
 mod copies;
+mod go;
 pub(crate) mod pattern;
+mod reads;
 mod settings;
 mod stream;
 
 pub(crate) use consumer::{Consumer, Delivery};
+pub(crate) use copies::SOURCE_LAG;
+pub(crate) use reads::asks_for_many;
 pub(crate) use stream::{Body, Stream};
 
 use crate::Time;
@@ -22,7 +26,7 @@ use crate::ledger::Survey;
 use crate::ledger::rules::{Retention, text};
 use crate::program::Answer;
 use crate::violation::Checked;
-use pattern::{anything, refusal, success};
+use pattern::{anything, one_of, refusal, success};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -162,9 +166,13 @@ impl Model {
             "ERASE" => Ok(stream.delete_message(body["seq"].as_u64().unwrap_or(0))),
             // Accept any reply, because a mirror may answer for its origin from its own messages.
             "DIRECT" if has_mirror => Ok(anything()),
-            "DIRECT" if !stream.has("allow_direct") => Ok(json!({ "status": 503 })),
+            // The simulated router takes the subscription of the API for a responder.
+            "DIRECT" if !stream.has("allow_direct") => {
+                Ok(one_of(&[json!({ "status": 503 }), json!({ "status": "none" })]))
+            }
+            "DIRECT" if asks_for_many(body) => stream.get_many(body),
             "GET" | "DIRECT" => stream.get(body),
-            "INFO" => Ok(success(json!({ "state": stream.state() }))),
+            "INFO" => Ok(success(json!({ "state": stream.detailed_state(body) }))),
             "SNAPSHOT" => {
                 let mut backup = stream.clone();
                 backup.consumers.retain(|_, _| body["no_consumers"] != true);
@@ -255,6 +263,15 @@ impl Model {
     /// Records that any replica may have restarted, or got a new leader, up to `now`.
     pub(crate) fn reopen(&mut self, now: Time) -> Predicted {
         self.streams.values_mut().try_for_each(|stream| stream.reopen(now))
+    }
+
+    /// Records that the consumer `STREAM.NAME`, if the model has that consumer, has got a new leader.
+    pub(crate) fn elect(&mut self, asset: &str, now: Time) {
+        let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
+        let stream = self.streams.get_mut(stream);
+        if let Some(consumer) = stream.and_then(|it| it.consumers.get_mut(name)) {
+            consumer.restart_timeouts(now);
+        }
     }
 
     /// The consumer `STREAM.NAME`, with its stream.

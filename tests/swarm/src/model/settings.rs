@@ -5,6 +5,8 @@ use crate::ledger::rules::{ConsumerRules, Retention, StreamRules, elements, limi
 use serde_json::Value;
 
 const INVALID_STREAM: u64 = 10052;
+/// The flags that a sealed stream has, and that no update may clear.
+const SET_BY_SEALING: [&str; 3] = ["sealed", "deny_delete", "deny_purge"];
 
 /// The code of the first rule that is broken.
 pub(super) fn first_error<const N: usize>(rules: [(bool, u64); N]) -> Option<u64> {
@@ -25,12 +27,18 @@ pub(super) fn stream_error(config: &Value) -> Option<u64> {
 pub(super) fn update_error(stream: &Stream, config: &Value) -> Option<u64> {
     let is_queue = |rules: &StreamRules| rules.limits.retention == Retention::WorkQueue;
     let max_ack_pending = |config: &Value| limit(&config["consumer_limits"]["max_ack_pending"]);
+    // The durable consumer of a mirror or source counts too.
+    let has_durable = !stream.readers.is_empty() && !stream.keeps_what_it_stores();
+    let of_durable = has_durable.then(|| self::max_ack_pending(&stream.config, &Value::Null));
+    let mut given = stream.consumers.values().map(|it| it.max_ack_pending).chain(of_durable);
     let is_exceeded = max_ack_pending(config) < max_ack_pending(&stream.config)
-        && (stream.consumers.values())
-            .any(|it| (max_ack_pending(config) + 1..u64::MAX).contains(&it.max_ack_pending));
+        && given.any(|it| (max_ack_pending(config) + 1..u64::MAX).contains(&it));
     first_error([
         (is_queue(&stream.rules) != is_queue(&StreamRules::new(config)), INVALID_STREAM),
-        (stream.has("sealed") && config["sealed"] != true, INVALID_STREAM),
+        (
+            stream.has("sealed") && !SET_BY_SEALING.iter().all(|it| config[it] == true),
+            INVALID_STREAM,
+        ),
         (is_exceeded, 10069),
     ])
 }

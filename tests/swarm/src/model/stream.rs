@@ -59,7 +59,7 @@ impl Body {
     }
 
     /// The bytes of the header block and the payload.
-    fn size(&self) -> u64 {
+    pub(super) fn size(&self) -> u64 {
         let lines = self.headers.iter().map(|(name, value)| name.len() + value.len() + 4);
         let frame = if self.headers.is_empty() { 0 } else { "NATS/1.0\r\n\r\n".len() };
         (frame + lines.sum::<usize>() + self.payload.len()) as u64
@@ -106,6 +106,9 @@ pub(crate) struct Stream {
 
     /// The last sequence of each origin that this copy has passed.
     pub(super) positions: BTreeMap<String, u64>,
+    /// The origins and sequences of the messages that a source has dropped for lack of interest,
+    /// since the source has last stored a message of the same origin.
+    pub(super) unwanted: Vec<(String, u64)>,
     /// The sequence to which a mirror may have skipped. A mirror skips its origin's gaps either
     /// immediately or with the next message.
     pub(super) may_skip_to: u64,
@@ -131,6 +134,7 @@ impl Stream {
             knows_ids_from: None,
             last_id: Some(String::new()),
             positions: BTreeMap::new(),
+            unwanted: Vec::new(),
             may_skip_to: 0,
             readers: Vec::new(),
             removed: Vec::new(),
@@ -157,7 +161,7 @@ impl Stream {
         Ok(stream)
     }
 
-    pub(super) fn has(&self, flag: &str) -> bool {
+    pub(crate) fn has(&self, flag: &str) -> bool {
         self.config[flag] == true
     }
 
@@ -183,7 +187,7 @@ impl Stream {
     }
 
     /// The sequences of the messages that match a filter.
-    fn matching(&self, filter: &str) -> Vec<u64> {
+    pub(super) fn matching(&self, filter: &str) -> Vec<u64> {
         let matching = self.messages.iter().filter(|(_, it)| matches(filter, &it.body.subject));
         matching.map(|(sequence, _)| *sequence).collect()
     }
@@ -288,7 +292,7 @@ impl Stream {
             return Ok(refusal(code));
         }
 
-        let mut changed = self.clone();
+        let (mut changed, mut bytes) = (self.clone(), self.bytes());
         for (position, body) in batch.iter().enumerate() {
             let mut body = Body::clone(body);
             body.headers.remove("Nats-Required-Api-Level");
@@ -298,7 +302,10 @@ impl Stream {
             if let Some(reply) = self.batch_error(&body, &batch[..position], when)? {
                 return Ok(reply);
             }
-            unpredictable_if(changed.full_limit(&body).is_some(), "a batch meets a full stream")?;
+            bytes += self.stored_bytes(&body);
+            if let Some(limit) = self.full_limit_of_batch(&body, &batch[..position], bytes) {
+                return Ok(refusal_with(STORE_FAILED, limit));
+            }
             changed.store(Rc::new(body), when)?;
         }
         *self = changed;
@@ -414,6 +421,33 @@ impl Stream {
         }
     }
 
+    /// The limit at which `discard: new` refuses a batch. The whole batch must fit beside the stored
+    /// messages, even if the batch would replace some. `bytes` includes the batch up to `body`.
+    fn full_limit_of_batch(
+        &self,
+        body: &Body,
+        earlier: &[Rc<Body>],
+        bytes: u64,
+    ) -> Option<&'static str> {
+        let limits = &self.rules.limits;
+        let of_subject = self.matching(&body.subject).len()
+            + earlier.iter().filter(|it| it.subject == body.subject).count();
+        if !self.rules.discards_new {
+            None
+        } else if (self.messages.len() + earlier.len()) as u64 >= limits.messages {
+            Some("maximum messages exceeded")
+        } else if bytes > limits.bytes {
+            Some("maximum bytes exceeded")
+        } else if self.rules.discards_new_per_subject
+            && body.header("Nats-Rollup").is_none()
+            && of_subject as u64 >= limits.messages_per_subject
+        {
+            Some("maximum messages per subject exceeded")
+        } else {
+            None
+        }
+    }
+
     fn stored_bytes(&self, body: &Body) -> u64 {
         let framing = match (self.rules.is_in_memory, body.headers.is_empty()) {
             (true, _) => 16,
@@ -424,7 +458,7 @@ impl Stream {
     }
 
     /// Whether the retention policy stores a message with this subject.
-    fn wants(&self, subject: &str) -> bool {
+    pub(super) fn wants(&self, subject: &str) -> bool {
         self.rules.limits.retention != Retention::Interest
             || self.consumers.values().any(|it| it.rules.matches(subject))
             || self.readers.iter().any(|filter| matches(filter, subject))
@@ -470,6 +504,7 @@ impl Stream {
             unpredictable_if(may_be_taken, "a consumer may take a schedule")?;
         }
         if self.wants(&body.subject) {
+            self.consumers.values_mut().for_each(|consumer| consumer.notice(sequence, &body));
             self.insert(sequence, body.clone(), stored);
             self.enforce_limits();
         }

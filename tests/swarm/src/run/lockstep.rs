@@ -8,14 +8,14 @@
 //! next check, from whose survey the model starts again.
 
 use super::outages::Outage;
-use super::{BUSY_TICK, Runner};
+use super::{BUSY_TICK, IDLE_TICK, REQUEST_TIMEOUT, Runner};
 use crate::ledger::rules::{elements, text};
 use crate::ledger::{MessageId, Outcome, Survey, id_of};
 use crate::model::pattern::{excerpt, fits};
-use crate::model::{Body, Model, Request, Unpredictable, Window};
+use crate::model::{Body, Model, Predicted, Request, Unpredictable, Window};
 use crate::program::Step;
 use crate::violation::{Checked, require};
-use crate::{Account, Content, Kind, Message, Setup, Time, Violation};
+use crate::{Account, Content, Kind, Message, Setup, Subscription, Time, Violation};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,6 +74,8 @@ pub(super) struct Lockstep {
     /// A busy machine has kept a worker from leaving in time.
     pub is_late: bool,
     pub outage: Option<Outage>,
+    /// The subscription for the advisories of new consumer leaders.
+    pub elections: Option<Subscription>,
 }
 
 impl Lockstep {
@@ -217,9 +219,9 @@ impl Runner<'_> {
         let mut survey = Ok(survey);
         if !self.ledger.has_plain_copies() {
             survey = Err(Unpredictable("a copy or its origin may have gone back"));
-        } else if self.ledger.has_copies() {
-            // Wait and survey again, because the check has not waited for the messages that a
-            // mirror or source may, but need not, copy.
+        } else if self.ledger.has_copies() || self.servers > 1 {
+            // Wait and survey again, because the check has not waited for what may, but need not,
+            // happen: a copy stores a message, or a replicated stream removes an acknowledged one.
             self.wait(SHOWS_WITHIN / 2)?;
             survey = self.survey(false).map_err(|_| Unpredictable("the servers are not at rest"));
         }
@@ -247,10 +249,21 @@ impl Runner<'_> {
         if !self.lockstep.is_active {
             return true;
         }
-        let (mut trial, when) =
-            (self.lockstep.model.clone(), Window::new(self.now(), Duration::ZERO));
-        let outcome = requests.iter().try_for_each(|it| trial.apply(it, when).map(drop));
+        let outcome = self.try_out(requests, Window::new(self.now(), Duration::ZERO));
         outcome.map_err(|reason| self.skip(reason)).is_ok()
+    }
+
+    /// Returns the model as it would be after these requests.
+    fn try_out(&self, requests: &[Request], when: Window) -> Predicted<Model> {
+        let mut trial = self.lockstep.model.clone();
+        for request in requests {
+            if self.deployment.is_go() {
+                trial.require_same_on_go(request)?;
+            }
+            trial.apply(request, when)?;
+        }
+        trial.foresee()?;
+        Ok(trial)
     }
 
     /// Calls `send`, which sends a request and waits for the replies, unless lockstep skips the
@@ -285,23 +298,29 @@ impl Runner<'_> {
     /// Waits until no timer can fire during a request. Returns `false` if the request is
     /// unpredictable.
     fn prepare(&mut self, request: &Request) -> Stepped<bool> {
-        // Some calls wait for an election, or for a copy's first messages.
-        let is_slow = matches!(request, Request::Call(api, _) if !api.contains("GET"));
-        let duration = self.lockstep.slack * if is_slow { 3 } else { 1 };
+        let duration = self.longest_time_of(request);
         loop {
             let is_calm = self.lockstep.is_calm();
             if is_calm {
                 self.keep_clear(duration)?;
             }
-            let (mut trial, when) =
-                (self.lockstep.model.clone(), Window::new(self.now(), duration));
-            if let Err(reason) = trial.apply(request, when).and_then(|_| trial.foresee()) {
-                self.skip(reason);
-                return Ok(false);
-            }
+            let when = Window::new(self.now(), duration);
+            let trial = self.try_out(std::slice::from_ref(request), when);
+            let Ok(trial) = trial.map_err(|reason| self.skip(reason)) else { return Ok(false) };
             if !is_calm || !self.dismiss_endangered_workers(request, &trial, when) {
                 return Ok(true);
             }
+        }
+    }
+
+    fn longest_time_of(&self, request: &Request) -> Duration {
+        let Lockstep { model, slack, .. } = &self.lockstep;
+        let Request::Call(api, _) = request else { return *slack };
+        match api.strip_prefix("DIRECT.GET.").and_then(|name| model.streams.get(name)) {
+            Some(stream) if !stream.has("allow_direct") => REQUEST_TIMEOUT + IDLE_TICK + *slack,
+            _ if api.contains("GET") => *slack,
+            // Some calls wait for an election, or for a copy's first messages.
+            _ => 3 * *slack,
         }
     }
 
@@ -466,17 +485,8 @@ impl Runner<'_> {
                 continue;
             }
             let api = format!("CONSUMER.INFO.{asset}");
-            let (_, mut info) = self.call_as(Account::Application, &api, &Value::Null)?;
+            let (_, info) = self.call_as(Account::Application, &api, &Value::Null)?;
             let pattern = expected(self);
-            if self.deployment.is_go() {
-                // Accept a lower `num_redelivered` from the Go server, which forgets the messages
-                // past `max_deliver` after a purge or when a schedule fires.
-                let (found, most) =
-                    (info["num_redelivered"].as_u64(), pattern["num_redelivered"].as_u64());
-                if found.is_some() && found < most {
-                    info["num_redelivered"] = pattern["num_redelivered"].clone();
-                }
-            }
             require!(
                 info.is_object() && fits(&info, &pattern),
                 WrongCount,
@@ -496,7 +506,10 @@ impl Runner<'_> {
         if copy.is_none_or(|it| it.rules.limits.origins.is_empty()) {
             return Ok(());
         }
-        self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))
+        self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))?;
+        // A message that is published while the copy is still connecting can take 2 s longer, and
+        // could expire meanwhile.
+        self.sleep_until(self.now() + self.lockstep.slack)
     }
 
     /// Fails unless a stream has a leader, is not moving, and has heard from its origins after the
