@@ -3,7 +3,7 @@
 //! `linux` and `portable` have the same functions, and this crate exports one of the two sets.
 //! `portable` uses only the calls that Linux and macOS have in common, so both sets can be tested
 //! on Linux. In a build with debug assertions, the variable `NATS_PORTABLE` selects `portable` on
-//! Linux too. No other crate of the server reads `/proc` or `/sys`.
+//! Linux too. No other crate of the server reads `/proc` or `/sys`. Start with `linux`.
 //!
 //! # Example
 //!

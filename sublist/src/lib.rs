@@ -1,5 +1,7 @@
 //! Subjects, the subscription trie and other subject-keyed structures.
 //!
+//! Start with [`Sublist`], which finds the subscriptions of a subject.
+//!
 //! # Example
 //!
 //! ```

@@ -59,14 +59,43 @@ struct BoundedBuffer {
     max_bytes: usize,
 }
 
-impl io::Write for BoundedBuffer {
-    #[inline]
-    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
+/// The documents are compiled in other crates, some of which are optimised for size. These methods
+/// are not generic, so they get the full optimisation of this crate.
+impl BoundedBuffer {
+    fn push(&mut self, byte: u8) -> io::Result<()> {
+        if self.bytes.len() >= self.max_bytes {
+            return Err(self.overflow());
+        }
+        self.bytes.push(byte);
+        Ok(())
+    }
+
+    fn append(&mut self, more: &[u8]) -> io::Result<()> {
         if self.bytes.len().saturating_add(more.len()) > self.max_bytes {
-            return Err(io::Error::other(format!("more than {} bytes", self.max_bytes)));
+            return Err(self.overflow());
         }
         self.bytes.extend_from_slice(more);
-        Ok(more.len())
+        Ok(())
+    }
+
+    #[cold]
+    fn overflow(&self) -> io::Error {
+        io::Error::other(format!("more than {} bytes", self.max_bytes))
+    }
+}
+
+impl io::Write for BoundedBuffer {
+    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
+        self.append(more).map(|()| more.len())
+    }
+
+    /// Most writes are a constant punctuation mark, for which the compiler resolves the match.
+    #[inline(always)]
+    fn write_all(&mut self, more: &[u8]) -> io::Result<()> {
+        match more {
+            [byte] => self.push(*byte),
+            _ => self.append(more),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -124,8 +153,25 @@ impl Formatter for GoFormatter<'_> {
         out: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
-        write_fragment(out, fragment)
+        if may_need_escapes(fragment) {
+            write_fragment(out, fragment)
+        } else {
+            out.write_all(fragment.as_bytes())
+        }
     }
+}
+
+/// Whether a string has a byte with which one of the Go server's additional escapes begins.
+fn may_need_escapes(fragment: &str) -> bool {
+    const BEGINS_ESCAPE: &[bool; 256] = &{
+        let mut table = [false; 256];
+        table[b'<' as usize] = true;
+        table[b'>' as usize] = true;
+        table[b'&' as usize] = true;
+        table[0xe2] = true;
+        table
+    };
+    fragment.bytes().any(|byte| BEGINS_ESCAPE[usize::from(byte)])
 }
 
 /// Writes a part of a string that needs no standard JSON escapes.

@@ -51,7 +51,7 @@ use password::{Check, HashComparison};
 use permissions::Permissions;
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A user, known by a name and password or by an nkey.
 pub struct User {
@@ -273,6 +273,8 @@ impl Denial {
 /// Decides who may connect. Immutable; a reload creates a new authenticator.
 pub struct Authenticator {
     users: HashMap<String, Arc<User>>,
+    /// The users whose names are distinguished names. The first certificate login parses the names.
+    distinguished_users: OnceLock<Vec<(DistinguishedName, Arc<User>)>>,
     nkeys: HashMap<String, Arc<User>>,
     /// The port for clients.
     standard: ListenerAuth,
@@ -385,6 +387,7 @@ impl Authenticator {
 
         Authenticator {
             users,
+            distinguished_users: OnceLock::new(),
             nkeys,
             standard,
             websocket,
@@ -697,9 +700,14 @@ impl Authenticator {
     /// Otherwise the parts may be in any order, and the matching user whose name sorts first is
     /// chosen.
     fn user_of_name(&self, name: &DistinguishedName, kind: ConnectionType) -> Option<&Arc<User>> {
+        let users = self.distinguished_users.get_or_init(|| {
+            let parse =
+                |user: &Arc<User>| Some((DistinguishedName::parse(&user.name)?, user.clone()));
+            self.users.values().filter_map(parse).collect()
+        });
+
         let mut in_any_order: Option<&Arc<User>> = None;
-        for user in self.users.values().filter(|user| user.connection_types.allows(kind)) {
-            let Some(own) = DistinguishedName::parse(&user.name) else { continue };
+        for (own, user) in users.iter().filter(|(_, user)| user.connection_types.allows(kind)) {
             if own.equals(name) {
                 return Some(user);
             }

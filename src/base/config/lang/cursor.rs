@@ -95,6 +95,11 @@ impl<'t> Cursor<'t> {
 
     /// The next character and its length. A byte that is not UTF-8 is a character of its own.
     fn decode(&self) -> (char, usize) {
+        if let Some(byte) = self.rest.first()
+            && byte.is_ascii()
+        {
+            return (char::from(*byte), 1);
+        }
         let head = self.rest.get(..4).unwrap_or(self.rest);
         match head.utf8_chunks().next().map(|chunk| chunk.valid().chars().next()) {
             Some(Some(c)) => (c, c.len_utf8()),
