@@ -17,7 +17,7 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 ARG GIT_COMMIT=
-RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --features console --bin nats-server
+RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --profile dist --features console --bin nats-server
 
 FROM $RUNTIME_IMAGE
 # Debian withdraws superseded versions of these packages, so they cannot be pinned.
@@ -25,7 +25,7 @@ FROM $RUNTIME_IMAGE
 RUN apt-get update \
  && apt-get install --no-install-recommends -y ca-certificates tzdata \
  && rm -rf /var/lib/apt/lists/*
-COPY --from=build /src/target/release/nats-server /usr/local/bin/nats-server
+COPY --from=build /src/target/dist/nats-server /usr/local/bin/nats-server
 COPY LICENSE NOTICE /usr/share/doc/nats-server-rs/
 COPY packaging/docker/nats-server.conf /etc/nats/nats-server.conf
 COPY packaging/docker/docker-entrypoint.sh /usr/local/bin/docker-entrypoint.sh

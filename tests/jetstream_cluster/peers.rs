@@ -150,7 +150,6 @@ fn placed(replicas: usize, tag: &str) -> Value {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     let mut cluster = tagged();
     let mut client = filled(&cluster, placed(3, "old"));

@@ -72,7 +72,6 @@ fn a_killed_cluster_of_version_0_2_recovers() {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_store_closed_by_version_0_3_is_usable() {
     goes_on(unpack("0.3/stopped", Layout::of(1)));
 }

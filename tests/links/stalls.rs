@@ -31,7 +31,6 @@ fn outlasts_a_stall(servers: &str) {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_stalled_route_loses_no_message() {
     outlasts_a_stall(
         "line P B.route

@@ -24,7 +24,6 @@ fn start(work: &Work, config: &str) -> Server {
 }
 
 #[test]
-#[ignore = "long"]
 fn passwords_tokens_and_nkeys_are_accepted_and_never_printed() {
     let (work, key) = (Work::new(), nkeys::KeyPair::new_user());
     let (public, seed) = (key.public_key(), key.seed().expect("a seed"));

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use support::harness::{Cluster, assert_contains, assert_error, cases, merged};
 
 #[test]
-#[ignore = "long"]
 fn streams_move_to_another_cluster() {
     run(
         &start(&[3, 3, 3], ""),
