@@ -169,6 +169,11 @@ impl Runner<'_> {
             };
             self.deployment.note(&format!("  not yet: {violation}"));
 
+            // The problems are checked last, so all earlier violations have ended.
+            if violation.kind == Kind::FalseProblem {
+                first_seen.retain(|(other, _)| other.kind == Kind::FalseProblem);
+            }
+
             // A stall with different counters counts as a new violation and restarts the timeout,
             // because the consumer has made progress.
             let is_same = |(other, _): &(Violation, Time)| {
