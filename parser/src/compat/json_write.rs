@@ -9,7 +9,7 @@ use std::fmt::{Display, LowerExp};
 use std::io;
 
 use serde::Serialize;
-use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter};
+use serde_json::ser::Formatter;
 
 /// Serialises without white space.
 ///
@@ -39,7 +39,7 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
     indent: &str,
 ) -> serde_json::Result<Vec<u8>> {
     let out = BoundedBuffer { bytes: Vec::with_capacity(1024), max_bytes: usize::MAX };
-    serialize(value, out, Some(PrettyFormatter::with_indent(indent.as_bytes())))
+    serialize(value, out, Some(Indentation::new(indent)))
 }
 
 /// All layouts use one type of serializer, so that the serialisation code of each document type is
@@ -47,7 +47,7 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
 fn serialize<T: Serialize + ?Sized>(
     value: &T,
     out: BoundedBuffer,
-    indentation: Option<PrettyFormatter>,
+    indentation: Option<Indentation>,
 ) -> serde_json::Result<Vec<u8>> {
     let mut serializer = serde_json::Serializer::with_formatter(out, GoFormatter { indentation });
     value.serialize(&mut serializer)?;
@@ -59,9 +59,8 @@ struct BoundedBuffer {
     max_bytes: usize,
 }
 
-/// The documents are compiled in other crates, some of which are optimised for size. These methods
-/// are not generic, so they get the full optimisation of this crate.
 impl BoundedBuffer {
+    #[inline]
     fn push(&mut self, byte: u8) -> io::Result<()> {
         if self.bytes.len() >= self.max_bytes {
             return Err(self.overflow());
@@ -70,6 +69,7 @@ impl BoundedBuffer {
         Ok(())
     }
 
+    /// Not inlined, because some of the calling crates are optimised for size.
     fn append(&mut self, more: &[u8]) -> io::Result<()> {
         if self.bytes.len().saturating_add(more.len()) > self.max_bytes {
             return Err(self.overflow());
@@ -103,42 +103,105 @@ impl io::Write for BoundedBuffer {
     }
 }
 
-/// Writes strings and numbers as the Go server does, with or without indentation.
-struct GoFormatter<'a> {
-    indentation: Option<PrettyFormatter<'a>>,
+/// The white space of an indented document.
+struct Indentation<'a> {
+    level: &'a [u8],
+    /// A comma, a newline and the blanks of the current depth. serde_json's own formatter writes
+    /// each level separately, which makes large monitoring replies a fifth slower.
+    separator: Vec<u8>,
+    /// Whether the innermost array or object has an element.
+    has_element: bool,
 }
 
-/// Hands the layout's events to serde_json's formatters.
-macro_rules! delegate {
-    ($($name:ident($($argument:ident: $kind:ty),*)),* $(,)?) => {
-        $(
-            fn $name<W: ?Sized + io::Write>(
-                &mut self,
-                out: &mut W
-                $(, $argument: $kind)*
-            ) -> io::Result<()> {
-                match &mut self.indentation {
-                    Some(pretty) => pretty.$name(out $(, $argument)*),
-                    None => CompactFormatter.$name(out $(, $argument)*),
-                }
-            }
-        )*
-    };
+impl Indentation<'_> {
+    fn new(level: &str) -> Indentation<'_> {
+        Indentation { level: level.as_bytes(), separator: b",\n".to_vec(), has_element: false }
+    }
+
+    fn open(&mut self) {
+        self.separator.extend_from_slice(self.level);
+        self.has_element = false;
+    }
+
+    /// Returns the text before an element.
+    #[inline]
+    fn next_element(&mut self, is_first: bool) -> &[u8] {
+        self.has_element = true;
+        &self.separator[usize::from(is_first)..]
+    }
+
+    /// Returns the text before the closing bracket. The closed value is an element of its parent.
+    fn close(&mut self) -> &[u8] {
+        self.separator.truncate(self.separator.len() - self.level.len());
+        if std::mem::replace(&mut self.has_element, true) { &self.separator[1..] } else { b"" }
+    }
+}
+
+/// Writes strings and numbers as the Go server does, with or without indentation.
+struct GoFormatter<'a> {
+    indentation: Option<Indentation<'a>>,
+}
+
+impl GoFormatter<'_> {
+    fn open<W: ?Sized + io::Write>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        if let Some(indentation) = &mut self.indentation {
+            indentation.open();
+        }
+        out.write_all(&[bracket])
+    }
+
+    fn close<W: ?Sized + io::Write>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        if let Some(indentation) = &mut self.indentation {
+            out.write_all(indentation.close())?;
+        }
+        out.write_all(&[bracket])
+    }
 }
 
 impl Formatter for GoFormatter<'_> {
-    delegate!(
-        begin_array(),
-        end_array(),
-        begin_array_value(first: bool),
-        end_array_value(),
-        begin_object(),
-        end_object(),
-        begin_object_key(first: bool),
-        end_object_key(),
-        begin_object_value(),
-        end_object_value(),
-    );
+    fn begin_array<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'[')
+    }
+
+    fn end_array<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b']')
+    }
+
+    fn begin_object<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'{')
+    }
+
+    fn end_object<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b'}')
+    }
+
+    #[inline]
+    fn begin_array_value<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        match &mut self.indentation {
+            Some(indentation) => out.write_all(indentation.next_element(first)),
+            None if first => Ok(()),
+            None => out.write_all(b","),
+        }
+    }
+
+    #[inline]
+    fn begin_object_key<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        self.begin_array_value(out, first)
+    }
+
+    #[inline]
+    fn begin_object_value<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        out.write_all(b":")?;
+        if self.indentation.is_some() { out.write_all(b" ") } else { Ok(()) }
+    }
 
     fn write_f32<W: ?Sized + io::Write>(&mut self, out: &mut W, value: f32) -> io::Result<()> {
         write_float(out, f64::from(value.abs()), value)
@@ -278,6 +341,22 @@ mod tests {
         let expected = "{\n  \"a\": [\n    1,\n    2\n  ],\n  \"b\": [],\n  \"c\": {},\n  \
                         \"d\": \"\\u003c\"\n}";
         assert_eq!(String::from_utf8(out).expect("text"), expected);
+    }
+
+    #[test]
+    fn nested_values_have_the_layouts_of_serde_json() {
+        use serde_json::{Value, json};
+        let mut values = vec![json!(1), json!([]), json!({})];
+        for _ in 0..2 {
+            let pairs = values.iter().flat_map(|a| values.iter().map(move |b| (a, b)));
+            let nest = |(a, b): (&Value, &Value)| [json!([a, b]), json!({"a": a, "b": [b]})];
+            values.extend(Vec::from_iter(pairs.flat_map(nest)));
+        }
+
+        for value in &values {
+            assert_eq!(text(value), value.to_string());
+            assert_eq!(to_vec_indented(value, "  ").unwrap(), format!("{value:#}").as_bytes());
+        }
     }
 
     #[test]
