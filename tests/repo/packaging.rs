@@ -66,11 +66,9 @@ fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
 
 #[test]
 fn packages_and_images_have_the_console() {
-    for (file, profile) in
-        [("packaging/build", "--profile dist"), ("packaging/docker/Dockerfile", "--release")]
-    {
-        let command = format!("cargo build --locked {profile} --features console");
-        assert!(read(file).contains(&command), "{file}");
+    for file in ["packaging/build", "packaging/docker/Dockerfile"] {
+        let command = "cargo build --locked --profile dist --features console";
+        assert!(read(file).contains(command), "{file}");
     }
     assert!(read(".dockerignore").lines().any(|line| line == "!console"));
 }
