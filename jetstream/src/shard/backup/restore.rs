@@ -484,8 +484,11 @@ impl Shard {
 
         let created = restoring.created;
         let checked = config.clone();
+        let (catalog, account) = (self.catalog.clone(), restoring.account.clone());
         let task = move || {
-            RestoreProgress::Placed(complete.place(&config, created, now).map(|mut placed| {
+            let placed =
+                catalog.keep_directories(&account, || complete.place(&config, created, now));
+            RestoreProgress::Placed(placed.map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))

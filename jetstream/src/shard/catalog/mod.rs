@@ -53,6 +53,8 @@ pub(crate) struct Catalog {
     /// An entry lives as long as some shard has the account.
     counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
     directories: Mutex<()>,
+    /// The account of each restored stream that is being moved into place.
+    placing: Mutex<Vec<String>>,
     /// Accounts whose stored streams are being opened, each with the shard that they are for.
     opening: Mutex<BTreeSet<(String, usize)>>,
     /// How often [`Catalog::assignments`] was called.
@@ -134,6 +136,7 @@ impl Catalog {
             get_names: get_names::GetNames::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
+            placing: Mutex::default(),
             opening: Mutex::default(),
             #[cfg(test)]
             times_locked: AtomicUsize::new(0),
@@ -176,6 +179,7 @@ impl Catalog {
         // order a stream that is being opened cannot be missed by both checks.
         let is_used = || {
             self.is_opening(account)
+                || self.placing.lock().iter().any(|name| name == account)
                 || self
                     .assignments()
                     .configs(account)
@@ -187,6 +191,19 @@ impl Catalog {
         }
         let _removing = self.directories.lock();
         if is_used() { None } else { Some(remove()) }
+    }
+
+    /// Runs `place`, which moves a restored stream into its account's directory, and keeps that
+    /// directory from being removed meanwhile. The stream is assigned only afterwards.
+    pub(crate) fn keep_directories<T>(&self, account: &str, place: impl FnOnce() -> T) -> T {
+        self.placing.lock().push(account.to_owned());
+        self.await_directory_removal();
+        let placed = place();
+
+        let mut placing = self.placing.lock();
+        let position = placing.iter().position(|name| name == account);
+        placing.swap_remove(position.expect("only this call removes its entry"));
+        placed
     }
 
     /// Records that an account's streams are being opened for a shard. Returns `false` if they are
