@@ -15,7 +15,7 @@ use crate::shard::advisory::TransferEvent;
 use crate::shard::api::info::InfoOptions;
 use crate::shard::api::request::{ApiResult, HandlerResult, Request};
 use crate::shard::assets::create::NewStream;
-use crate::shard::catalog::{Assignments, Scope, check_replicas};
+use crate::shard::catalog::{Assignments, DirectoryHold, Scope, check_replicas};
 use crate::shard::recovery::opened::OpenedStores;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
@@ -71,7 +71,7 @@ impl Restores {
     pub(crate) fn is_being_placed(&self, account: &str, name: &str) -> bool {
         self.running
             .values()
-            .any(|it| it.is_placed && it.account == account && it.config.name == name)
+            .any(|it| it.placing.is_some() && it.account == account && it.config.name == name)
     }
 
     fn of(&self, account: &str) -> impl Iterator<Item = &ActiveRestore> {
@@ -113,8 +113,9 @@ pub(crate) struct ActiveRestore {
     /// The reason why the restore has failed. The client gets the error after it has sent
     /// everything.
     failed: Option<ApiError>,
-    /// The stream is being moved into place, and its name is reserved.
-    is_placed: bool,
+    /// Present from the start of the stream's move into place until its assignment. The stream's
+    /// name is reserved meanwhile.
+    placing: Option<DirectoryHold>,
     received_bytes: u64,
     deadline: Timestamp,
     client: Value,
@@ -163,7 +164,7 @@ impl ActiveRestore {
         }
         self.waiting_bytes = self.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
         if !self.has_job {
-            self.is_placed = false;
+            self.placing = None;
             self.discard_unpacked(cx);
         }
         self.resume(cx);
@@ -403,7 +404,7 @@ impl Shard {
             chunks: VecDeque::new(),
             waiting_bytes: 0,
             failed: None,
-            is_placed: false,
+            placing: None,
             dir,
             received_bytes: 0,
             deadline,
@@ -484,17 +485,17 @@ impl Shard {
 
         let created = restoring.created;
         let checked = config.clone();
-        let (catalog, account) = (self.catalog.clone(), restoring.account.clone());
+        let hold = self.catalog.hold_directories(&restoring.account);
+        let catalog = self.catalog.clone();
         let task = move || {
-            let placed =
-                catalog.keep_directories(&account, || complete.place(&config, created, now));
-            RestoreProgress::Placed(placed.map(|mut placed| {
+            catalog.await_directory_removal();
+            RestoreProgress::Placed(complete.place(&config, created, now).map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))
         };
         self.with_restore(id, now, out, |restoring, cx| {
-            restoring.is_placed = true;
+            restoring.placing = Some(hold);
             restoring.config = checked;
             restoring.spawn(cx, task);
         });
@@ -542,7 +543,7 @@ impl Shard {
         let Some(restoring) = self.restores.running.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
-        restoring.is_placed = false;
+        let hold = restoring.placing.take();
         for warning in warnings {
             out.log(Level::Warn, &format!("Backup of stream {}: {warning}", restoring.label()));
         }
@@ -557,6 +558,7 @@ impl Shard {
             let checked = self.check_restored(&assignments, account, &config);
             checked.map(|_| assignments.assign(account, &config))
         };
+        drop(hold);
         if let Err(error) = assigned {
             self.context(now, out).discard_store(account, store);
             return Err(error);

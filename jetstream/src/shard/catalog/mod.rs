@@ -53,8 +53,8 @@ pub(crate) struct Catalog {
     /// An entry lives as long as some shard has the account.
     counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
     directories: Mutex<()>,
-    /// The account of each restored stream that is being moved into place.
-    placing: Mutex<Vec<String>>,
+    /// The account of each [`DirectoryHold`].
+    held_directories: Mutex<Vec<String>>,
     /// Accounts whose stored streams are being opened, each with the shard that they are for.
     opening: Mutex<BTreeSet<(String, usize)>>,
     /// How often [`Catalog::assignments`] was called.
@@ -136,7 +136,7 @@ impl Catalog {
             get_names: get_names::GetNames::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
-            placing: Mutex::default(),
+            held_directories: Mutex::default(),
             opening: Mutex::default(),
             #[cfg(test)]
             times_locked: AtomicUsize::new(0),
@@ -175,11 +175,11 @@ impl Catalog {
         account: &str,
         remove: impl FnOnce() -> T,
     ) -> Option<T> {
-        // Check `is_opening` first. An opening ends only after its streams are assigned, so in this
-        // order a stream that is being opened cannot be missed by both checks.
+        // Check the assignments last. An opening or a hold ends only after its streams are assigned,
+        // so in this order no stream can be missed by all checks.
         let is_used = || {
             self.is_opening(account)
-                || self.placing.lock().iter().any(|name| name == account)
+                || self.held_directories.lock().iter().any(|name| name == account)
                 || self
                     .assignments()
                     .configs(account)
@@ -193,17 +193,11 @@ impl Catalog {
         if is_used() { None } else { Some(remove()) }
     }
 
-    /// Runs `place`, which moves a restored stream into its account's directory, and keeps that
-    /// directory from being removed meanwhile. The stream is assigned only afterwards.
-    pub(crate) fn keep_directories<T>(&self, account: &str, place: impl FnOnce() -> T) -> T {
-        self.placing.lock().push(account.to_owned());
-        self.await_directory_removal();
-        let placed = place();
-
-        let mut placing = self.placing.lock();
-        let position = placing.iter().position(|name| name == account);
-        placing.swap_remove(position.expect("only this call removes its entry"));
-        placed
+    /// Keeps an account's directories from being removed, for a stream that moves into them before
+    /// the stream is assigned. The move must follow [`Catalog::await_directory_removal`].
+    pub(crate) fn hold_directories(self: &Arc<Self>, account: &str) -> DirectoryHold {
+        self.held_directories.lock().push(account.to_owned());
+        DirectoryHold { catalog: self.clone(), account: account.to_owned() }
     }
 
     /// Records that an account's streams are being opened for a shard. Returns `false` if they are
@@ -226,6 +220,20 @@ impl Catalog {
     /// assigned.
     pub(crate) fn await_directory_removal(&self) {
         drop(self.directories.lock());
+    }
+}
+
+/// Keeps an account's directories until it is dropped; see [`Catalog::hold_directories`].
+pub(crate) struct DirectoryHold {
+    catalog: Arc<Catalog>,
+    account: String,
+}
+
+impl Drop for DirectoryHold {
+    fn drop(&mut self) {
+        let mut held = self.catalog.held_directories.lock();
+        let position = held.iter().position(|name| *name == self.account);
+        held.swap_remove(position.expect("only the hold removes its entry"));
     }
 }
 

@@ -361,6 +361,47 @@ fn account_purge_removes_a_stream_whose_files_are_being_created() {
     assert!(!bench.engine.has_streams("$G") && !disk.exists("/js/$G".as_ref()));
 }
 
+/// Regression test: a purge between the move of a restored stream and its assignment removed the
+/// files of a stream whose restore then succeeded.
+#[test]
+fn account_purge_after_any_job_of_a_restore_leaves_no_stream_without_files() {
+    let mut restored = 0;
+    for purge_after in 0.. {
+        let disk = Arc::new(SimDisk::new(1));
+        let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
+        let mut bench = Bench::with(disk.clone(), settings(), &accounts);
+        bench.create("S", "");
+        bench.request("S", "x");
+        let (_, archive) = bench.snapshot("S", "");
+        bench.api("STREAM.DELETE.S", "");
+        let to = bench.start_restore("S", r#"{"config":{"name":"S"}}"#);
+        bench.chunk(&to, &archive);
+
+        bench.publish_in("$G", &to, "restored", "", "");
+        let mut finished = 0;
+        while bench.engine.has_work() || bench.engine.has_uncommitted() || bench.engine.has_jobs() {
+            for job in bench.start_commit() {
+                job.run();
+                if finished == purge_after {
+                    bench.publish_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "purged", "", "");
+                    bench.engine.work(bench.now, &mut bench.world);
+                }
+                bench.engine.finish(&job, bench.now, &mut bench.world);
+                finished += 1;
+            }
+            bench.engine.work(bench.now, &mut bench.world);
+        }
+        if finished <= purge_after {
+            break;
+        }
+        assert_eq!((bench.sent_to("restored").len(), bench.sent_to("purged").len()), (1, 1));
+        let has_stream = code(&bench.api("STREAM.INFO.S", "")) == 0;
+        assert_eq!(has_stream, disk.exists("/js/$G/streams/S".as_ref()), "job {purge_after}");
+        restored += usize::from(has_stream);
+    }
+    assert!(restored > 0, "some purge comes while the stream is being moved");
+}
+
 #[test]
 fn full_request_queue_of_one_account_does_not_block_another_account() {
     let settings = Settings { info_queue_limit: 3, ..settings() };
