@@ -63,6 +63,20 @@ impl AbsentPulls {
         }
     }
 
+    /// Takes back the count of a delivery of `size` bytes to `reply` that has reached nobody. The
+    /// client still expects that message.
+    pub(super) fn uncount_delivery(&mut self, reply: &[u8], size: usize) {
+        let all = self.0.iter_mut().flat_map(|all| &mut all.requests);
+        let mut requests = all.map(|absent| &mut absent.request);
+        if let Some(request) = requests.find(|it| it.reply == reply && it.delivered > 0) {
+            request.delivered -= 1;
+            request.remaining = request.remaining.saturating_add(1);
+            if request.bytes > 0 {
+                request.bytes = request.bytes.saturating_add_unsigned(size as u64);
+            }
+        }
+    }
+
     /// Shifts the deadlines after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         let Some(all) = &mut self.0 else { return };

@@ -276,7 +276,8 @@ impl Consumer {
 
         // Nothing can stall from here on, so the delivery is counted.
         let flow_len = to.len() + content_len;
-        let delivery = Delivery { to, reply, header, headers_only, message: candidate.message };
+        let message = candidate.message;
+        let delivery = Delivery { to, reply, header, headers_only, message, size };
         self.commit(sequence, candidate.count, candidate.origin, turn.now);
         if let Some((order, key)) = self.subjects.order_mut().zip(key) {
             order.delivered(sequence, key);

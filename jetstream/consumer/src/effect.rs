@@ -128,6 +128,8 @@ pub struct Delivery {
     pub(super) headers_only: bool,
     /// The stored message.
     pub message: StoredMessage,
+    /// The bytes that the delivery counts towards the `max_bytes` of a pull request.
+    pub size: usize,
 }
 
 impl Delivery {

@@ -231,9 +231,9 @@ impl PullState {
         self.waiting.wanted()
     }
 
-    /// Drops the requests with this reply subject, after a delivery to the subject has reached
-    /// nobody.
-    pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
+    /// Drops the requests with this reply subject, after a delivery of `size` bytes to the subject
+    /// has reached nobody.
+    pub(super) fn delivery_failed(&mut self, reply: &[u8], size: usize, turn: &Turn<'_>) {
         // Set the requests aside only if the subject has no subscriber. If a subscriber exists but
         // is not permitted to receive the message, the delivery would be retried endlessly.
         let is_absent = !turn.interest.has_interest(reply);
@@ -245,6 +245,7 @@ impl PullState {
             request.reply != reply
         });
         absent.into_iter().for_each(|request| self.absent.set_aside(request, turn.now));
+        self.absent.uncount_delivery(reply, size);
     }
 
     /// Passes all requests on to the driver, which has them repeated for the next leader.

@@ -103,11 +103,18 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Handles a delivery to `to` that reached nobody. A pull request is ended even if its reply
-    /// subject seems to have interest; otherwise the request would get the same message forever.
-    pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
+    /// Handles a delivery of [`size`](crate::Delivery::size) bytes to `to` that reached nobody. A
+    /// pull request is ended even if its reply subject seems to have interest; otherwise the request
+    /// would get the same message forever.
+    pub fn delivery_failed(
+        &mut self,
+        turn: &mut Turn<'_>,
+        stream: StreamSequence,
+        to: &[u8],
+        size: usize,
+    ) {
         if let Some(pull) = self.mode.pull_mut() {
-            pull.drop_requests(to, turn);
+            pull.delivery_failed(to, size, turn);
         }
         if self.is_closed() || !self.progress.pending().contains_key(&stream) {
             if self.config().is_push() && !self.is_closed() {

@@ -234,11 +234,18 @@ impl PullOwner {
                 .split(|byte| *byte == b'.')
                 .any(|it| it.len() >= MIN_RANDOM_TOKEN_BYTES);
         let scope = if is_private { xxh64(account.as_bytes(), 0) } else { random };
+        let mut transmissions = Transmissions::new(xxh64(subscription, scope), first);
+        // A library with one reply subject pulls a whole new batch after a reconnect. A library with
+        // a reply subject for each request, such as the Java client, still counts its earlier
+        // requests.
+        if sublist::subject::subject_is_literal(subscription) {
+            transmissions.require_replacement();
+        }
         PullOwner {
             phase: Phase::Open,
             subject: Bytes::new(),
             replies: Vec::new(),
-            transmissions: Transmissions::new(xxh64(subscription, scope), first),
+            transmissions,
             silent_since: Duration::ZERO,
             served_at: None,
             resend_at: None,

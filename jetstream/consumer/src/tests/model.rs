@@ -299,7 +299,7 @@ impl Model {
                 if !pending.is_empty() {
                     let sequence = pending[at % pending.len()];
                     self.fixture.turn(|consumer, turn| {
-                        consumer.delivery_failed(turn, sequence.into(), b"r");
+                        consumer.delivery_failed(turn, sequence.into(), b"r", 0);
                     });
                     let known = self.known(sequence);
                     known.delivered = known.delivered.saturating_sub(1);

@@ -285,7 +285,7 @@ fn message_of_a_failed_delivery_goes_to_another_request() {
     fixture.pull("gone", "1");
     fixture.take_got();
     fixture.pull("here", "1");
-    fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"gone"));
+    fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"gone", 0));
     fixture.deliver();
     let got = fixture.take_got().remove(0);
     assert_eq!((got.to.as_str(), got.numbers().2), ("here", 1));
@@ -298,7 +298,7 @@ fn failed_delivery_ends_the_request_and_its_messages_go_to_other_requests() {
     fixture.pull("gone", "5");
     assert_eq!(fixture.take_sequences(), [1, 2, 3]);
     for sequence in [2, 3] {
-        fixture.turn(|consumer, turn| consumer.delivery_failed(turn, sequence.into(), b"gone"));
+        fixture.turn(|consumer, turn| consumer.delivery_failed(turn, sequence.into(), b"gone", 0));
     }
     assert_eq!(fixture.info().num_waiting, 0);
     fixture.pull("here", "5");
@@ -408,5 +408,34 @@ fn request_resumes_when_its_client_reconnects_unless_the_client_replaces_it() {
         }
         fixture.advance_millis(2_000);
         assert_eq!(fixture.got.len(), delivered, "{away_millis} {pulls_again}");
+    }
+}
+
+/// Regression test: the Java client's `fetch` waited until its request expired, for messages that
+/// had been counted but had reached nobody.
+#[test]
+fn failed_deliveries_do_not_count_towards_a_request_that_resumes() {
+    let by_bytes =
+        r#"{"batch":100,"max_bytes":300,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+    for body in [WITH_HEARTBEATS, by_bytes] {
+        let deliveries_after = |failures: usize| {
+            let mut fixture = Fixture::new(pull(|_| {}));
+            fixture.publish_many(failures);
+            let header = b"NATS/1.0\r\nNats-Pull-Owner: a.1\r\n\r\n";
+            fixture.turn(|consumer, turn| consumer.pull(turn, b"r", header, body.as_bytes()));
+            fixture.deliver();
+            fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
+            for got in fixture.take_got() {
+                let sequence = got.sequence().into();
+                let size = got.subject.len() + got.reply.len() + got.payload.len();
+                fixture.turn(|consumer, turn| consumer.delivery_failed(turn, sequence, b"r", size));
+            }
+            fixture.publish_many(9 - failures);
+            fixture.deaf.0.borrow_mut().clear();
+            fixture.advance_millis(2_000);
+            fixture.take_got().len()
+        };
+        assert!((3..9).contains(&deliveries_after(0)));
+        assert_eq!(deliveries_after(2), deliveries_after(0), "{body}");
     }
 }

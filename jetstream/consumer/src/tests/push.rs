@@ -44,7 +44,7 @@ fn failed_delivery_pauses_the_consumer_until_a_subscriber_returns() {
     let mut fixture = Fixture::new(push(|config| config.ack_wait = 100_000_000));
     fixture.publish_many(1);
     fixture.deaf.0.borrow_mut().insert(b"deliver".to_vec());
-    fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"deliver"));
+    fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"deliver", 0));
     fixture.publish_many(1);
     fixture.advance_millis(1_000);
     assert_eq!(fixture.take_sequences(), [1]);

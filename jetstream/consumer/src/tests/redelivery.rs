@@ -242,7 +242,7 @@ fn failed_delivery_does_not_count_towards_max_deliver() {
     let mut fixture = waiting(|config| config.max_deliver = 2);
     fixture.publish_many(1);
     for _ in 0..3 {
-        fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"deliver"));
+        fixture.turn(|consumer, turn| consumer.delivery_failed(turn, 1.into(), b"deliver", 0));
         fixture.advance_millis(102);
     }
     let deliveries: Vec<u64> = fixture.take_got().iter().map(|got| got.numbers().2).collect();

@@ -293,7 +293,8 @@ impl StreamEntry {
                         let interest = Listeners { out: cx.out, account };
                         let mut turn = turn(&mut self.stream, &interest, cx.now);
                         let sequence = delivery.message.sequence();
-                        entry.consumer.delivery_failed(&mut turn, sequence, &delivery.to);
+                        let (to, size) = (&delivery.to, delivery.size);
+                        entry.consumer.delivery_failed(&mut turn, sequence, to, size);
                     }
                 }
                 ConsumerEffect::Send { subject, reply, header } => {

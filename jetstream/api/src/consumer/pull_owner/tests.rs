@@ -178,6 +178,25 @@ fn the_first_pull_is_flagged_to_replace_older_pulls_only_if_it_asks_for_heartbea
     assert!(!has_flag(&Bench::new().pull(&json!({ "batch": 1 })), REPLACES));
 }
 
+/// Regression test: after a reconnect, the Java client's next request replaced the requests that
+/// the client still counted, and `consume` stalled for more than a minute.
+#[test]
+fn the_first_pull_of_a_wildcard_subscription_adds_to_the_pulls_of_a_former_connection() {
+    let connect = |random| Bench {
+        owner: PullOwner::new("A", b"_INBOX.0123456789012345678901.*", random),
+        now: Duration::ZERO,
+    };
+    let former = connect(1 << 20).pull(&continuous(500));
+    let mut bench = connect(2 << 20);
+    assert!(!has_flag(&bench.pull(&continuous(65)), REPLACES));
+    let timeout = status_with_counts("408 Request Timeout", 435, 0);
+    assert_eq!(bench.status(&timeout, &former), StatusAction::RemoveTag);
+
+    // The client has abandoned its requests after two missed heartbeats.
+    bench.now += Duration::from_secs(30);
+    assert!(has_flag(&bench.pull(&continuous(500)), REPLACES));
+}
+
 #[test]
 fn two_connections_get_the_same_pull_tag_only_if_they_use_the_same_random_inbox() {
     for (subscription, is_shared) in [

@@ -27,7 +27,7 @@ impl Transmissions {
         Transmissions {
             inbox,
             current: first..first,
-            must_replace: true,
+            must_replace: false,
             has_replaced: false,
             last_sent: first,
             is_taken: true,
