@@ -74,8 +74,8 @@ impl DeferredPurges {
                 }
             }
 
-            // A whole atomic batch is stored before its first deferred purge runs, so also check
-            // the earlier messages of the batch.
+            // Version 0.3 stored a whole atomic batch before its first deferred purge ran, so also
+            // check the earlier messages of the batch.
             let member = given(fields.batch_id).and(fields.batch_sequence).and_then(number);
             if member.is_none_or(|member| member <= 1) {
                 break;

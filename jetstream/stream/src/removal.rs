@@ -264,6 +264,16 @@ impl Stream {
         if self.has_rollup() { self.rollups.pop() } else { None }
     }
 
+    /// Runs the deferred purges at once, for a caller that may wait for the disk. A purge that fails
+    /// stays deferred, so that [`rolled_up`](Stream::rolled_up) handles its error.
+    pub(super) fn run_rollups(&mut self) {
+        while let Some(request) = self.take_rollup() {
+            if self.purge_store(request.clone()).is_err() {
+                return self.rollups.retry_first(request);
+            }
+        }
+    }
+
     /// Completes a deferred purge.
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
         if let Err(error) = self.store_purged(request.clone(), purged) {

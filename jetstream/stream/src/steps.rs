@@ -7,7 +7,9 @@
 //! sequence on any thread ([`Stream::found_last`]).
 //!
 //! A step ends before it would load a block, so that the driver can load the block instead
-//! ([`Stream::take_wanted_access`]).
+//! ([`Stream::take_wanted_access`]). A step also stores no message while a rollup is deferred
+//! ([`Stream::has_rollup`]): the stream's limits would count the replaced messages, and discard
+//! others. The driver must therefore complete the rollup before the next step.
 //!
 //! Invariant: while [`Stream::has_more`] is true, the driver must not give the stream any other
 //! work.
@@ -176,7 +178,9 @@ impl Stream {
                     QueuedMessage { message, link: None, cause: Some(Box::new(cause)) },
                     now,
                 );
-            } else if self.must_load_for(&message.subject, &message.header, &message.payload) {
+            } else if self.has_rollup()
+                || self.must_load_for(&message.subject, &message.header, &message.payload)
+            {
                 self.timers.put_back_message(message, cause);
                 break;
             } else {

@@ -144,8 +144,6 @@ impl StoreHandle<'_> {
             self.spawn_at(cost, Moment::BeforeConsumers, last, cx, move |entry, last, _| {
                 entry.stream.found_last(last);
             });
-        } else if self.entry.stream.is_storing_committed() && self.entry.stream.has_rollup() {
-            self.start_rollup(cx);
         } else if !self.entry.notifications.has_removal()
             && let Some(last) = self.entry.stream.take_wanted_truncation()
         {
@@ -153,6 +151,11 @@ impl StoreHandle<'_> {
             // applied again.
             let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
             self.spawn(cost, truncate, cx, |_, (), _| {});
+        } else if self.entry.stream.has_more()
+            && self.entry.stream.has_rollup()
+            && !self.entry.notifications.has_removal()
+        {
+            self.start_rollup(cx);
         } else if let Some(access) = self.entry.stream.take_wanted_access() {
             let load = move |store: &mut dyn Store| store.prefetch(&access);
             self.spawn(Cost::Waits, load, cx, |_, (), _| {});

@@ -332,6 +332,40 @@ fn messages_that_match_the_republish_source_are_republished() {
     }
 }
 
+/// Regression test: the purge of a large rollup was deferred beyond the next messages of the batch
+/// or the next scheduled messages, and those messages displaced the stream's oldest messages.
+#[test]
+fn messages_after_a_large_rollup_use_the_room_that_the_rollup_frees() {
+    for is_scheduled in [false, true] {
+        both(|server, storage| {
+            server.stream(json!({
+                "name": "S", "subjects": ["S.*"], "storage": storage, "max_msgs": 1_510,
+                "allow_rollup_hdrs": true, "allow_atomic": true, "allow_msg_schedules": true
+            }));
+            server.publish("S.oldest", "");
+            server.store_directly("S", (0..1_500).map(|_| "S.0".to_owned()));
+            for n in 0..if is_scheduled { 8 } else { 12 } {
+                let (subject, member) = (format!("S.{n}"), (n + 1).to_string());
+                if is_scheduled {
+                    let mut fields =
+                        vec![("Nats-Schedule", "@every 1m"), ("Nats-Schedule-Target", &subject)];
+                    fields.extend((n == 0).then_some(("Nats-Schedule-Rollup", "sub")));
+                    server.publish_with(&format!("S.schedule{n}"), &fields, "");
+                } else {
+                    let mut fields = vec![("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", &member)];
+                    fields.extend((n == 0).then_some(("Nats-Rollup", "sub")));
+                    fields.extend((n == 11).then_some(("Nats-Batch-Commit", "1")));
+                    server.request_with(&subject, &fields, "");
+                }
+            }
+            server.after(Duration::from_secs(70));
+            let state = server.state("S");
+            let expected = json!([1, if is_scheduled { 17 } else { 13 }]);
+            assert_eq!(json!([state["first_seq"], state["messages"]]), expected, "{is_scheduled}");
+        });
+    }
+}
+
 #[test]
 fn rollup_does_not_affect_consumers_of_other_subjects() {
     both(|server, storage| {

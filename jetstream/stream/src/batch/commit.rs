@@ -51,7 +51,8 @@ enum Phase {
 /// The outcome of one commit step.
 enum CommitStep {
     Next,
-    /// The last message of a wildcard subject must be looked up first, or a block loaded.
+    /// The last message of a wildcard subject must be looked up first, a block loaded, or a deferred
+    /// rollup completed.
     Wait,
     Done(PublishOutcome),
 }
@@ -153,7 +154,8 @@ impl Stream {
             }
             Phase::Storing { proposals, .. }
                 if proposals.as_slice().first().is_some_and(|next| {
-                    self.must_load_for(&next.subject, &next.header, &next.payload)
+                    self.has_rollup()
+                        || self.must_load_for(&next.subject, &next.header, &next.payload)
                 }) =>
             {
                 return CommitStep::Wait;

@@ -111,8 +111,12 @@ impl Stream {
         };
         let last = if without_message { end.previous() } else { end };
 
+        if stored > 0 {
+            self.finish_rollups();
+        }
         let mut recovered = 0;
         for sequence in stored.saturating_add(1)..=last.get() {
+            self.run_rollups();
             let message = stage.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
             let mut header = without_request_info(message.header_bytes());
             if without_message && sequence == last.get() {

@@ -459,6 +459,32 @@ fn recovering_a_staged_batch_ignores_account_limits_but_fails_on_stream_limits()
 }
 
 #[test]
+fn recovering_a_batch_completes_a_large_rollup_before_the_next_message() {
+    for stored_before_crash in [0, 1] {
+        let limited =
+            StreamConfig { max_msgs: 1_502, allow_rollup_hdrs: true, ..config(&["foo.*"]) };
+        let mut bench = Bench::new(limited);
+        bench.put("foo.oldest");
+        (0..1_500).for_each(|_| _ = bench.put("foo.a"));
+
+        let rollup = crate::tests::header(&[(ID, "b"), (SEQUENCE, "1"), ("Nats-Rollup", "sub")]);
+        let commit = crate::tests::header(&[(ID, "b"), (SEQUENCE, "2"), (COMMIT, "1")]);
+        let first = NewMessage { subject: b"foo.a", header: &rollup, ..NewMessage::default() };
+        let last = NewMessage { subject: b"foo.b", header: &commit, ..NewMessage::default() };
+        if stored_before_crash == 1 {
+            bench.stream.store.with(|store| store.store_message(first, START)).expect("room");
+            bench.stream.last_sequence = bench.stream.last_sequence.next();
+        }
+        let mut stage = MemoryStaging.open("b").expect("a store");
+        for message in [first, last] {
+            stage.store_message(message, START).expect("room");
+        }
+        bench.stream.recover_batch(&mut *stage, stored_before_crash, START).expect("stored");
+        assert_eq!(bench.held(), [1, 1_502, 1_503]);
+    }
+}
+
+#[test]
 fn recovering_a_staged_batch_strips_the_nats_request_info_header() {
     let mut bench = Bench::new(atomic());
     recover(&mut bench, &[("Nats-Request-Info", "{}")]).expect("stored");

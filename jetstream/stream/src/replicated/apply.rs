@@ -193,7 +193,7 @@ impl Stream {
     }
 
     /// Whether a batch from the log is partly stored.
-    pub fn is_storing_committed(&self) -> bool {
+    fn is_storing_committed(&self) -> bool {
         let batch = self.replication.replica().and_then(Replica::batch);
         batch.is_some_and(LogBatch::is_storing)
     }
