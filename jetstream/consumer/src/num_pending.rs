@@ -206,11 +206,7 @@ impl Consumer {
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream());
         let counted = turn.store.with(|store| count.of(store));
-        let is_counted = counted.pending.is_ok();
         self.set_count(counted);
-        if is_counted {
-            self.num_pending.set_counted_from(turn.store.fast_state().first_seq);
-        }
     }
 
     /// Estimates the work that the consumer's filters add to a bulk removal. The unit is the work

@@ -9,17 +9,14 @@ use jetstream_store::error::StoreResult;
 /// The number of messages that a consumer has not delivered yet.
 ///
 /// Invariant: each stored message is counted exactly once, either by a full count or by
-/// [`NumPending::stored`].
+/// [`NumPending::stored`]. A full count runs only when all earlier removals have been reported,
+/// because they would otherwise be subtracted again.
 #[derive(Default)]
 pub(super) struct NumPending {
     /// May be negative while the count is out of date.
     count: i64,
     /// The last sequence included in the last full count.
     counted_through: StreamSequence,
-    /// The stream's first sequence at the last full count, if that is known. The removal of an
-    /// earlier message may be reported to the consumer after that count, and must not be subtracted
-    /// again.
-    counted_from: StreamSequence,
     /// Boxed, because a recount is rare and an idle consumer must stay small.
     recount: Option<Box<Recount>>,
 }
@@ -28,7 +25,7 @@ pub(super) struct NumPending {
 struct Recount {
     /// A count computed in advance for the update or reset that is running.
     prepared: Option<CountResult>,
-    /// The driver must recount the messages in a job, because counting is too slow for a turn.
+    /// The driver must recount the messages, once it has reported all removals.
     is_stale: bool,
 }
 
@@ -40,11 +37,6 @@ impl NumPending {
     /// Counts a matching message, unless the last full count has included it.
     pub(super) fn stored(&mut self, sequence: StreamSequence) {
         self.count += i64::from(sequence > self.counted_through);
-    }
-
-    /// Discounts a removed message, unless the last full count has left the message out.
-    pub(super) fn removed(&mut self, sequence: StreamSequence) {
-        self.count -= i64::from(sequence >= self.counted_from);
     }
 
     /// Records that a message was delivered or removed.
@@ -81,13 +73,7 @@ impl NumPending {
         let pending = result?;
         self.set(pending.total);
         self.counted_through = pending.valid_through;
-        self.counted_from = StreamSequence::ZERO;
         Ok(())
-    }
-
-    /// Records the stream's first sequence at the time of the last full count.
-    pub(super) fn set_counted_from(&mut self, first: StreamSequence) {
-        self.counted_from = first;
     }
 
     pub(super) fn prepared(&self) -> Option<&CountResult> {

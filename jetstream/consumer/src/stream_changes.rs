@@ -120,17 +120,18 @@ impl Consumer {
             // is counted.
             if self.skip_list.remove(sequence, &mut self.progress, self.retention, &mut self.outbox)
             {
-                self.num_pending.removed(sequence);
+                self.num_pending.decrement();
             }
         } else if sequence >= self.progress.next_stream() && self.filter.matches(subject) {
-            self.num_pending.removed(sequence);
+            self.num_pending.decrement();
         }
     }
 
     /// Handles a bulk removal, from the start of the stream or anywhere in it. Many pending
     /// messages are checked in parts, so this returns `false` if the call must be repeated before
     /// anything else happens to the consumer or the stream. `is_listed` means that
-    /// [`Consumer::purged`] has received the list of the messages.
+    /// [`Consumer::purged`] has received the list of the messages. Call
+    /// [`Consumer::removals_reported`] afterwards.
     pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
         if self.is_silent() {
             self.passes.take_removal_cursor();
@@ -142,11 +143,20 @@ impl Consumer {
         self.forget_removed_redeliveries(turn);
         let is_done = self.check_floor(turn);
         if is_done && !is_listed {
-            self.recount(turn);
+            self.num_pending.mark_stale();
             self.passes.look_for_gone_exhausted(&self.progress, turn);
         }
         self.check_invariants();
         is_done
+    }
+
+    /// Recounts the messages to be delivered if a purge or a bulk removal has made that necessary,
+    /// and the count is quick. Call this when the stream has no further removal to report. Any count
+    /// that is not done here needs a [task](Consumer::needs_task).
+    pub fn removals_reported(&mut self, turn: &mut Turn<'_>) {
+        if self.num_pending.is_stale() && !self.is_silent() {
+            self.recount(turn);
+        }
     }
 
     /// Runs one step of [`Pass::DropGoneInterior`].
@@ -227,9 +237,6 @@ impl Consumer {
             },
         };
 
-        // The list is used only if a recount would be slow. If counting is fast, the count for an
-        // earlier removal may already reflect this purge, and the listed messages would be
-        // subtracted twice.
         let uses_list = listed.is_some()
             && self.config().deliver_policy != DeliverPolicy::LastPerSubject
             && self.count_from(self.progress.next_stream()).takes_long(&turn.store);
@@ -285,7 +292,7 @@ impl Consumer {
 
         self.forget_removed_redeliveries(turn);
         if !uses_list {
-            self.recount(turn);
+            self.num_pending.mark_stale();
         }
         self.check_invariants();
         true

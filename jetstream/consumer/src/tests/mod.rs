@@ -99,6 +99,7 @@ pub(super) fn purged(consumer: &mut Consumer, turn: &mut Turn<'_>, subject: Opti
         .first;
     let first = if left.is_zero() { state.last_seq.next() } else { left };
     while !consumer.purged(turn, subject, first, None) {}
+    consumer.removals_reported(turn);
 }
 
 pub(super) fn stream(change: impl FnOnce(&mut StreamConfig)) -> StreamConfig {
@@ -301,6 +302,7 @@ impl Fixture {
                 }
                 StoreEffect::RemovedMany { .. } => {
                     self.turn(|consumer, turn| consumer.removed_many(turn, false));
+                    self.turn(Consumer::removals_reported);
                 }
                 _ => {}
             }

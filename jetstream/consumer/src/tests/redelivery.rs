@@ -454,6 +454,7 @@ fn exhausted_messages_are_forgotten_after_a_purge_or_compaction() {
     fixture.store.compact(6.into()).expect("compacted");
     fixture.pass_on(None);
     fixture.turn(|consumer, turn| consumer.removed_many(turn, false));
+    fixture.turn(Consumer::removals_reported);
     is_forgotten(&mut fixture);
     let mut fixture = given_up();
     fixture.store.purge().expect("purged");

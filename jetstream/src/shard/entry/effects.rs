@@ -199,6 +199,22 @@ impl StreamEntry {
             }
         }
 
+        // Carry out the effects of each consumer only once.
+        touched.sort_unstable();
+        touched.dedup();
+        if !self.is_cut_short {
+            let interest = Listeners { out: cx.out, account: &self.account };
+            for id in &touched {
+                if let Some(entry) = self.consumers.get_mut(*id) {
+                    entry.consumer.removals_reported(&mut turn(
+                        &mut self.stream,
+                        &interest,
+                        cx.now,
+                    ));
+                }
+            }
+        }
+
         if self.stream.proposed_bytes().is_some() {
             cx.for_cluster.add_proposer(self.id);
         }
@@ -230,9 +246,6 @@ impl StreamEntry {
         if lags {
             self.queue.lag(cx.backlog, cx.ready);
         }
-        // Carry out the effects of each consumer only once.
-        touched.sort_unstable();
-        touched.dedup();
         for consumer in touched {
             self.pump_consumer(consumer, cx);
         }

@@ -663,6 +663,33 @@ fn num_pending_is_exact_after_a_batch_with_two_rollups() {
     }
 }
 
+/// Regression test: a rollup made the consumers recount. That count already reflected the later
+/// removals of the batch, which were then subtracted again.
+#[test]
+fn num_pending_is_exact_after_every_short_batch_of_puts_and_rollups() {
+    let mut server = TestServer::new();
+    server.stream(json!({
+        "name": "S", "subjects": ["s.*"], "allow_rollup_hdrs": true, "allow_atomic": true,
+        "max_msgs_per_subject": 1
+    }));
+    let keys = ["s.a", "s.b", "s.c"];
+    for subject in ["s.first"].iter().chain(&keys) {
+        server.publish(subject, "x");
+    }
+    server.consumer("S", json!({"durable_name": "c", "ack_policy": "explicit"}));
+
+    for rollups in 0..1 << keys.len() {
+        for (index, subject) in keys.iter().enumerate() {
+            let member = (index + 1).to_string();
+            let mut fields = vec![("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", &member)];
+            fields.extend((rollups >> index & 1 == 1).then_some(("Nats-Rollup", "sub")));
+            fields.extend((index + 1 == keys.len()).then_some(("Nats-Batch-Commit", "1")));
+            server.request_with(subject, &fields, "x");
+        }
+        assert_eq!(server.consumer_info("S", "c")["num_pending"], 4, "{rollups:b}");
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn cost_of_a_work_queue_depends_on_the_jobs_consumed() {
