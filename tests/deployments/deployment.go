@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -28,7 +29,7 @@ import (
 
 var (
 	serverBinary = flag.String("server", "", "the server to test")
-	peerBinary   = flag.String("peer", "", "a Go server on which each deployment starts and ends")
+	peerBinary   = flag.String("peer", "", "a Go server or an earlier release, on which each deployment starts and ends")
 	directory    = flag.String("directory", "", "the directory for the servers' files")
 	hasPodNames  = flag.Bool("pod-names", false, "names such as nats-0.nats-headless resolve to 127.0.0.1")
 
@@ -139,6 +140,11 @@ func (d *deployment) address(kind, server string) string {
 }
 
 func (d *deployment) file(name string) string { return filepath.Join(d.Directory, name) }
+
+// runsPeer tells whether any server runs another binary than the server under test.
+func (d *deployment) runsPeer() bool {
+	return slices.ContainsFunc(d.Nodes, func(n *rig.Node) bool { return n.Binary != *serverBinary })
+}
 
 // replaceAll follows docs/replacing.md.
 func (d *deployment) replaceAll(binary string) {

@@ -70,6 +70,9 @@ func (d *deployment) orders(owner, publisher, reader jetstream.JetStream, replic
 		position = last
 
 		audit := must(stream.CreateConsumer(ctx, jetstream.ConsumerConfig{Durable: fmt.Sprint("audit", d.round), AckPolicy: jetstream.AckNonePolicy, Replicas: 1}))
+		if d.runsPeer() {
+			waitUntilReachable(audit)
+		}
 		stored := fetch(audit, 0, last)
 		ok(stream.DeleteConsumer(ctx, audit.CachedInfo().Name))
 		for id, value := range acknowledged.Range {
@@ -80,6 +83,18 @@ func (d *deployment) orders(owner, publisher, reader jetstream.JetStream, replic
 				return errorUnless(isProcessed, "the worker has not got sequence %d", sequence)
 			})
 		}
+	})
+}
+
+// waitUntilReachable waits until a pull request finds a new consumer. A client of a Go server can get the confirmation
+// of the creation before that server knows the consumer's subscription. The request is too small for any message.
+func waitUntilReachable(consumer jetstream.Consumer) {
+	eventually(func() error {
+		batch := must(consumer.FetchBytes(1, jetstream.FetchMaxWait(requestTime)))
+		for range batch.Messages() {
+			panic("a message fits into one byte")
+		}
+		return errorUnless(!errors.Is(batch.Error(), nats.ErrNoResponders), "%s has no responders", consumer.CachedInfo().Name)
 	})
 }
 
