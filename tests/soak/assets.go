@@ -252,6 +252,17 @@ var openPulls = map[string]int{
 	"go idle-worker": 1, "js idle-worker": 1, "py idle-worker": 1, "java idle-worker": 1,
 }
 
+// openPullsWhenFast replaces openPulls if the workloads rest for less than defaultInterval. A consumer serves its
+// requests in turn, so more of them are partly served at once if none expires.
+var openPullsWhenFast = map[string]int{"go worker": 4, "js worker": 8, "java worker": 8}
+
+func mostOpenPulls(worker string) int {
+	if *interval < defaultInterval {
+		return max(openPulls[worker], openPullsWhenFast[worker])
+	}
+	return openPulls[worker]
+}
+
 // countWaitingPulls returns num_waiting of each worker's consumer, and an error for each surplus. A surplus must last
 // for a second, because a library's next pull request can arrive just before the previous one expires.
 func (a assets) countWaitingPulls() (map[string]int, error) {
@@ -276,12 +287,12 @@ func (a assets) countWaitingPulls() (map[string]int, error) {
 			lock.Lock()
 			counts[worker] = info.Waiting
 			lock.Unlock()
-			if info.Waiting <= openPulls[worker] {
+			if info.Waiting <= mostOpenPulls(worker) {
 				return nil
 			}
 			time.Sleep(250 * time.Millisecond)
 		}
-		return fmt.Errorf("%s: %d pull requests wait, but its library keeps at most %d open", worker, info.Waiting, openPulls[worker])
+		return fmt.Errorf("%s: %d pull requests wait, but its library keeps at most %d open", worker, info.Waiting, mostOpenPulls(worker))
 	})
 	return counts, err
 }

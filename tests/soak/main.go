@@ -26,6 +26,8 @@ import (
 	"rig"
 )
 
+const defaultInterval = 500 * time.Millisecond
+
 var (
 	binaries     = flag.String("servers", "", "the binaries of n0 to n3 and the leafnode, with commas; a shorter list repeats")
 	processors   = flag.String("processors", "0", "how many processors each server sees, as a list like --servers; 0 is the real number")
@@ -35,7 +37,7 @@ var (
 	events       = flag.String("events", "", "what happens, in this order: step-down or, by default, "+strings.Join(scenarioNames(), ","))
 	duration     = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
 	every        = flag.Duration("every", 0, "the least time from one of --events to the next")
-	interval     = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
+	interval     = flag.Duration("interval", defaultInterval, "the rest between two operations of a workload")
 	patience     = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
 	quick        = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
 	roaming      = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to n0")
