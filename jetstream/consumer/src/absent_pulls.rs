@@ -2,9 +2,10 @@
 //!
 //! A request is not served while nobody subscribes to its reply subject. Most libraries pull again
 //! after a reconnect, and the new request replaces the old request. Other libraries rely on the old
-//! request until its heartbeats are overdue, and their new connection has no
+//! request until it expires or its heartbeats are overdue, and their new connection has no
 //! [owner](jetstream_api::consumer::pull_owner::PullOwner) for the old request. A request with an
-//! owner and heartbeats is therefore set aside, and resumes when its subscription returns.
+//! owner, and with an expiry or heartbeats, is therefore set aside, and resumes when its
+//! subscription returns.
 
 use super::wait_queue::{WaitingQueue, WaitingRequest};
 use super::{OpenPull, Turn};
@@ -107,11 +108,17 @@ impl AbsentPulls {
         let Some(mut all) = self.0.take() else { return false };
         let mut has_requeued = false;
         for mut absent in std::mem::take(&mut all.requests) {
+            // A client that pulls without heartbeats has its own timeout, and needs no status.
+            if absent.request.heartbeat.is_zero() && absent.request.has_expired(turn.now) {
+                continue;
+            }
             let was_back = absent.is_back;
             absent.is_back = absent.request.has_interest(turn.interest);
             absent.checks += 1;
             if was_back && absent.is_back {
-                absent.request.next_heartbeat = Some(turn.now);
+                if let Some(due) = &mut absent.request.next_heartbeat {
+                    *due = turn.now;
+                }
                 // If the queue is full, the request is dropped, and the client notices the missing
                 // heartbeats.
                 has_requeued |= waiting.add(absent.request).is_ok();

@@ -95,7 +95,7 @@ impl WaitingRequest {
 
     /// Whether the request is [set aside](super::absent_pulls) when it loses its interest.
     pub(super) fn may_outlive_connection(&self) -> bool {
-        self.tag.is_some() && !self.heartbeat.is_zero()
+        self.tag.is_some() && (self.expires.is_some() || !self.heartbeat.is_zero())
     }
 
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {

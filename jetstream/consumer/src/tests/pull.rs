@@ -439,3 +439,27 @@ fn failed_deliveries_do_not_count_towards_a_request_that_resumes() {
         assert_eq!(deliveries_after(2), deliveries_after(0), "{body}");
     }
 }
+
+/// Regression test: the Java client's `next` asks for no heartbeats, and waited until its request
+/// expired if a message had arrived during a reconnect.
+#[test]
+fn request_without_heartbeats_resumes_after_a_reconnect_until_it_expires() {
+    let expiring = r#"{"batch":1,"expires":5000000000}"#;
+    for (body, away_millis, delivered) in
+        [(expiring, 2_000, 1), (expiring, 6_000, 0), ("1", 2_000, 0)]
+    {
+        let mut fixture = Fixture::new(pull(|_| {}));
+        let header = b"NATS/1.0\r\nNats-Pull-Owner: a.1\r\n\r\n";
+        fixture.turn(|consumer, turn| consumer.pull(turn, b"r", header, body.as_bytes()));
+        fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
+        fixture.publish_many(2);
+        fixture.advance_millis(away_millis);
+        fixture.deaf.0.borrow_mut().clear();
+        fixture.advance_millis(2_000);
+        assert_eq!(
+            (fixture.got.len(), fixture.statuses.len()),
+            (delivered, 0),
+            "{body} {away_millis}"
+        );
+    }
+}
