@@ -79,7 +79,7 @@ pub(super) fn labelled(labels: &Labels<'_>) -> String {
         out.push_str(key);
         out.push_str("=\"");
         let mut rest = *value;
-        while let Some(at) = rest.find(['\\', '"', '\n']) {
+        while let Some(at) = memchr::memchr3(b'\\', b'"', b'\n', rest.as_bytes()) {
             let (plain, special) = rest.split_at(at);
             out.push_str(plain);
             out.push_str(match special.as_bytes() {
@@ -124,7 +124,7 @@ impl Families {
 
     /// Returns the full name of a family and the buffer of its samples, creating it if needed.
     fn family(&mut self, prefix: &str, rest: &str, kind: &'static str) -> (String, &mut String) {
-        let name = format!("{}_{rest}", self.prefix.as_deref().unwrap_or(prefix));
+        let name = [self.prefix.as_deref().unwrap_or(prefix), "_", rest].concat();
         let family = self.by_name.entry(name.clone());
         let new = || Family { kind, help: help::of(prefix, rest), samples: String::new() };
         (name, &mut family.or_insert_with(new).samples)

@@ -65,8 +65,14 @@ const CONSUMER_TIMES: [(&str, &str); 2] = [
     ("last_ack_seconds", "/ack_floor/last_active"),
 ];
 
+/// Resolves a JSON pointer that has only plain keys. [`Value::pointer`] would allocate twice for
+/// each key, which is a tenth of the cost of a scrape.
+fn field<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
+    pointer.split('/').skip(1).try_fold(value, Value::get)
+}
+
 fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    field(value, pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn flag(is_set: bool) -> &'static str {
@@ -74,7 +80,7 @@ fn flag(is_set: bool) -> &'static str {
 }
 
 fn number(value: &Value, pointer: &str) -> Value {
-    value.pointer(pointer).cloned().unwrap_or_else(|| 0.into())
+    field(value, pointer).cloned().unwrap_or_else(|| 0.into())
 }
 
 fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
@@ -238,7 +244,7 @@ fn stream(
             families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value);
         }
         for (figure, pointer) in CONSUMER_EXTENSIONS {
-            if let Some(value) = consumer.pointer(pointer) {
+            if let Some(value) = field(consumer, pointer) {
                 families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value.clone());
             }
         }
