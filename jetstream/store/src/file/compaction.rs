@@ -126,6 +126,7 @@ impl FileStore {
     /// reclaimer.
     fn read_kept(&mut self, position: usize) -> StoreResult<KeptRecords> {
         self.expiry.save_schedules_with_next_sync();
+        self.sources.save_with_next_sync();
         // A sync may append to the last block, so sync before reading.
         self.sync_now()?;
         self.load_block(position)?;

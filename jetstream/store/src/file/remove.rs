@@ -93,6 +93,12 @@ impl FileStore {
             return self.remove_message(seq);
         }
 
+        // The message's header may be the only record of a source's position.
+        self.sources.save_with_next_sync();
+        if self.sources.is_unsaved() {
+            self.sync_now()?;
+        }
+
         self.load_block(position)?;
         let Some(position) = self.blocks.position_of(seq) else { return Ok(false) };
         let block = &mut self.blocks[position];

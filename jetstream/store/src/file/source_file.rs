@@ -7,8 +7,8 @@
 //! nothing, they may be the only record of the position.
 //!
 //! Invariant: the file is durable before any change after which the rescan would miss a position.
-//! Such changes are a configuration that names a new source, a purge, a truncation, the unlinking
-//! of a block, and the last entry of a catch-up.
+//! Such changes are a configuration that names a new source, a purge, a truncation, an erasure, the
+//! rewrite or the unlinking of a block, and the last entry of a catch-up.
 
 use super::disk_error;
 use super::effects::Effects;
@@ -49,6 +49,12 @@ impl SourceFile {
     /// Makes the next sync write the file.
     pub(super) fn mark_unsaved(&mut self) {
         self.is_unsaved = true;
+    }
+
+    /// Makes the next sync save the positions, if the stream has sources. Call this before the
+    /// records of removed messages are overwritten or dropped from a block's file.
+    pub(super) fn save_with_next_sync(&mut self) {
+        self.is_unsaved |= !self.positions.is_empty();
     }
 
     /// Adopts the sources of a new configuration.

@@ -84,6 +84,37 @@ fn source_positions_survive_a_crash_during_a_purge() {
     );
 }
 
+/// Regression test: the source copied the erased message again.
+#[test]
+#[ignore = "long"]
+fn source_positions_survive_a_crash_during_an_erasure() {
+    crash_everywhere(
+        |rig| {
+            configure(rig, &["A"]).unwrap();
+            put_from(rig, "A", 6);
+            put_from(rig, "A", 7);
+        },
+        |rig| rig.store().erase(seq(2), &mut TestRandom(1)).map(drop),
+        |rig, context| assert_eq!(position(rig, "A"), Some(7), "{context}"),
+    );
+}
+
+#[test]
+#[ignore = "long"]
+fn source_positions_survive_a_crash_during_the_rewrite_of_a_block() {
+    crash_everywhere(
+        |rig| {
+            configure(rig, &["A"]).unwrap();
+            put_from(rig, "A", 6);
+            put_from(rig, "A", 7);
+            rig.put_many("local", 9);
+            assert!(rig.remove(2));
+        },
+        |rig| rig.store().rewrite_live(0),
+        |rig, context| assert_eq!(position(rig, "A"), Some(7), "{context}"),
+    );
+}
+
 /// Regression test: replay truncated a work queue's replica to below the file's stamp, and the next
 /// startup forgot all positions.
 #[test]
