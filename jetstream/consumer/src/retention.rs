@@ -16,6 +16,16 @@ impl Consumer {
         state.delivered.stream.max(state.ack_floor.stream)
     }
 
+    /// Whether the [recorded position](Consumer::recorded_position) may only be a start or a reset
+    /// that a client has asked for. The stream need never have reached such a position.
+    pub fn is_at_requested_position(&self) -> bool {
+        let state = self.committed_store().unwrap_or(self.store()).last_state();
+        let is_at_start = state.delivered.consumer.is_zero()
+            && state.delivered.stream.get() < self.config().opt_start_seq;
+        // The consumer of a mirror or source is reset only to a position that it has had before.
+        is_at_start || (state.is_reset_ahead() && !self.config().sourcing)
+    }
+
     /// Returns the lowest sequence that the stream may have kept for this consumer. The sequence
     /// can be below the ack floor, which advances past messages that reach `max_deliver` or that
     /// `last_per_subject` skips.

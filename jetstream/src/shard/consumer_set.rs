@@ -471,6 +471,14 @@ impl ConsumerSet {
         self.values().map(|entry| entry.consumer.recorded_position()).max().unwrap_or_default()
     }
 
+    /// Like [`ConsumerSet::furthest_position`], but only for positions that the stream must once
+    /// have reached.
+    pub fn furthest_reached(&self) -> StreamSequence {
+        let consumers = self.values().map(|entry| &entry.consumer);
+        let reached = consumers.filter(|it| !it.is_at_requested_position());
+        reached.map(Consumer::recorded_position).max().unwrap_or_default()
+    }
+
     /// See [`Consumer::set_directory`].
     pub(crate) fn set_directory(&mut self, directory: &Arc<ConsumerDirectory>) {
         self.by_id.values_mut().for_each(|entry| entry.consumer.set_directory(directory));

@@ -37,6 +37,7 @@ use cluster_raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use fence::Fences;
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream_api::config::{RetentionPolicy, StorageType};
+use jetstream_api::problem::Kind;
 use jetstream_api::types::StreamState;
 use jetstream_store::age::AgeRule;
 use jetstream_store::limits::Limits;
@@ -265,9 +266,7 @@ impl StreamReplica {
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {
-                let has_new_log = |raft: &Raft| raft.is_of_current_term(Index(1));
-                let must_skip =
-                    self.lost_source.is_some() && cx.groups.raft(self.id).is_some_and(has_new_log);
+                let must_skip = self.may_have_lost_its_end(cx);
                 self.lead = Some(Lead { term, since: cx.time, must_skip });
                 cx.work.standbys.resume(stream);
                 self.leader = Some(cx.own);
@@ -311,22 +310,48 @@ impl StreamReplica {
         }
     }
 
-    /// Advances the stream's sequence past the positions of its consumers, for a stream that starts
-    /// empty because the peer with its data was removed. The consumers' state may already have
-    /// arrived, and the consumers would otherwise skip new messages up to those positions. A mirror
-    /// fetches its messages from its origin again instead.
+    /// Returns whether a new leader may lack the stream's last messages, although its log does not
+    /// show that. Either the peer with the data was removed, or the only replica has restarted
+    /// before the new log of a scale-up has recorded any sequence. The recovery from a power loss
+    /// skips sequences itself.
+    fn may_have_lost_its_end(&self, cx: &ClusterContext<'_>) -> bool {
+        if self.lost_source.is_some() {
+            return cx.groups.raft(self.id).is_some_and(|raft| raft.is_of_current_term(Index(1)));
+        }
+        let is_unrecorded = |it: &Stream| it.position().get() < it.config().first_seq.max(1);
+        self.is_restart
+            && !self.loss.is_open()
+            && cx.engine.stream(self.stream).is_some_and(is_unrecorded)
+    }
+
+    /// Advances the stream's sequence past the positions of its consumers, which would otherwise
+    /// skip new messages up to those positions. A mirror fetches its messages from its origin again
+    /// instead.
     fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(entry) = cx.engine.entry(self.stream) else { return };
-        let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
+        // After a removal, any position may refer to the lost messages. After a restart, the stream
+        // is usually intact, and must not skip to a sequence for which a consumer only waits.
+        let consumed = match self.lost_source {
+            Some(_) => entry.consumers().furthest_position(),
+            None => entry.consumers().furthest_reached(),
+        };
+        let consumed = consumed.get().min(MAX_SKIPPED);
         let Some(stream) = cx.engine.replica(self.stream) else { return };
         if stream.config().mirror.is_some() {
             return;
         }
 
+        let first = stream.last_sequence().next().get();
         let skipped = stream.fill_gap(1, consumed, cx.now);
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if let Err(error) = skipped {
             self.store_failed(&error, cx);
+        } else if first <= consumed && self.lost_source.is_none() {
+            let cause = format!("No replica has its messages from {first} to {consumed}.");
+            let text =
+                format!("JetStream stream {} is resuming after data loss. {cause}", self.label());
+            cx.out.log(Level::Error, &text);
+            cx.record_damage(self.stream, Kind::MessagesLost, cause);
         }
     }
 
