@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// How much later than its origin a source may store a message. A source gives a message its own
 /// timestamp. If the source must reconnect first, the source waits up to 2.2 s, and then for the reply.
+/// That also happens without a fault: the first message of an origin's leader begins an epoch, which
+/// a durable consumer on another server could not tell the source in advance.
 pub(crate) const SOURCE_LAG: Duration = Duration::from_millis(2_500);
 
 impl Model {

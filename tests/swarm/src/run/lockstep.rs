@@ -508,7 +508,7 @@ impl Runner<'_> {
         }
         self.await_match(SHOWS_WITHIN, |runner| runner.require_origins(name, since))?;
         // A message that is published while the copy is still connecting can take 2 s longer, and
-        // could expire meanwhile.
+        // could expire meanwhile. See `SOURCE_LAG`.
         self.sleep_until(self.now() + self.lockstep.slack)
     }
 
