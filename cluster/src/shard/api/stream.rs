@@ -19,6 +19,7 @@ use jetstream::shard::PlannedStream;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::requests::StreamConfigRequest;
+use jetstream_api::stream::config::plan_restored;
 use jetstream_api::subjects::{Call, StreamCall};
 use std::sync::Arc;
 
@@ -163,21 +164,24 @@ impl<'a> StreamApi<'a> {
     pub(super) fn restore(
         &mut self,
         stream: &str,
-        mut config: jetstream_api::config::StreamConfig,
+        config: jetstream_api::config::StreamConfig,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (cx.meta.planned(), &self.request.account);
         if cx.meta.planned().stream(account, stream).is_some() {
             // As on a standalone server, an invalid configuration is reported first.
-            cx.engine.context(cx.now, cx.out).validate_stream(catalogue, account, &config)?;
+            plan_restored(config, |it| {
+                cx.engine.context(cx.now, cx.out).validate_stream(catalogue, account, it)?;
+                Ok(it.clone())
+            })?;
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
 
-        // A backup of a sealed stream is restored as a sealed stream.
-        let sealed = std::mem::take(&mut config.sealed);
-        let (PlannedStream::New(mut planned) | PlannedStream::There(mut planned)) =
-            cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, &config, false)?;
-        planned.sealed = sealed;
+        let mut planned = plan_restored(config.clone(), |it| {
+            let (PlannedStream::New(planned) | PlannedStream::There(planned)) =
+                cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, it, false)?;
+            Ok(planned)
+        })?;
         jetstream_api::level::copy_required(&config.metadata, &mut planned.metadata);
 
         let mut assignment = StreamAssignment {

@@ -17,7 +17,8 @@ use jetstream_api::level;
 use jetstream_api::responses::AccountLimits;
 use jetstream_api::responses::Tiers;
 use jetstream_api::stream::config::{
-    ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
+    ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, plan_restored,
+    validate,
 };
 use std::sync::Arc;
 use sublist::subject::is_valid_subject;
@@ -232,7 +233,7 @@ impl Planner<'_> {
         requested: &StreamConfig,
     ) -> Result<StreamConfig, ApiError> {
         let scope = Scope::Server(assignments);
-        let config = self.validate(scope, requested, false)?;
+        let config = plan_restored(requested.clone(), |it| self.validate(scope, it, false))?;
         self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
         Ok(config)
     }

@@ -9,7 +9,7 @@ mod sourcing;
 mod tests;
 mod update;
 
-pub use update::{check_consumer_limits, check_update};
+pub use update::{check_consumer_limits, check_update, plan_restored};
 
 use crate::config::{
     DiscardPolicy, PersistMode, Placement, RetentionPolicy, StorageType, StreamConfig,

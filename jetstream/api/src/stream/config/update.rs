@@ -57,13 +57,42 @@ pub fn check_update(
     )?;
 
     if new.sealed {
-        new.max_age = 0;
-        new.discard = DiscardPolicy::New;
-        new.deny_delete = true;
-        new.deny_purge = true;
-        new.allow_rollup_hdrs = false;
+        seal(&mut new);
     }
     Ok(new)
+}
+
+/// Applies the settings that follow from `sealed`.
+fn seal(config: &mut StreamConfig) {
+    config.max_age = 0;
+    config.discard = DiscardPolicy::New;
+    config.deny_delete = true;
+    config.deny_purge = true;
+    config.allow_rollup_hdrs = false;
+}
+
+/// Returns the configuration of a restored stream, which is sealed if its backup is. `plan` checks
+/// the configuration as that of a new stream, so `plan` sees neither `sealed` nor the `discard: new`
+/// that sealing has forced on a stream with counters or schedules.
+///
+/// # Errors
+/// The error of `plan`.
+pub fn plan_restored(
+    mut saved: StreamConfig,
+    plan: impl FnOnce(&StreamConfig) -> Result<StreamConfig, ApiError>,
+) -> Result<StreamConfig, ApiError> {
+    let sealed = std::mem::take(&mut saved.sealed);
+    let has_forced_discard = sealed && (saved.allow_msg_counter || saved.allow_msg_schedules);
+    if has_forced_discard {
+        saved.discard = DiscardPolicy::Old;
+    }
+
+    let mut config = plan(&saved)?;
+    config.sealed = sealed;
+    if has_forced_discard {
+        seal(&mut config);
+    }
+    Ok(config)
 }
 
 /// Refuses consumer limits that existing consumers exceed. `consumers` gives each consumer's name,
