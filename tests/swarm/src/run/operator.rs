@@ -1,6 +1,7 @@
 //! The steps that call the API.
 
-use super::{REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
+use super::lockstep::SHOWS_WITHIN;
+use super::{BUSY_TICK, REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
 use crate::ledger::Outcome;
 use crate::ledger::rules::text;
 use crate::model::Request;
@@ -350,6 +351,54 @@ impl Runner<'_> {
         if api == "SERVER.EVACUATE" {
             self.ledger.add_event("evacuation");
         }
-        self.call_for_step(account, api, request).map(drop)
+        let transfer = self.expect_transfer(api)?;
+        let (outcome, _) = self.call_for_step(account, api, request)?;
+        match transfer {
+            Some((asset, leader)) if outcome == Outcome::Confirmed => {
+                self.require_successor(&asset, leader, &request["placement"]["preferred"])
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the asset and its leader if `api` is a step-down that nothing can hinder: the clients
+    /// take turns, no fault is under way, and the group has followers that are all current.
+    fn expect_transfer(&mut self, api: &str) -> Checked<Option<(String, usize)>> {
+        let Some((kind, name)) = api.split_once(".LEADER.STEPDOWN") else { return Ok(None) };
+        if !self.lockstep.is_active || self.deployment.has_real_time() || self.servers == 1 {
+            return Ok(None);
+        }
+        let asset = name.strip_prefix('.').unwrap_or("meta");
+        if asset != "meta" {
+            let api = format!("{kind}.INFO.{asset}");
+            let (_, info) = self.call_as(Account::Application, &api, &Value::Null)?;
+            let followers = info["cluster"]["replicas"].as_array().filter(|it| !it.is_empty());
+            if !followers.is_some_and(|all| all.iter().all(|it| it["current"] == true)) {
+                return Ok(None);
+            }
+        }
+        Ok(self.deployment.leader(asset).map(|leader| (asset.to_owned(), leader)))
+    }
+
+    /// Fails unless another server, or the `preferred` server if there is one, takes over from
+    /// `former`. The successor need not stay, because the servers also spread their leaders.
+    fn require_successor(&mut self, asset: &str, former: usize, preferred: &Value) -> Checked {
+        let deadline = self.now() + SHOWS_WITHIN;
+        let is_successor = |server: usize| {
+            preferred.as_str().map_or(server != former, |name| name == format!("s{server}"))
+        };
+        while !self.deployment.leader(asset).is_some_and(is_successor) {
+            let stream = asset.split('.').next().filter(|it| *it != "meta").unwrap_or_default();
+            require!(
+                self.now() < deadline,
+                WrongAsset,
+                stream,
+                "s{former} has confirmed a step-down, but the leader of {asset} is {:?}",
+                self.deployment.leader(asset)
+            );
+            self.tick(BUSY_TICK)?;
+        }
+        self.tally.add("step-downs: checked", 1);
+        Ok(())
     }
 }
