@@ -23,7 +23,7 @@ pub(crate) use stream::{Body, Stream};
 
 use crate::Time;
 use crate::ledger::Survey;
-use crate::ledger::rules::{Retention, text};
+use crate::ledger::rules::{Retention, StreamRules, text};
 use crate::program::Answer;
 use crate::violation::Checked;
 use pattern::{anything, one_of, refusal, success};
@@ -31,6 +31,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+
+/// The `error` that the runner reports to the model for a restore that was not confirmed.
+pub(crate) const RESTORE_FAILURE: &str = "the restore has failed";
 
 const STREAM_NOT_FOUND: u64 = 10059;
 const CONSUMER_NOT_FOUND: u64 = 10014;
@@ -204,6 +207,11 @@ impl Model {
 
     fn restore(&mut self, name: &str, config: &Value, when: Window) -> Predicted<Value> {
         let mut stream = self.backups.get(name).ok_or(Unpredictable("an unknown backup"))?.clone();
+        // A restore may change the replicas, which a stream that writes late must not have.
+        let rules = StreamRules::new(config);
+        if rules.writes_late && rules.replicas > 1 {
+            return Ok(json!({ "error": RESTORE_FAILURE }));
+        }
         unpredictable_if(!stream.rules.limits.origins.is_empty(), "a restored copy goes back")?;
         let is_interest = stream.rules.limits.retention == Retention::Interest;
         let is_kept = is_interest && !stream.messages.is_empty() && stream.consumers.is_empty();

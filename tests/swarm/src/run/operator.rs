@@ -4,7 +4,7 @@ use super::lockstep::SHOWS_WITHIN;
 use super::{BUSY_TICK, REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
 use crate::ledger::Outcome;
 use crate::ledger::rules::text;
-use crate::model::Request;
+use crate::model::{RESTORE_FAILURE, Request};
 use crate::violation::{Checked, require};
 use crate::{Account, Message, State};
 use serde_json::{Value, json};
@@ -241,7 +241,7 @@ impl Runner<'_> {
         self.ledger.request_restore(stream, config);
         let replies = self.exchange(&restore(), |runner| {
             let outcome = runner.upload(stream, &archive)?;
-            let error = (outcome != Outcome::Confirmed).then_some("the restore has failed");
+            let error = (outcome != Outcome::Confirmed).then_some(RESTORE_FAILURE);
             Ok(vec![(outcome, json!({ "error": error }))])
         })?;
         let outcome = replies.map_or(Outcome::Refused, |replies| replies[0].0);

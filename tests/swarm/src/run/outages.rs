@@ -9,7 +9,7 @@ use super::check::{HEALS_WITHIN, REQUESTS_END_WITHIN};
 use super::lockstep::{Halt, Reply, Stepped};
 use crate::ledger::{Outcome, id_of};
 use crate::model::pattern::fits;
-use crate::model::{Model, Request, Unpredictable, Window};
+use crate::model::{Model, Request, SOURCE_LAG, Unpredictable, Window};
 use crate::program::Step;
 use crate::violation::Checked;
 use crate::{Account, Time};
@@ -194,6 +194,12 @@ impl Runner<'_> {
         })?;
         if self.may_have_lost() {
             return Err(Unpredictable("the durability setting permits a loss").into());
+        }
+        // A copy that has just connected may need `SOURCE_LAG` for its first message. Do not publish
+        // yet if that message would expire first. See `docs/limitations.md`.
+        let mut origins = self.lockstep.model.streams.values().filter(|it| !it.readers.is_empty());
+        if origins.any(|it| it.max_age() <= SOURCE_LAG + self.lockstep.slack) {
+            self.sleep_until(self.now() + SOURCE_LAG)?;
         }
 
         let now = self.now();
