@@ -2,14 +2,12 @@
 //!
 //! A request is not served while nobody subscribes to its reply subject. Most libraries pull again
 //! after a reconnect, and the new request replaces the old request. Other libraries rely on the old
-//! request until it expires or its heartbeats are overdue, and their new connection has no
+//! request until its heartbeats are overdue, and their new connection has no
 //! [owner](jetstream_api::consumer::pull_owner::PullOwner) for the old request. A request with an
-//! owner, and with an expiry or heartbeats, is therefore set aside, and resumes when its
-//! subscription returns.
+//! owner and heartbeats is therefore set aside, and resumes when its subscription returns.
 
 use super::wait_queue::{WaitingQueue, WaitingRequest};
 use super::{OpenPull, Turn};
-use jetstream_api::consumer::pull_tag::PullTag;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -57,10 +55,10 @@ impl AbsentPulls {
         self.0.iter().flat_map(|all| &all.requests).map(|absent| absent.request.open_pull())
     }
 
-    /// Drops the requests that a request with `tag` replaces.
-    pub(super) fn remove_replaced(&mut self, tag: PullTag) {
+    /// Drops the requests that a new request replaces.
+    pub(super) fn remove_replaced(&mut self, is_replaced: impl Fn(&WaitingRequest) -> bool) {
         if let Some(all) = &mut self.0 {
-            all.requests.retain(|absent| !absent.request.is_replaced_by(tag));
+            all.requests.retain(|absent| !is_replaced(&absent.request));
         }
     }
 
@@ -108,17 +106,11 @@ impl AbsentPulls {
         let Some(mut all) = self.0.take() else { return false };
         let mut has_requeued = false;
         for mut absent in std::mem::take(&mut all.requests) {
-            // A client that pulls without heartbeats has its own timeout, and needs no status.
-            if absent.request.heartbeat.is_zero() && absent.request.has_expired(turn.now) {
-                continue;
-            }
             let was_back = absent.is_back;
             absent.is_back = absent.request.has_interest(turn.interest);
             absent.checks += 1;
             if was_back && absent.is_back {
-                if let Some(due) = &mut absent.request.next_heartbeat {
-                    *due = turn.now;
-                }
+                absent.request.next_heartbeat = Some(turn.now);
                 // If the queue is full, the request is dropped, and the client notices the missing
                 // heartbeats.
                 has_requeued |= waiting.add(absent.request).is_ok();

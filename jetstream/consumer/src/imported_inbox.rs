@@ -15,7 +15,7 @@ use serde::Deserialize;
 use std::time::Duration;
 
 /// The prefix of the reply subjects that imports make. Clients may not use it.
-const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
+pub(super) const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
 /// The prefix of client libraries' inboxes. The rest is random.
 const INBOX_PREFIX: &str = "_INBOX";
 /// The maximum length of an inbox. The inboxes of client libraries are shorter.

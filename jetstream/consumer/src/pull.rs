@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jetstream_api::consumer::pull_request::PullRequest;
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::{
-    PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged,
+    FIRST, PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged,
 };
 use jetstream_api::headers;
 use jetstream_util::time::Timestamp;
@@ -55,11 +55,12 @@ impl Consumer {
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         let Some(pull) = self.mode.pull_mut() else { return Ok(()) };
+        let replaces = has_flag(header, REPLACES);
         if let Some(tag) = tag
-            && has_flag(header, REPLACES)
+            && (replaces || has_flag(header, FIRST))
             && pull.may_check(turn.now)
         {
-            pull.remove_replaced(tag);
+            pull.remove_replaced(|it| it.has_inbox_of(tag) && (replaces || it.is_imported()));
             if pull.has_many_requests() {
                 // `remove_replaced` has scanned the whole queue. Run a regular check too, which
                 // records the time of the scan and so limits how often a client can cause a scan.

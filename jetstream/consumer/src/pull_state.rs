@@ -10,7 +10,7 @@ use super::wait_queue::{QueueFull, RemainingBatch, WaitingQueue, WaitingRequest}
 use super::{ConsumerEffect, OpenPull, ReplyInterest, Turn, UnservedRequest};
 use jetstream_api::config::{ConsumerConfig, PriorityPolicy};
 use jetstream_api::consumer::pull_status::status_with_counts;
-use jetstream_api::consumer::pull_tag::{PullTag, tagged};
+use jetstream_api::consumer::pull_tag::tagged;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
@@ -138,10 +138,10 @@ impl PullState {
         Ok(())
     }
 
-    /// Drops the requests that a request with `tag` replaces.
-    pub(super) fn remove_replaced(&mut self, tag: PullTag) {
-        self.waiting.remove_replaced(tag);
-        self.absent.remove_replaced(tag);
+    /// Drops the requests that a new request replaces.
+    pub(super) fn remove_replaced(&mut self, is_replaced: impl Fn(&WaitingRequest) -> bool) {
+        self.waiting.remove_replaced(&is_replaced);
+        self.absent.remove_replaced(&is_replaced);
     }
 
     /// Whether so many requests wait that the rate of scans is limited.

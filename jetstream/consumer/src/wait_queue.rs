@@ -5,7 +5,7 @@
 //! The number of requests is bounded by the consumer's `max_waiting`, and their size by the
 //! account's working memory.
 
-use super::imported_inbox::ImportedInbox;
+use super::imported_inbox::{IMPORT_REPLY_PREFIX, ImportedInbox};
 use super::outbox::Outbox;
 use super::pinning::PIN_ID_LEN;
 use super::{OpenPull, ReplyInterest};
@@ -87,15 +87,20 @@ impl WaitingRequest {
         u64::from(self.size()) * UNIT_BYTES as u64
     }
 
-    /// Whether a new request with `tag` replaces this request, because both come from the same
-    /// inbox.
-    pub(super) fn is_replaced_by(&self, tag: PullTag) -> bool {
+    /// Whether this request comes from the same inbox as a request with `tag`.
+    pub(super) fn has_inbox_of(&self, tag: PullTag) -> bool {
         self.tag.is_some_and(|own| own.inbox == tag.inbox)
+    }
+
+    /// Whether the reply subject is that of a service import, which forgets the subject when the
+    /// client's subscription ends.
+    pub(super) fn is_imported(&self) -> bool {
+        self.reply.starts_with(IMPORT_REPLY_PREFIX)
     }
 
     /// Whether the request is [set aside](super::absent_pulls) when it loses its interest.
     pub(super) fn may_outlive_connection(&self) -> bool {
-        self.tag.is_some() && (self.expires.is_some() || !self.heartbeat.is_zero())
+        self.tag.is_some() && !self.heartbeat.is_zero() && !self.is_imported()
     }
 
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
@@ -317,10 +322,10 @@ impl WaitingQueue {
         self.release_spare_room();
     }
 
-    /// Drops the requests that `tag`'s owner, or an earlier connection of its client, has sent.
-    pub(super) fn remove_replaced(&mut self, tag: PullTag) {
-        if self.requests.iter().any(|request| request.is_replaced_by(tag)) {
-            self.retain(|request| !request.is_replaced_by(tag));
+    /// Drops the requests that a new request replaces.
+    pub(super) fn remove_replaced(&mut self, is_replaced: impl Fn(&WaitingRequest) -> bool) {
+        if self.requests.iter().any(&is_replaced) {
+            self.retain(|request| !is_replaced(request));
         }
     }
 

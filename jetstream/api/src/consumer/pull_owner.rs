@@ -27,7 +27,9 @@ mod phase;
 mod transmissions;
 
 use super::pull_request::PullRequest;
-use super::pull_tag::{PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
+use super::pull_tag::{
+    FIRST, PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN,
+};
 use super::subjects::is_pull_by_ack;
 use crate::consumer::pull_status::PIN_ID;
 use crate::consumer::pull_status::status_with_counts;
@@ -296,6 +298,7 @@ impl PullOwner {
             self.resend_at = None;
             self.resent_at = None;
         }
+        let is_first = self.subject.is_empty();
         if self.subject != pull.subject {
             self.subject = Bytes::copy_from_slice(pull.subject);
             self.served_at = None;
@@ -333,7 +336,13 @@ impl PullOwner {
         self.phase = self.phase.after_request();
         self.transmissions.begin_at(tag.number);
         let mut header = pull.header.to_vec();
-        let value = if replaces { format!("{tag} {REPLACES}") } else { tag.to_string() };
+        let value = if replaces {
+            format!("{tag} {REPLACES}")
+        } else if is_first {
+            format!("{tag} {FIRST}")
+        } else {
+            tag.to_string()
+        };
         headers::append(&mut header, PULL_OWNER, &value);
         PullAction::Send(header)
     }

@@ -2,7 +2,7 @@
 //! the consumer identify the request.
 //!
 //! ```text
-//! request:  Nats-Pull-Owner: <inbox>.<number> [replaces] [probes | resent]
+//! request:  Nats-Pull-Owner: <inbox>.<number> [replaces | first] [probes | resent]
 //! status:   Nats-Pull-Owner: <inbox>.<number>
 //! ```
 //!
@@ -16,6 +16,10 @@ use std::fmt;
 pub const PULL_OWNER: &str = "Nats-Pull-Owner";
 /// The consumer drops all waiting requests of the same inbox.
 pub const REPLACES: &str = "replaces";
+/// The request is the first of its subscription, and adds to the requests of the client's former
+/// connections. The consumer drops only those requests of the same inbox that came through a
+/// service import, because the import has forgotten their reply subjects.
+pub const FIRST: &str = "first";
 /// The consumer does not serve the request, but answers with [`WITHDRAWN`]. That status follows all
 /// earlier deliveries, so the owner then knows exactly how many messages and bytes remain.
 pub const PROBES: &str = "probes";

@@ -440,26 +440,29 @@ fn failed_deliveries_do_not_count_towards_a_request_that_resumes() {
     }
 }
 
-/// Regression test: the Java client's `next` asks for no heartbeats, and waited until its request
-/// expired if a message had arrived during a reconnect.
+/// Regression test: an import forgets a reply subject when its client disconnects, but other servers
+/// still see interest in that subject. The dead request then took messages that nobody received.
 #[test]
-fn request_without_heartbeats_resumes_after_a_reconnect_until_it_expires() {
-    let expiring = r#"{"batch":1,"expires":5000000000}"#;
-    for (body, away_millis, delivered) in
-        [(expiring, 2_000, 1), (expiring, 6_000, 0), ("1", 2_000, 0)]
+fn request_through_an_import_does_not_outlive_its_connection() {
+    for (former, pulls_again, delivered) in
+        [("r", false, 5), ("r", true, 5), ("_R_.r", false, 0), ("_R_.r", true, 0)]
     {
         let mut fixture = Fixture::new(pull(|_| {}));
-        let header = b"NATS/1.0\r\nNats-Pull-Owner: a.1\r\n\r\n";
-        fixture.turn(|consumer, turn| consumer.pull(turn, b"r", header, body.as_bytes()));
-        fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
-        fixture.publish_many(2);
-        fixture.advance_millis(away_millis);
+        let send = |fixture: &mut Fixture, reply: &str, tag: &str| {
+            let header = format!("NATS/1.0\r\nNats-Pull-Owner: {tag} first\r\n\r\n");
+            let (reply, body) = (reply.as_bytes(), WITH_HEARTBEATS.as_bytes());
+            fixture.turn(|consumer, turn| consumer.pull(turn, reply, header.as_bytes(), body));
+        };
+        send(&mut fixture, former, "a.1");
+        if pulls_again {
+            send(&mut fixture, "new", "a.900");
+        } else {
+            fixture.deaf.0.borrow_mut().insert(former.into());
+        }
+        fixture.publish_many(20);
         fixture.deaf.0.borrow_mut().clear();
         fixture.advance_millis(2_000);
-        assert_eq!(
-            (fixture.got.len(), fixture.statuses.len()),
-            (delivered, 0),
-            "{body} {away_millis}"
-        );
+        let served = fixture.got.iter().filter(|got| got.to == former).count();
+        assert_eq!(served, delivered, "{former} {pulls_again}");
     }
 }

@@ -188,7 +188,9 @@ fn the_first_pull_of_a_wildcard_subscription_adds_to_the_pulls_of_a_former_conne
     };
     let former = connect(1 << 20).pull(&continuous(500));
     let mut bench = connect(2 << 20);
-    assert!(!has_flag(&bench.pull(&continuous(65)), REPLACES));
+    let first = bench.pull(&continuous(65));
+    assert!(has_flag(&first, FIRST) && !has_flag(&first, REPLACES));
+    assert!(!has_flag(&bench.pull(&continuous(1)), FIRST));
     let timeout = status_with_counts("408 Request Timeout", 435, 0);
     assert_eq!(bench.status(&timeout, &former), StatusAction::RemoveTag);
 
