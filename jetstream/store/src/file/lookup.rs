@@ -568,19 +568,23 @@ impl FileStore {
             let block = &self.blocks[position];
             // Timestamps increase with sequences, except after a step of the clock.
             let (mut low, mut high) = (block.first.seq, block.last.seq + 1);
-            let mut found = block.last.seq + 1;
+            let mut found = None;
             while low < high {
                 let middle = low + (high - low) / 2;
                 match block.next_live(middle).filter(|seq| *seq < high) {
                     None => high = middle,
                     Some(seq) if block.timestamp(seq).unwrap_or(i64::MAX) >= nanos => {
-                        found = seq;
+                        found = Some(seq);
                         high = middle;
                     }
                     Some(seq) => low = seq + 1,
                 }
             }
-            return Ok(found);
+            match found {
+                Some(seq) => return Ok(seq),
+                // The block's last timestamp is that of a removed message.
+                None => position += 1,
+            }
         }
         Ok(last + 1)
     }
