@@ -32,6 +32,8 @@ pub(crate) struct Delivery {
 struct Pending {
     count: u64,
     timeout: Window,
+    /// When the request was sent that has started the timeout.
+    started: Time,
     /// The consumer sequence of the latest delivery; `None` if the place in the queue is unknown.
     place: Option<u64>,
 }
@@ -230,7 +232,9 @@ impl Consumer {
         }
 
         let precedes = |one: &(&u64, &Pending), other: &(&u64, &Pending)| {
-            let is_tie = one.1.timeout == other.1.timeout && one.1.place.is_some();
+            // Equal windows of timers that have started at different times are a coincidence.
+            let is_tie = (one.1.timeout, one.1.started) == (other.1.timeout, other.1.started)
+                && one.1.place.is_some();
             one.1.timeout.latest < other.1.timeout.earliest
                 || (is_tie && one.0 < other.0 && one.1.place < other.1.place)
         };
@@ -278,7 +282,8 @@ impl Consumer {
             return finished;
         }
 
-        let Some(Pending { count, timeout, place }) = self.pending.get(&sequence).copied() else {
+        let Some(Pending { count, timeout, place, .. }) = self.pending.get(&sequence).copied()
+        else {
             return Vec::new();
         };
         let delay = match answer {
@@ -296,7 +301,8 @@ impl Consumer {
             // for redelivery, or given up.
             changed.earliest = timeout.earliest;
         }
-        self.pending.insert(sequence, Pending { count, timeout: changed, place });
+        self.pending
+            .insert(sequence, Pending { count, timeout: changed, started: when.earliest, place });
         self.has_unconfirmed = true;
         Vec::new()
     }
@@ -557,7 +563,12 @@ impl Stream {
             let timeout = when.later_by(consumer.ack_wait(*count)).extended_by(self.slack);
             consumer.pending.insert(
                 *sequence,
-                Pending { count: *count, timeout, place: Some(*consumer_sequence) },
+                Pending {
+                    count: *count,
+                    timeout,
+                    started: when.earliest,
+                    place: Some(*consumer_sequence),
+                },
             );
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use super::stream::{ANY_IDENTITY, SOURCE};
 use super::{Body, Model, Predicted, Stream, Unpredictable, Window, unpredictable_if};
+use crate::Time;
 use crate::ledger::rules::{Origin, Retention, StreamRules, limit, matches};
 use serde_json::Value;
 use std::rc::Rc;
@@ -45,7 +46,8 @@ impl Model {
             let copy = self.streams.get_mut(&name).expect("a link has its copy");
             unpredictable_if(copy.rules.may_refuse(), "a copy may be full")?;
             if copy.rules.limits.retention == Retention::Interest && !copy.rules.is_mirror {
-                copy.unwanted.extend(offered.into_iter().map(|at| (link.name.clone(), at)));
+                copy.unwanted
+                    .extend(offered.into_iter().map(|at| (link.name.clone(), at, Time::ZERO)));
             }
             copy.positions.insert(link.name, last);
         }
@@ -55,9 +57,12 @@ impl Model {
     /// Records that all sources have reached their origins again by the end of an outage.
     pub(crate) fn resume_sources(&mut self, outage: Window, has_crashed: bool) -> Predicted {
         // No stored message records these positions. See `docs/limitations.md`.
-        let may_read_again = self.streams.values().flat_map(|it| &it.unwanted).any(|(name, at)| {
-            self.streams.get(name).is_some_and(|origin| origin.messages.contains_key(at))
-        });
+        // An origin may not have heard yet that a message of this outage was copied.
+        let may_read_again =
+            self.streams.values().flat_map(|it| &it.unwanted).any(|(name, at, sent)| {
+                *sent >= outage.earliest
+                    || self.streams.get(name).is_some_and(|origin| origin.messages.contains_key(at))
+            });
         unpredictable_if(
             has_crashed && may_read_again,
             "a source may read unwanted messages again",
@@ -132,9 +137,9 @@ impl Model {
                     format!("{} {sequence} {filter} > {} {ANY_IDENTITY}", link.name, body.subject);
                 body.headers.insert(SOURCE.to_owned(), source);
                 if copy.wants(&body.subject) {
-                    copy.unwanted.retain(|(origin, _)| *origin != link.name);
+                    copy.unwanted.retain(|(origin, ..)| *origin != link.name);
                 } else {
-                    copy.unwanted.push((link.name.clone(), *sequence));
+                    copy.unwanted.push((link.name.clone(), *sequence, when.earliest));
                 }
                 copy.store_copied(Rc::new(body), when.extended_by(self.slack + SOURCE_LAG), when)?;
             }

@@ -107,8 +107,9 @@ pub(crate) struct Stream {
     /// The last sequence of each origin that this copy has passed.
     pub(super) positions: BTreeMap<String, u64>,
     /// The origins and sequences of the messages that a source has dropped for lack of interest,
-    /// since the source has last stored a message of the same origin.
-    pub(super) unwanted: Vec<(String, u64)>,
+    /// since the source has last stored a message of the same origin. Each has the time of its
+    /// publish, or zero if the model has taken the message from a check.
+    pub(super) unwanted: Vec<(String, u64, Time)>,
     /// The sequence to which a mirror may have skipped. A mirror skips its origin's gaps either
     /// immediately or with the next message.
     pub(super) may_skip_to: u64,
