@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use support::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
+use support::harness::{Cluster, Disk, Layout, Workload, eventually, wanted_cases};
 
 #[test]
 #[ignore = "long"]
@@ -133,15 +133,14 @@ fn damage_the_first_server(kind: &str, change: Damage) {
 #[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
 fn damaged_files_in_a_mixed_cluster_lose_nothing() {
     let mut failed = Vec::new();
-    for (kind, (how, change)) in KINDS.iter().flat_map(|kind| DAMAGES.map(|damage| (kind, damage)))
-    {
-        let name = format!("{kind}_{how}");
-        if is_wanted(&name) {
-            let is_ok = catch_unwind(|| damage_the_first_server(kind, change)).is_ok();
-            eprintln!("case {name}: {}", if is_ok { "ok" } else { "FAILED" });
-            if !is_ok {
-                failed.push(name);
-            }
+    let cases = KINDS
+        .iter()
+        .flat_map(|kind| DAMAGES.map(|(how, change)| (format!("{kind}_{how}"), kind, change)));
+    for (name, kind, change) in wanted_cases(cases, |(name, ..)| name.clone()) {
+        let is_ok = catch_unwind(|| damage_the_first_server(kind, change)).is_ok();
+        eprintln!("case {name}: {}", if is_ok { "ok" } else { "FAILED" });
+        if !is_ok {
+            failed.push(name);
         }
     }
     assert!(failed.is_empty(), "{failed:?}");

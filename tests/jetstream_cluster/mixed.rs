@@ -410,6 +410,7 @@ fn every_operation_works_with_any_combination_of_leaders() {
     cluster.start_all();
     let (cluster, kinds, mut failed) = (&cluster, programs.len().min(3), Vec::new());
     let (others, changes) = OPERATIONS.split_at(FIRST_CHANGE_OF_PEERS);
+    let mut has_run = false;
     for meta in 0..kinds {
         for (operations, may_stall) in [(others, false), (changes, kinds == 3 && meta != 0)] {
             let mut cases = Vec::new();
@@ -422,12 +423,14 @@ fn every_operation_works_with_any_combination_of_leaders() {
                 }));
             }
             cases.retain(|case| is_wanted(&case.name));
+            has_run |= !cases.is_empty();
             for batch in cases.chunks(BATCH) {
                 make_meta_leader(cluster, meta);
                 failed.extend(run_batch(cluster, batch, may_stall));
             }
         }
     }
+    assert!(has_run, "NATS_CASES names no case");
     assert_eq!(print_lines_with(cluster, "bad forwarded proposal"), 0);
     assert!(failed.is_empty(), "{failed:?}");
 }

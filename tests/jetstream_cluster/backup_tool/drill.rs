@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support::harness::{Client, Cluster, Layout, eventually, is_wanted};
+use support::harness::{Client, Cluster, Layout, eventually, wanted_cases};
 
 const STREAMS: [&str; 3] = ["KV_B", "OBJ_O", "JOBS"];
 const KEYS: u64 = 10;
@@ -241,10 +241,10 @@ fn drill(from: Option<PathBuf>, into: Option<PathBuf>) {
 #[test]
 #[ignore = "long"]
 fn a_busy_cluster_is_saved_destroyed_and_restored() {
-    for (from, into) in directions() {
-        let name = |program: &Option<PathBuf>| if program.is_some() { "peer" } else { "us" };
-        if is_wanted(&format!("{}_to_{}", name(&from), name(&into))) {
-            drill(from, into);
-        }
+    let side = |program: &Option<PathBuf>| if program.is_some() { "peer" } else { "us" };
+    let wanted =
+        wanted_cases(directions(), |(from, into)| format!("{}_to_{}", side(from), side(into)));
+    for (from, into) in wanted {
+        drill(from, into);
     }
 }

@@ -7,7 +7,7 @@
 use serde_json::{Value, json};
 use std::time::Duration;
 use support::Server;
-use support::harness::{Client, is_wanted};
+use support::harness::{Client, wanted_cases};
 
 const ACCOUNTS: &str = "accounts {
   SYS {}
@@ -76,7 +76,7 @@ fn open_pulls(tenant: &mut Client) {
 #[test]
 #[ignore = "long"]
 fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
-    for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| is_wanted(name)) {
+    for (name, attack) in wanted_cases(ATTACKS, |(name, _)| (*name).to_owned()) {
         println!("{name}");
         let store = tempfile::tempdir().expect("a directory");
         let dir = store.path().display();

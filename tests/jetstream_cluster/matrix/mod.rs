@@ -25,11 +25,12 @@ const ROUNDS: usize = 3;
 const PARALLEL: usize = 4;
 
 /// Returns the round that `MATRIX` names, or else a round derived from the commit id (0 without
-/// git). `None` means all rounds.
+/// git). `None` means all rounds, which is the default if `NATS_CASES` chooses the cases.
 fn round() -> Option<usize> {
     match std::env::var("MATRIX").as_deref() {
         Ok("all") => None,
         Ok(number) => Some(number.parse().expect("MATRIX is a number or `all`")),
+        Err(_) if std::env::var_os("NATS_CASES").is_some() => None,
         Err(_) => {
             let commit = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
             Some(commit.map_or(0, |output| output.stdout.into_iter().map(usize::from).sum()))

@@ -9,7 +9,7 @@ use super::deployment::{Deployment, Side, Topology, VICTIM_TAG};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::time::Duration;
-use support::harness::{Client, Message, assert_contains, peer_program_of, run_cases};
+use support::harness::{Client, Message, assert_contains, is_wanted, peer_program_of, run_cases};
 
 const WANTED: u64 = 5;
 const BEFORE_FAULT: u64 = 2;
@@ -177,6 +177,7 @@ fn workers(deployment: &Deployment, fault: Fault) -> (String, Vec<(&'static str,
         let (client, stream) = (deployment.client(Side::Near), stream.clone());
         (consumer, Worker { client, kind, stream, consumer, received: 0 })
     });
+    let workers = workers.filter(|(name, _)| is_wanted(name));
     let workers = workers.filter(|(_, worker)| !depends_on_a_timer(deployment, fault, worker));
     let workers = workers.map(|(name, worker)| (name, Mutex::new(worker))).collect();
     (stream, workers)

@@ -9,10 +9,19 @@ macro_rules! cases {
     ($($case:path),* $(,)?) => { [$((stringify!($case), $case as _)),*] };
 }
 
+/// Returns the cases that `NATS_CASES` allows. Fails if the variable excludes every case, because
+/// the test would otherwise pass without testing anything.
+pub fn wanted_cases<T>(cases: impl IntoIterator<Item = T>, name: impl Fn(&T) -> String) -> Vec<T> {
+    let (wanted, others): (Vec<T>, Vec<T>) = cases.into_iter().partition(|it| is_wanted(&name(it)));
+    let names = Vec::from_iter(others.iter().map(name));
+    assert!(!wanted.is_empty() || others.is_empty(), "NATS_CASES names none of {names:?}");
+    wanted
+}
+
 /// Calls `run` with each case that `NATS_CASES` allows, `parallel` at a time, on a thread with the
 /// case's name. Fails at the end, with the names of all cases that have failed.
 pub fn run_cases<T: Sync>(cases: &[(&str, T)], parallel: usize, run: impl Fn(&T) + Sync) {
-    let waiting = Mutex::new(cases.iter().filter(|(name, _)| is_wanted(name)));
+    let waiting = Mutex::new(wanted_cases(cases, |(name, _)| (*name).to_owned()).into_iter());
     let next = || waiting.lock().next();
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {

@@ -28,7 +28,7 @@ mod network;
 mod workload;
 
 pub use crate::cases;
-pub use cases::run_cases;
+pub use cases::{run_cases, wanted_cases};
 pub use client::{Client, Message, error_code};
 pub use cluster::{ACCOUNTS, Cluster, Layout, Node, is_wanted, peer_program_of, peer_programs};
 pub use disk::Disk;
