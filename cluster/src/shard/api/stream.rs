@@ -191,6 +191,14 @@ impl<'a> StreamApi<'a> {
             ..self.assign_new_stream(planned, cx)?
         };
 
+        // A Go server checks the settings that sealing has forced, and would have the stream removed
+        // after the restore was confirmed.
+        if config.sealed && assignment.group.peers.iter().any(|peer| cx.nodes.is_go(*peer)) {
+            let unsealed = StreamConfig { sealed: false, ..config };
+            let engine = cx.engine.context(cx.now, cx.out);
+            engine.validate_stream(cx.meta.planned(), account, &unsealed)?;
+        }
+
         // Prefer an online peer that is newer than version 2.14, because the preferred peer unpacks
         // the archive, and version 2.14 cannot read the archive format of 2.15.
         let group = &mut assignment.group;
@@ -241,10 +249,11 @@ fn check_single_replica_is_at_rest(
 
 #[cfg(test)]
 mod tests {
+    use crate::shard::Settings;
     use crate::shard::tests::operator::{assert_has, assert_refused, durable};
     use crate::shard::tests::requests::{at_once, consumer};
     use crate::shard::tests::script::{error_code, numbers};
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
 
     use serde_json::{Value, json};
     use std::time::Duration;
@@ -323,6 +332,23 @@ mod tests {
             10012,
             "can not be updated",
         );
+    }
+
+    #[test]
+    fn a_sealed_counter_stream_is_restored_only_if_no_replica_is_on_a_go_server() {
+        for (is_like_go, code) in [(false, 0), (true, 10052)] {
+            let mut profiles = vec![Profile::default(); 3];
+            profiles[2].is_like_go = is_like_go;
+            let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
+            cluster.make_meta_leader(0);
+            let config = json!({
+                "name": "T", "num_replicas": 3, "sealed": true, "discard": "new", "allow_msg_counter": true
+            });
+            assert_eq!(
+                error_code(&cluster.call("STREAM.RESTORE.T", json!({ "config": config }))),
+                code
+            );
+        }
     }
 
     #[test]
