@@ -224,13 +224,20 @@ fn drill(from: Option<PathBuf>, into: Option<PathBuf>) {
     );
     assert!(!jobs.is_empty());
 
-    // The worker gets every restored job, and new jobs.
+    // A point can have a job that was acknowledged, but not yet removed. The worker gets every other
+    // restored job, and new jobs.
+    let worker = client.api("CONSUMER.INFO.JOBS.worker", json!({}));
+    let count = |field: &str| worker[field].as_u64().expect("a count") as usize;
+    let acknowledged = jobs.len().saturating_sub(count("num_pending") + count("num_ack_pending"));
     *ledger.lock() = Ledger { round: lost.round + 1, worked: BTreeSet::new() };
     let first_new = ledger.lock().round + 1;
     let application = Application::start(&cluster, &ledger);
     eventually("all restored jobs", || {
         let worked = &ledger.lock().worked;
-        let is_done = jobs.iter().chain([&first_new]).all(|job| worked.contains(job));
+        let left = Vec::from_iter(jobs.iter().filter(|job| !worked.contains(job)));
+        let is_done = worked.contains(&first_new)
+            && left.len() <= acknowledged
+            && left.iter().all(|job| lost.worked.contains(job));
         if is_done { Ok(()) } else { Err(format!("{worked:?} of {jobs:?}")) }
     });
     application.stop();
