@@ -59,8 +59,6 @@ impl Server {
         let started = self.start_jetstream().and_then(|()| self.start_clients());
         if started.is_err() {
             self.close_monitoring();
-        } else {
-            self.connections().restart_ocsp_cache();
         }
         started
     }
@@ -127,6 +125,8 @@ impl Server {
         ];
         // The TLS configurations of routes, gateways and leafnodes do not exist before this point.
         self.start_staples(&self.connections().all_tls());
+        // Load the cache before the first handshake, which would otherwise miss a saved revocation.
+        self.connections().restart_ocsp_cache();
 
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
