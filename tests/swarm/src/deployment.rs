@@ -138,6 +138,11 @@ pub trait Deployment {
     fn end_fault(&mut self, server: usize, fault: Fault);
     /// Whether a server asks its operator for a restart.
     fn needs_restart(&self, server: usize) -> bool;
+    /// Whether a server has logged a failed write of a stream's store, but has neither stopped the
+    /// stream nor restarted since.
+    fn has_only_logged_write_error(&self, _stream: &str) -> bool {
+        false
+    }
 
     /// The leader of a stream (`A`), a consumer (`A.c`) or the meta group (`meta`).
     fn leader(&mut self, asset: &str) -> Option<usize>;

@@ -207,6 +207,8 @@ pub(crate) struct Publish {
     pub steady: bool,
     /// The messages form an atomic batch.
     pub atomic: bool,
+    /// The `Nats-Rollup` of the first messages, one for each. An empty text adds no header.
+    pub rollups: Vec<String>,
     /// If not 0, the messages form a fast batch with this interval of acknowledgements. That happens
     /// only in lockstep, and only if the stream will store all messages.
     pub flow: u64,
@@ -217,6 +219,13 @@ pub(crate) struct Publish {
     /// The value `last` stands for the sequence that an `Expected` header needs to succeed. The
     /// position of the message in this step is appended to an id.
     pub headers: BTreeMap<String, String>,
+}
+
+impl Publish {
+    /// Whether the step gives its messages no header of their own.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.headers.is_empty() && self.rollups.is_empty()
+    }
 }
 
 /// Starts the worker of a consumer, or changes its behaviour.

@@ -933,6 +933,9 @@ impl Generator {
             }
         }
         publish.atomic = config["allow_atomic"] == true && self.one_in(3);
+        if publish.atomic && config["allow_rollup_hdrs"] == true && !self.one_in(4) {
+            self.add_rollups(&mut publish);
+        }
         if config["allow_batched"] == true && self.one_in(2) {
             publish.flow = self.pick(&[1, 2, 10]);
         }
@@ -956,7 +959,8 @@ impl Generator {
         if meets_timers {
             (publish.count, publish.every, publish.atomic) = (20, 20, false);
         }
-        self.steps.push(Step::Publish(publish));
+        let has_ids = publish.headers.contains_key("Nats-Msg-Id") && publish.schedule == 0;
+        self.steps.push(Step::Publish(publish.clone()));
         self.read_back();
         if is_cancelled {
             let millis = self.pick(&[200, 200, 1_000]);
@@ -964,9 +968,62 @@ impl Generator {
         } else if meets_timers {
             self.steps.push(Step::Wait { millis: 900 });
             self.nest(Generator::operate);
+        } else if has_ids && !self.is_nested && self.one_in(2) {
+            self.retry(publish, &config);
         } else if !self.is_nested && self.has("paced", 3) {
             self.steps.push(Step::Wait { millis: 200 });
         }
+    }
+
+    /// Makes some messages of an atomic batch rollups. A stream refuses a rollup that would replace
+    /// a message of its own batch, so most of the choices avoid that.
+    fn add_rollups(&mut self, batch: &mut Publish) {
+        batch.headers.remove("Nats-Rollup");
+        batch.count = self.pick(&[2, 3, 3, 6, 12]);
+        batch.rollups.push(self.pick(&["", "sub", "sub", "sub", "all"]).to_owned());
+        if !self.one_in(4) {
+            batch.subject = format!("{}.*", &batch.subject[..1]);
+            for _ in 0..2 {
+                batch.rollups.push(self.pick(&["", "sub"]).to_owned());
+            }
+        }
+        if self.one_in(10) {
+            batch.rollups.push(self.pick(&["sub", "all"]).to_owned());
+        }
+    }
+
+    /// Publishes the same ids again, shortly before or after the end of the duplicate window.
+    fn retry(&mut self, publish: Publish, config: &Value) {
+        const DEFAULT_MILLIS: u64 = 120_000;
+        let window = config["duplicate_window"].as_u64().map(|nanos| nanos / 1_000_000);
+        // The default window takes long to simulate.
+        if window.is_some() || (self.servers == 1 && self.style == Style::Lockstep) {
+            let percent = self.pick(&[55, 70, 90, 120]);
+            let millis = window.unwrap_or(DEFAULT_MILLIS) * percent / 100;
+            self.steps.push(Step::Wait { millis });
+        }
+        self.steps.push(Step::Publish(publish));
+    }
+
+    /// Replaces the values of several keys at once.
+    fn write_batch(&mut self) {
+        let stream = self.any_origin();
+        let mut batch =
+            Publish { subject: self.subject(stream), atomic: true, ..Publish::default() };
+        self.add_rollups(&mut batch);
+        let has_copies = self.streams.contains_key("M") || self.streams.contains_key("S");
+        let is_cheap = self.takes_turns && self.servers == 1 && !self.is_nested && !has_copies;
+        if is_cheap && self.has("long history", 2) {
+            // From 1,000 messages on, a stream may leave a rollup to a job. Once is enough.
+            self.features.insert("long history", false);
+            let subject = batch.subject.replace('*', "x");
+            self.steps.push(Step::Publish(Publish { subject, count: 1_100, ..Publish::default() }));
+            let limit = self.one_setting(vocabulary::NEAR_LIMIT, stream).into();
+            self.update(stream, limit);
+        }
+        self.last_subject = Some(batch.subject.replace('*', "x"));
+        self.steps.push(Step::Publish(batch));
+        self.read_back();
     }
 
     /// Publishes to all subjects of a stream, or of its origin, in turn.

@@ -52,6 +52,15 @@ pub(super) const LOW_LIMIT: Table = table(
 "#,
 );
 
+/// Limits that a stream has just reached.
+pub(super) const NEAR_LIMIT: Table = table(
+    2,
+    r#"
+    "max_msgs": ["@messages", "@messages+1"]
+    "max_bytes": ["@bytes", "@bytes+1"]
+"#,
+);
+
 /// Settings that only a stream with subjects can have.
 pub(super) const NEW_ORIGIN: Table = table(
     2,

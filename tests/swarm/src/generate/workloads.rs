@@ -42,10 +42,31 @@ impl Default for Workload {
     }
 }
 
-pub(super) const WORKLOADS: [Workload; 23] = [
-    MIXED, MIXED, JOBS, JOBS, FAN_OUT, FAN_OUT, FAN_OUT, RETRIES, RETRIES, BATCHES, TIMERS, TIMERS,
-    COPIES, COPIES, COPIES, BUCKET, READERS, CACHE, ARCHIVE, FULL_DISKS, REPAIRS, REPAIRS,
+pub(super) const WORKLOADS: [Workload; 24] = [
+    MIXED,
+    MIXED,
+    JOBS,
+    JOBS,
+    FAN_OUT,
+    FAN_OUT,
+    FAN_OUT,
+    RETRIES,
+    RETRIES,
+    BATCHES,
+    TIMERS,
+    TIMERS,
+    COPIES,
+    COPIES,
+    COPIES,
+    BUCKET,
+    READERS,
+    CACHE,
+    ARCHIVE,
+    FULL_DISKS,
+    REPAIRS,
+    REPAIRS,
     OPERATOR,
+    TRANSACTIONS,
 ];
 
 /// Any feature with any other feature.
@@ -171,6 +192,23 @@ const BUCKET: Workload = Workload {
     ],
     operations: &[G::put_and_delete, G::put_and_delete, G::get, G::delete_message, G::purge],
     faults: &[Fault::Pause, Fault::Kill, Fault::ReadError, Fault::MissingDirectory],
+};
+
+/// Clients replace several keys at once, in a stream that is near its limits.
+const TRANSACTIONS: Workload = Workload {
+    cluster_percent: 30,
+    retentions: &["limits", "limits", "limits", "interest"],
+    consumers: &[0, 1, 2],
+    likely: &[
+        r#""allow_atomic": [true]"#,
+        r#""allow_rollup_hdrs": [true]"#,
+        r#""max_msgs_per_subject": [1"#,
+        "@messages",
+        "backlog",
+        "Nats-Msg-Id",
+    ],
+    operations: &[G::write_batch, G::write_batch, G::lower_limit],
+    faults: &[Fault::Kill, Fault::PowerLoss, Fault::PowerLossInWrite, Fault::FailedCall],
 };
 
 /// Clients keep reading the latest value while servers lose touch with each other.

@@ -176,7 +176,12 @@ impl<'a> Judge<'a> {
 
     /// Whether a restart may have undone the removal of a message, which the consumers have
     /// forgotten by then.
-    fn may_have_returned(&self, name: &str, id: MessageId, sequence: Option<u64>) -> bool {
+    pub(super) fn may_have_returned(
+        &self,
+        name: &str,
+        id: MessageId,
+        sequence: Option<u64>,
+    ) -> bool {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         // A restart can undo a purge whose sync has failed, after the consumer has already skipped
         // the purged messages. The same applies to a rollup if the disk of the only replica fails
@@ -195,9 +200,9 @@ impl<'a> Judge<'a> {
         let may_be_evicted = has_failed_disk
             && !stream.configs.unconfirmed.is_empty()
             && self.expired(name, id, stay).max(self.evicted(name, stay)) != Removed::No;
-        // A publish whose write has failed may have pushed the message beyond a limit until the
-        // restart. `docs/limitations.md` lists all these cases.
-        let may_be_displaced = has_failed_disk
+        // A publish that a failed write or a power loss has undone may have pushed the message
+        // beyond a limit until the restart. `docs/limitations.md` lists all these cases.
+        let may_be_displaced = (has_failed_disk || stream.lifetime.has_lost_power_alone)
             && Smallest::of(stream).any()
             && stream.entries.range(id + 1..).any(|(_, entry)| *entry == Entry::Unanswered)
             && self.may_be_outnumbered(name, stay);
@@ -260,7 +265,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn sequence_in(&self, name: &str, id: MessageId) -> Option<u64> {
+    pub(super) fn sequence_in(&self, name: &str, id: MessageId) -> Option<u64> {
         self.present.get(name)?.get(&id).copied()
     }
 

@@ -410,6 +410,11 @@ impl Ledger {
         self.streams.get(name).is_some_and(|it| it.fewest_replicas() == 1 && has_failed(it))
     }
 
+    /// Whether a server has lost power while a stream may have had only one replica.
+    pub(crate) fn has_lost_power_alone(&self, name: &str) -> bool {
+        self.streams.get(name).is_some_and(|it| it.lifetime.has_lost_power_alone)
+    }
+
     /// A stream, and all streams that it has ever copied from, directly or not.
     fn with_origins(&self, name: &str) -> Vec<&Stream> {
         let Some(stream) = self.streams.get(name) else { return Vec::new() };

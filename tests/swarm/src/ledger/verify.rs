@@ -68,7 +68,7 @@ impl Ledger {
             if survey.is_drained {
                 for (consumer, info) in &surveyed.consumers {
                     self.verify_deliveries(&judge, name, consumer, &mut certainty)?;
-                    self.verify_exhausted(name, consumer, info, surveyed, &present[name.as_str()])?;
+                    self.verify_exhausted(&judge, name, consumer, info, surveyed)?;
                 }
             }
         }
@@ -303,11 +303,11 @@ impl Ledger {
     /// reached `max_deliver`.
     fn verify_exhausted(
         &self,
+        judge: &Judge<'_>,
         name: &str,
         consumer_name: &str,
         info: &Value,
         surveyed: &SurveyedStream,
-        present: &BTreeMap<MessageId, u64>,
     ) -> Checked {
         let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
         let is_counted = consumer.requests == 1
@@ -316,7 +316,9 @@ impl Ledger {
         let exhausted = consumer.deliveries.iter().filter(|(id, delivery)| {
             delivery.finished.is_none()
                 && delivery.exhausted.is_some_and(|(sequence, time)| {
-                    consumer.remembers(time) && present.get(id) == Some(&sequence)
+                    consumer.remembers(time)
+                        && judge.sequence_in(name, **id) == Some(sequence)
+                        && !judge.may_have_returned(name, **id, Some(sequence))
                 })
         });
         let fewest = if is_counted { exhausted.count() } else { 0 };
@@ -434,6 +436,14 @@ impl Ledger {
     /// Replaces the history by a drained survey that [`Ledger::verify`] has accepted.
     pub(crate) fn accept(&mut self, survey: &Survey, now: Time) -> Checked {
         let present = self.identify_all(survey, now)?;
+        let judge = Judge::new(self, survey, &present, now);
+        let mut returned = BTreeSet::new();
+        for (name, messages) in &present {
+            let back =
+                messages.iter().filter(|(id, at)| judge.may_have_returned(name, **id, Some(**at)));
+            returned.extend(back.map(|(id, _)| (*name, *id)));
+        }
+
         for (name, stream) in &mut self.streams {
             let surveyed = survey.streams.get(name);
             let is_copy = !stream.lifetime.origins.is_empty();
@@ -452,9 +462,11 @@ impl Ledger {
                 }
             }
 
-            if stream.may_undo_removals() {
-                let deliveries = stream.consumers.values_mut().flat_map(|it| &mut it.deliveries);
-                deliveries.for_each(|(_, delivery)| delivery.exhausted = None);
+            let may_undo_removals = stream.may_undo_removals();
+            for (id, delivery) in stream.consumers.values_mut().flat_map(|it| &mut it.deliveries) {
+                if may_undo_removals || returned.contains(&(name.as_str(), *id)) {
+                    delivery.exhausted = None;
+                }
             }
             stream.configs = Configs::observed(surveyed.map(|it| it.rules.clone()));
             // A mirror's purges up to a sequence outlast the check, because they make the mirror

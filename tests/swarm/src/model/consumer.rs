@@ -196,6 +196,15 @@ impl Consumer {
             || self.pending.values().any(|it| self.is_spent(it))
     }
 
+    /// Whether the consumer has delivered messages, and its ack floor may lie before the sequence
+    /// that precedes the stream's first message.
+    pub(super) fn may_have_low_floor(&self, stream: &Stream) -> bool {
+        let start = stream.messages.keys().next().map_or(stream.last_sequence, |first| first - 1);
+        let acknowledged = self.acknowledged.range(start..).next();
+        let has_passed = acknowledged.is_some_and(|it| self.pending.range(..it).next().is_none());
+        self.deliveries > 0 && start > 0 && (self.has_unclear_floor || !has_passed)
+    }
+
     /// Whether the last delivery of a pending message has timed out.
     pub(crate) fn has_spent(&self, now: Time) -> bool {
         self.pending.values().any(|it| self.is_spent(it) && it.timeout.latest <= now)

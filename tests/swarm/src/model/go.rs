@@ -66,6 +66,8 @@ fn check_purge(stream: &Stream) -> Predicted {
 fn check_restore(backup: &Stream) -> Predicted {
     let has_given_up = backup.consumers.values().any(Consumer::has_given_up);
     unpredictable_if(has_given_up, "Go may forget a message past max_deliver")?;
+    let is_low = backup.consumers.values().any(|it| it.may_have_low_floor(backup));
+    unpredictable_if(is_low, "Go restores no state whose ack floor precedes the stream")?;
     let is_refused = backup.has("sealed") && backup.has("allow_msg_schedules");
     unpredictable_if(is_refused, "Go does not restore a sealed stream with schedules")?;
     let is_beyond = backup.consumers.len() as u64 > limit(&backup.config["max_consumers"]);

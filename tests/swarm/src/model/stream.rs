@@ -639,8 +639,12 @@ impl Stream {
     pub(super) fn reopen(&mut self, now: Time) -> Predicted {
         self.expires_from = now;
         self.last_id = None;
+        // A message that has expired in a backup, or during an outage, is not loaded.
+        let is_live = |entry: &Entry| self.expiry(entry).is_none_or(|it| now < it.earliest);
+        let live = self.messages.iter().filter(|(_, entry)| is_live(entry));
+        let live = BTreeSet::from_iter(live.map(|(sequence, _)| *sequence));
         for original in self.originals.values_mut() {
-            original.may_be_forgotten |= !self.messages.contains_key(&original.sequence);
+            original.may_be_forgotten |= !live.contains(&original.sequence);
         }
         self.consumers.values_mut().try_for_each(|consumer| consumer.reopen(now))
     }

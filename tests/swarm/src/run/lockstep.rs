@@ -145,6 +145,10 @@ impl Runner<'_> {
         if !self.lockstep.is_calm() {
             return Ok(());
         }
+        if matches!(step, Step::Restore { .. }) {
+            // The restored consumers are new, even if the model expects the same infos as before.
+            self.lockstep.verified.clear();
+        }
         let mut outcome = self.settle();
         // After these steps, compare the contents too, because a stream's counters do not show
         // which of two equally large messages was removed.
@@ -282,6 +286,13 @@ impl Runner<'_> {
         }
         let sent = self.now();
         self.lockstep.busy_since = Some(sent);
+        // A backup has the consumers' replicas on the stream's leader, which may be followers. Let
+        // those replicas hear of the latest commits. See `docs/cluster-reference.md`.
+        let is_backup = matches!(request, Request::Call(api, _) if api.contains("SNAPSHOT"));
+        if is_backup && self.servers > 1 && self.lockstep.is_calm() {
+            let slept = self.sleep_until(sent + self.lockstep.slack);
+            self.or_leave(slept)?;
+        }
         let replies = send(self)?;
         if self.lockstep.is_active {
             let when = Window { earliest: sent, latest: self.now() };

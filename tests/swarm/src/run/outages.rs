@@ -195,6 +195,11 @@ impl Runner<'_> {
         if self.may_have_lost() {
             return Err(Unpredictable("the durability setting permits a loss").into());
         }
+        // Such a replica fails with its next message. See `docs/limitations.md`.
+        let mut streams = self.lockstep.model.streams.iter().filter(|it| it.1.rules.replicas > 1);
+        if streams.any(|(name, _)| self.deployment.has_only_logged_write_error(name)) {
+            return Err(Unpredictable("a replica has yet to act on a failed write").into());
+        }
         // A copy that has just connected may need `SOURCE_LAG` for its first message. Do not publish
         // yet if that message would expire first. See `docs/limitations.md`.
         let mut origins = self.lockstep.model.streams.values().filter(|it| !it.readers.is_empty());
@@ -224,11 +229,13 @@ impl Runner<'_> {
         self.excuse(found, alternative.is_some())?;
         self.lockstep.verified.clear();
         let found = self.await_match(HEALS_WITHIN, Runner::compare_infos);
-        // After a disk error, a restart can undo a removal that consumers have already passed. See
+        // A disk error or a power loss can undo a removal that consumers have already passed. See
         // `docs/limitations.md`.
+        let may_undo =
+            |name| self.ledger.has_failed_disk(name) || self.ledger.has_lost_power_alone(name);
         let is_undone = removes
             && !has_taken_effect
-            && matches!(&found, Err(Halt::Broken(it)) if self.ledger.has_failed_disk(&it.stream));
+            && matches!(&found, Err(Halt::Broken(it)) if may_undo(&it.stream));
         self.excuse(found, is_undone)
     }
 

@@ -79,14 +79,13 @@ impl Runner<'_> {
         let patterns = trial.apply(&whole, when);
         let is_orderly = patterns.is_ok()
             && (trial.displaced == self.lockstep.model.displaced || !self.ledger.has_copies())
-            && (step.headers.is_empty()
-                || trial.streams.values().all(|it| it.keeps_what_it_stores()));
+            && (step.is_plain() || trial.streams.values().all(|it| it.keeps_what_it_stores()));
         let is_burst = step.atomic || (step.every == 0 && is_orderly && self.lockstep.is_calm());
         let stream = trial.streams.get(&step.subject[..1]);
         let is_fast = step.flow > 0
             && is_burst
             && !step.atomic
-            && step.headers.is_empty()
+            && step.is_plain()
             && step.schedule == 0
             && stream.is_some_and(|it| it.config["allow_batched"] == true)
             && patterns.is_ok_and(|all| all.iter().all(|it| it["error"].is_null()));
@@ -254,6 +253,9 @@ impl Runner<'_> {
                 let filter = if name.contains("Subject") { step.subject.as_str() } else { "" };
                 *value = self.ledger.last_sequence(stream, filter).to_string();
             }
+        }
+        if let Some(scope) = step.rollups.get(position as usize).filter(|it| !it.is_empty()) {
+            headers.insert("Nats-Rollup".into(), scope.clone());
         }
         headers
     }

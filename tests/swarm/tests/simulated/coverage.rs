@@ -89,7 +89,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
 fn every_api_feature_is_generated_or_listed_as_excluded() {
     // Some features occur only in racing programs, and all programs for processes race.
     let racing = (0..400).map(swarm::generate_for_processes);
-    let programs = racing.chain((0..400).map(swarm::generate)).map(|program| program.to_string());
+    let programs = racing.chain((0..2_000).map(swarm::generate)).map(|program| program.to_string());
     let steps = programs.flat_map(|text| Vec::from_iter(text.lines().map(str::to_owned))).collect();
     let names = names(&steps);
     assert!(names.len() > 150, "only {} names were found in the server's source", names.len());

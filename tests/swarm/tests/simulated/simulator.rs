@@ -160,6 +160,7 @@ impl Simulator {
     }
 
     fn start(&mut self, server: usize) {
+        self.note(&format!("  s{server} starts"));
         self.starts[server] += 1;
         self.cluster.profiles[server].id_suffix =
             ID_SUFFIXES[self.starts[server] % ID_SUFFIXES.len()];
@@ -435,6 +436,17 @@ impl Deployment for Simulator {
 
     fn needs_restart(&self, server: usize) -> bool {
         self.cluster.shards(server).iter().any(ServerShard::needs_restart)
+    }
+
+    fn has_only_logged_write_error(&self, stream: &str) -> bool {
+        let log = self.log();
+        (0..self.starts.len()).any(|server| {
+            let recent = log.rsplit(&format!("  s{server} starts")).next().unwrap_or_default();
+            let count =
+                |text: String| recent.matches(&format!("[{server}] JetStream {text}")).count();
+            count(format!("stream '{ACCOUNT} > {stream}': Critical write error"))
+                > count(format!("failed to store a msg on stream '{ACCOUNT} > {stream}'"))
+        })
     }
 
     fn leader(&mut self, asset: &str) -> Option<usize> {
