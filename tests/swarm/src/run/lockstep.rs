@@ -339,7 +339,15 @@ impl Runner<'_> {
         if self.lockstep.has_timer_by(when.latest) {
             return Err(OVERRUN.into());
         }
+        let count = |model: &Model| model.streams.values().map(|it| it.messages.len()).sum();
+        let before: usize = count(&self.lockstep.model);
         let patterns = self.lockstep.model.apply(request, when)?;
+        // A known defect matches on this event.
+        if matches!(request, Request::Call(_, config) if config["max_msgs_per_subject"].as_u64() > Some(0))
+            && before > count(&self.lockstep.model) + 1_000
+        {
+            self.ledger.add_event("bulk removal by subject");
+        }
         self.lockstep.refresh_timers();
         self.compare_replies(request, replies, &patterns)?;
         self.receive_deliveries()?;
