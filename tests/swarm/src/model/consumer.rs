@@ -196,6 +196,11 @@ impl Consumer {
             || self.pending.values().any(|it| self.is_spent(it))
     }
 
+    /// The sequences that await their acknowledgement, in ascending order.
+    pub(super) fn pending_sequences(&self) -> impl Iterator<Item = u64> {
+        self.pending.keys().copied()
+    }
+
     /// Whether the consumer has delivered messages, and its ack floor may lie before the sequence
     /// that precedes the stream's first message.
     pub(super) fn may_have_low_floor(&self, stream: &Stream) -> bool {

@@ -55,6 +55,25 @@ impl Model {
             Request::Answers(..) => Ok(()),
         }
     }
+
+    /// Fails if the Go server may take a removal, between this state and `after`, for an
+    /// acknowledgement of earlier messages.
+    pub(crate) fn require_same_removals_on_go(&self, after: &Model) -> Predicted {
+        for asset in self.consumer_names() {
+            let Some(((_, old), (stream, new))) = self.consumer(&asset).zip(after.consumer(&asset))
+            else {
+                continue;
+            };
+            let Some(first) = new.pending_sequences().next() else { continue };
+            let is_hit =
+                old.pending_sequences().any(|it| it > first && !stream.messages.contains_key(&it));
+            unpredictable_if(
+                is_hit && old.config["ack_policy"] == "all",
+                "on Go, a removal acknowledges the earlier messages",
+            )?;
+        }
+        Ok(())
+    }
 }
 
 const PURGE: &str = "on Go, a purge affects the unacknowledged messages that it leaves";

@@ -264,7 +264,9 @@ impl Runner<'_> {
             if self.deployment.is_go() {
                 trial.require_same_on_go(request)?;
             }
+            let before = self.deployment.is_go().then(|| trial.clone());
             trial.apply(request, when)?;
+            before.map_or(Ok(()), |before| before.require_same_removals_on_go(&trial))?;
         }
         trial.foresee()?;
         Ok(trial)
@@ -392,7 +394,7 @@ impl Runner<'_> {
     /// Lets time pass without giving the workers a turn.
     pub(super) fn sleep_until(&mut self, end: Time) -> Stepped {
         while self.now() < end {
-            self.tick(end - self.now())?;
+            self.tick(end.saturating_sub(self.now()))?;
         }
         Ok(())
     }

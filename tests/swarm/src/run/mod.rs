@@ -248,7 +248,7 @@ impl Runner<'_> {
             self.or_leave(passed)?;
         }
         while self.now() < end {
-            self.tick(end - self.now())?;
+            self.tick(end.saturating_sub(self.now()))?;
         }
         Ok(())
     }
