@@ -55,6 +55,25 @@ impl Model {
             Request::Answers(..) => Ok(()),
         }
     }
+
+    /// Fails if the Go server may take a removal, between this state and `after`, for an
+    /// acknowledgement of earlier messages.
+    pub(crate) fn require_same_removals_on_go(&self, after: &Model) -> Predicted {
+        for asset in self.consumer_names() {
+            let Some(((_, old), (stream, new))) = self.consumer(&asset).zip(after.consumer(&asset))
+            else {
+                continue;
+            };
+            let Some(first) = new.pending_sequences().next() else { continue };
+            let is_hit =
+                old.pending_sequences().any(|it| it > first && !stream.messages.contains_key(&it));
+            unpredictable_if(
+                is_hit && old.config["ack_policy"] == "all",
+                "on Go, a removal acknowledges the earlier messages",
+            )?;
+        }
+        Ok(())
+    }
 }
 
 const PURGE: &str = "on Go, a purge affects the unacknowledged messages that it leaves";
@@ -66,6 +85,8 @@ fn check_purge(stream: &Stream) -> Predicted {
 fn check_restore(backup: &Stream) -> Predicted {
     let has_given_up = backup.consumers.values().any(Consumer::has_given_up);
     unpredictable_if(has_given_up, "Go may forget a message past max_deliver")?;
+    let is_low = backup.consumers.values().any(|it| it.may_have_low_floor(backup));
+    unpredictable_if(is_low, "Go restores no state whose ack floor precedes the stream")?;
     let is_refused = backup.has("sealed") && backup.has("allow_msg_schedules");
     unpredictable_if(is_refused, "Go does not restore a sealed stream with schedules")?;
     let is_beyond = backup.consumers.len() as u64 > limit(&backup.config["max_consumers"]);

@@ -145,6 +145,10 @@ impl Runner<'_> {
         if !self.lockstep.is_calm() {
             return Ok(());
         }
+        if matches!(step, Step::Restore { .. }) {
+            // The restored consumers are new, even if the model expects the same infos as before.
+            self.lockstep.verified.clear();
+        }
         let mut outcome = self.settle();
         // After these steps, compare the contents too, because a stream's counters do not show
         // which of two equally large messages was removed.
@@ -260,7 +264,9 @@ impl Runner<'_> {
             if self.deployment.is_go() {
                 trial.require_same_on_go(request)?;
             }
+            let before = self.deployment.is_go().then(|| trial.clone());
             trial.apply(request, when)?;
+            before.map_or(Ok(()), |before| before.require_same_removals_on_go(&trial))?;
         }
         trial.foresee()?;
         Ok(trial)
@@ -282,6 +288,13 @@ impl Runner<'_> {
         }
         let sent = self.now();
         self.lockstep.busy_since = Some(sent);
+        // A backup has the consumers' replicas on the stream's leader, which may be followers. Let
+        // those replicas hear of the latest commits. See `docs/cluster-reference.md`.
+        let is_backup = matches!(request, Request::Call(api, _) if api.contains("SNAPSHOT"));
+        if is_backup && self.servers > 1 && self.lockstep.is_calm() {
+            let slept = self.sleep_until(sent + self.lockstep.slack);
+            self.or_leave(slept)?;
+        }
         let replies = send(self)?;
         if self.lockstep.is_active {
             let when = Window { earliest: sent, latest: self.now() };
@@ -328,7 +341,15 @@ impl Runner<'_> {
         if self.lockstep.has_timer_by(when.latest) {
             return Err(OVERRUN.into());
         }
+        let count = |model: &Model| model.streams.values().map(|it| it.messages.len()).sum();
+        let before: usize = count(&self.lockstep.model);
         let patterns = self.lockstep.model.apply(request, when)?;
+        // A known defect matches on this event.
+        if matches!(request, Request::Call(_, config) if config["max_msgs_per_subject"].as_u64() > Some(0))
+            && before > count(&self.lockstep.model) + 1_000
+        {
+            self.ledger.add_event("bulk removal by subject");
+        }
         self.lockstep.refresh_timers();
         self.compare_replies(request, replies, &patterns)?;
         self.receive_deliveries()?;
@@ -373,7 +394,7 @@ impl Runner<'_> {
     /// Lets time pass without giving the workers a turn.
     pub(super) fn sleep_until(&mut self, end: Time) -> Stepped {
         while self.now() < end {
-            self.tick(end - self.now())?;
+            self.tick(end.saturating_sub(self.now()))?;
         }
         Ok(())
     }
