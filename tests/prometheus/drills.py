@@ -735,8 +735,10 @@ def messages_not_copied(site, hub, edge):
     hub.wait_for_messages("COPY", 10)
     hub.stop()
     edge.publish(990)
+    # `publish` sends all messages again after a timeout, so the origin may have removed more than 890.
+    removed = edge.succeed("$JS.API.STREAM.INFO.S")["state"]["first_seq"] - 1
     hub.start()
-    assert site.expect("messages_not_copied", stream="COPY", item="S")["cause"].endswith(": 890.")
+    assert site.expect("messages_not_copied", stream="COPY", item="S")["cause"].endswith(f": {removed - 10}.")
     site.follow("messages_not_copied")
 
 
