@@ -126,8 +126,8 @@ impl Passes {
     }
 
     /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
-    /// know. Only messages that have reached `max_deliver` need this pass. The consumer notices the
-    /// removal of any other pending message when it tries to redeliver the message.
+    /// know. Messages that have reached `max_deliver` need this pass, because no attempt to
+    /// redeliver them will notice the removal.
     pub(super) fn look_for_gone_exhausted(&mut self, progress: &Progress, turn: &Turn<'_>) {
         if has_gaps(turn) && !progress.redelivered().is_empty() {
             self.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
@@ -135,11 +135,12 @@ impl Passes {
         }
     }
 
-    /// Starts a [`Pass::DropGoneInterior`]. A crash can come between the removal of a message and
-    /// the write of the consumer's state, and the message would then count towards
+    /// Starts a [`Pass::DropGoneInterior`]. After an unlisted removal, or a crash between a removal
+    /// and the write of the consumer's state, a removed message would otherwise count towards
     /// `max_ack_pending` until its redelivery.
     pub(super) fn look_for_gone_interior(&mut self, progress: &Progress, turn: &Turn<'_>) {
         if has_gaps(turn) && !progress.pending().is_empty() {
+            self.retain(|pass| !matches!(pass, Pass::DropGoneInterior { .. }));
             self.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
         }
     }

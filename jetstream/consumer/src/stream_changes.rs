@@ -8,10 +8,10 @@ use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy};
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
-use jetstream_store::ListedMessages;
 use jetstream_store::filter::BYTES_OF_A_MATCH;
 use jetstream_store::lease::StoreRef;
 use jetstream_store::read_budget::quickly;
+use jetstream_store::{BulkCause, ListedMessages};
 use jetstream_util::work_counter;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use sublist::subject::Tokenized;
@@ -129,10 +129,9 @@ impl Consumer {
 
     /// Handles a bulk removal, from the start of the stream or anywhere in it. Many pending
     /// messages are checked in parts, so this returns `false` if the call must be repeated before
-    /// anything else happens to the consumer or the stream. `is_listed` means that
-    /// [`Consumer::purged`] has received the list of the messages. Call
-    /// [`Consumer::removals_reported`] afterwards.
-    pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
+    /// anything else happens to the consumer or the stream. Call [`Consumer::removals_reported`]
+    /// afterwards.
+    pub fn removed_many(&mut self, turn: &mut Turn<'_>, cause: BulkCause) -> bool {
         if self.is_silent() {
             self.passes.take_removal_cursor();
             return true;
@@ -142,9 +141,13 @@ impl Consumer {
         }
         self.forget_removed_redeliveries(turn);
         let is_done = self.check_floor(turn);
-        if is_done && !is_listed {
+        if is_done && cause != BulkCause::ListedPurge {
             self.num_pending.mark_stale();
             self.passes.look_for_gone_exhausted(&self.progress, turn);
+        }
+        // After a purge, `purged` has already searched the pending messages.
+        if is_done && cause == BulkCause::Other {
+            self.passes.look_for_gone_interior(&self.progress, turn);
         }
         self.check_invariants();
         is_done

@@ -252,6 +252,17 @@ impl PurgeRequest {
 /// The sequences and subjects of the messages that a purge has removed.
 pub type ListedMessages = Box<[(StreamSequence, Bytes)]>;
 
+/// What has removed many messages at once. The cause decides what the consumers already know.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BulkCause {
+    /// A purge that was reported just before, with a list of the messages.
+    ListedPurge,
+    /// A purge that was reported just before, without a list.
+    Purge,
+    /// Anything else, such as a limit or damage. The messages can be anywhere in the stream.
+    Other,
+}
+
 /// Something the store asks its driver to do or to account for.
 ///
 /// Effects are queued in the order in which they occurred.

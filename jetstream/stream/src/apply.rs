@@ -15,7 +15,7 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, given, number};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
+use jetstream_store::{BulkCause, DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
 use jetstream_util::time::Timestamp;
 
 /// The sequence and time at which a message is stored.
@@ -412,7 +412,7 @@ impl Stream {
             }
             StoreEffect::RemovedMany { bytes, .. } => {
                 self.record_removed(bytes);
-                self.outbox.push(StreamEffect::RemovedMany { is_listed: false });
+                self.outbox.push(StreamEffect::RemovedMany(BulkCause::Other));
             }
             // A list of removed messages is useless without the purge that produced it, so the list
             // is dropped and consumers recount their pending messages.

@@ -5,9 +5,9 @@ use jetstream_api::admission::Cause;
 use jetstream_api::error::ApiError;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
-use jetstream_store::ListedMessages;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
+use jetstream_store::{BulkCause, ListedMessages};
 
 /// Where a message comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -141,12 +141,9 @@ pub enum StreamEffect {
         /// The message's subject, or the filter of a purge that removed just this message.
         subject: Bytes,
     },
-    /// Many messages were removed at once: consumers must recount their pending messages.
-    RemovedMany {
-        /// The preceding [`StreamEffect::Purged`] has listed the messages, so consumers need not
-        /// recount.
-        is_listed: bool,
-    },
+    /// Many messages were removed at once. Consumers must recount their pending messages, unless
+    /// the preceding [`StreamEffect::Purged`] has listed the messages.
+    RemovedMany(BulkCause),
     /// A purge was carried out: consumers advance to the remaining messages.
     Purged {
         /// The subjects that were purged.

@@ -9,7 +9,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::LARGE;
-use jetstream_store::{Access, PurgeRequest, Store, StoreEffect};
+use jetstream_store::{Access, BulkCause, PurgeRequest, Store, StoreEffect};
 use jetstream_util::time::Timestamp;
 
 /// The result of purging a store.
@@ -41,6 +41,16 @@ impl PurgedStore {
             store.try_flush();
         }
         purged
+    }
+
+    /// Returns the number of messages that a failed purge has removed before the error.
+    pub(super) fn removed_before_error(&self) -> Option<u64> {
+        let counts = self.effects.iter().map(|effect| match effect {
+            StoreEffect::Removed { .. } => 1,
+            StoreEffect::RemovedMany { messages, .. } => *messages,
+            _ => 0,
+        });
+        self.messages.is_err().then(|| counts.sum())
     }
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
@@ -203,6 +213,7 @@ impl Stream {
         // If the purge has found corrupt messages, the store reports them as a second bulk removal,
         // which the list does not cover.
         let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
+        let cause = if is_listed { BulkCause::ListedPurge } else { BulkCause::Purge };
 
         let state = self.store.fast_state();
         // A purge up to a sequence beyond the end of the stream advances the last sequence.
@@ -216,7 +227,7 @@ impl Stream {
         });
         for bytes in in_bulk {
             self.record_removed(bytes);
-            self.outbox.push(StreamEffect::RemovedMany { is_listed });
+            self.outbox.push(StreamEffect::RemovedMany(cause));
         }
         self.drain_store();
         Ok(messages)

@@ -319,7 +319,7 @@ fn bulk_removal_recounts_messages_and_drops_their_pending_deliveries() {
     fixture.take_events();
     fixture.store.compact(6.into()).expect("compacted");
     while fixture.store.poll_effect().is_some() {}
-    fixture.turn(|consumer, turn| consumer.removed_many(turn, false));
+    fixture.turn(|consumer, turn| consumer.removed_many(turn, BulkCause::Other));
     fixture.turn(Consumer::removals_reported);
     let info = fixture.info();
     assert_eq!((info.num_ack_pending, info.num_pending), (0, 5));

@@ -25,7 +25,7 @@ use jetstream_api::consumer::config::{ConsumerLimits, defaults, validate};
 use jetstream_api::consumer::subjects::{self, AckFormat};
 use jetstream_api::types::MessageTtl;
 use jetstream_store::memory::MemoryStore;
-use jetstream_store::{NewMessage, Store, StoreEffect};
+use jetstream_store::{BulkCause, NewMessage, Store, StoreEffect};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
@@ -301,7 +301,7 @@ impl Fixture {
                     self.turn(|consumer, turn| consumer.removed(turn, sequence, &subject));
                 }
                 StoreEffect::RemovedMany { .. } => {
-                    self.turn(|consumer, turn| consumer.removed_many(turn, false));
+                    self.turn(|consumer, turn| consumer.removed_many(turn, BulkCause::Other));
                     self.turn(Consumer::removals_reported);
                 }
                 _ => {}

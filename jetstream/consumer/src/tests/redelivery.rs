@@ -453,7 +453,7 @@ fn exhausted_messages_are_forgotten_after_a_purge_or_compaction() {
     let mut fixture = given_up();
     fixture.store.compact(6.into()).expect("compacted");
     fixture.pass_on(None);
-    fixture.turn(|consumer, turn| consumer.removed_many(turn, false));
+    fixture.turn(|consumer, turn| consumer.removed_many(turn, BulkCause::Other));
     fixture.turn(Consumer::removals_reported);
     is_forgotten(&mut fixture);
     let mut fixture = given_up();

@@ -159,8 +159,8 @@ impl StreamEntry {
                     cost += COST_OF_REMOVAL * self.consumers.matching(&subject, &mut notify);
                     cost += self.consumers.formerly_matching(&subject, notify);
                 }
-                StreamEffect::RemovedMany { is_listed } => {
-                    self.notifications.begin_removal(Removal::Bulk { is_listed }, &self.consumers);
+                StreamEffect::RemovedMany(cause) => {
+                    self.notifications.begin_removal(Removal::Bulk(cause), &self.consumers);
                 }
                 StreamEffect::Purged { filter, matching_first, last, listed, .. } => {
                     // If no matching message is left, the next match can only come after the

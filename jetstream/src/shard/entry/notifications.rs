@@ -6,14 +6,14 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_api::types::StreamSequence;
 use jetstream_consumer::Turn;
 use jetstream_consumer::index::filters as filters_of;
-use jetstream_store::ListedMessages;
 use jetstream_store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
+use jetstream_store::{BulkCause, ListedMessages};
 use jetstream_stream::Stream;
 
 /// Many messages that were removed at once.
 pub(super) enum Removal {
-    /// `is_listed` says that a preceding purge has listed the messages.
-    Bulk { is_listed: bool },
+    /// Messages whose sequences are unknown, unless a preceding purge has listed them.
+    Bulk(BulkCause),
     /// Messages matching `filter` were purged; `first` is the first remaining match, or the next
     /// sequence.
     Purge { filter: SubjectFilter, first: StreamSequence, listed: Option<ListedMessages> },
@@ -61,7 +61,7 @@ impl Notifications {
 
         let mut cost = consumer.deliveries_under_way() + consumer.cost_of_filters(&turn.store);
         let is_done = match removal {
-            Removal::Bulk { is_listed } => consumer.removed_many(turn, *is_listed),
+            Removal::Bulk(cause) => consumer.removed_many(turn, *cause),
             Removal::Purge { filter, first, listed } => {
                 let subject = filter.as_subject().and_then(|it| std::str::from_utf8(it).ok());
                 cost += subject.map_or(0, str::len) / BYTES_OF_A_MATCH;
@@ -126,7 +126,7 @@ mod tests {
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             set.insert(entry(id, name, false));
         }
-        notifications.begin_removal(Removal::Bulk { is_listed: false }, &set);
+        notifications.begin_removal(Removal::Bulk(BulkCause::Other), &set);
         set.remove(ConsumerId::new(2));
         let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
         let mut turn =

@@ -552,7 +552,7 @@ impl Stream {
     }
 
     /// Records that the store was purged for a committed entry. Returns the number of removed
-    /// messages.
+    /// messages, including those that failed attempts at the same entry have removed.
     ///
     /// # Errors
     /// Any store error. The entry must then be applied again.
@@ -563,6 +563,11 @@ impl Stream {
         now: Timestamp,
     ) -> StoreResult<u64> {
         self.epochs.record_purged_ahead(purged.last_before, &self.config, &mut self.store);
+        if let Some(removed) = purged.removed_before_error()
+            && let Some(replica) = self.replication.replica_mut()
+        {
+            replica.purge_failed(removed);
+        }
         let purged = self.store_purged(request, purged);
         let purged = purged.inspect_err(|error| {
             self.store_failed(error.clone());
@@ -572,7 +577,7 @@ impl Stream {
             leader.purge_applied();
         }
         self.settle(now);
-        Ok(purged)
+        Ok(purged + self.replication.replica_mut().map_or(0, Replica::take_partly_purged))
     }
 
     /// Records an error of the store that kept a committed removal from being applied.

@@ -54,6 +54,8 @@ pub(super) struct Replica {
     /// The atomic batch whose entries are being collected or stored.
     batch: Option<LogBatch>,
     truncation: Truncation,
+    /// The number of messages that failed attempts at the current entry, a purge, have removed.
+    partly_purged: u64,
     /// The end of a snapshot that the store has not reached yet, and the positions of the sources
     /// at that end.
     sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
@@ -104,6 +106,16 @@ impl Replica {
             Phase::Leading(leader) | Phase::HandingOver(leader) => Some(leader),
             Phase::Following | Phase::HandedOver => None,
         }
+    }
+
+    /// Records that a purge has failed after it removed `removed` messages.
+    pub(super) fn purge_failed(&mut self, removed: u64) {
+        self.partly_purged += removed;
+    }
+
+    /// Returns and resets the number of messages that failed attempts at a purge have removed.
+    pub(super) fn take_partly_purged(&mut self) -> u64 {
+        std::mem::take(&mut self.partly_purged)
     }
 
     /// Sets the status, and returns the previous status.
@@ -167,6 +179,7 @@ impl Replica {
 
     /// Continues at the end of a snapshot. The store ends at `last`.
     pub(super) fn follow_snapshot(&mut self, state: &ReplicatedState, last: StreamSequence) {
+        self.partly_purged = 0;
         self.batch = None;
         self.truncation.reset();
         // A snapshot inside the log of a Go leader may be older than the entries that precede it,
