@@ -499,6 +499,21 @@ impl StreamEntry {
         false
     }
 
+    /// Starts a sync if a replica's epochs have changed. Call this when no log entry can repeat the
+    /// change after a crash.
+    pub fn save_epochs(&mut self, cx: &mut ShardContext<'_>) {
+        let is_saved = match self.store_state() {
+            StoreState::Free(mut store) | StoreState::Lagging(mut store) => {
+                !store.get().has_unsaved_epochs()
+            }
+            // A needless sync does no harm.
+            StoreState::Leased => false,
+        };
+        if !is_saved {
+            self.hold_mark(GroupId::default(), cx);
+        }
+    }
+
     fn hold_mark(&mut self, mark: GroupId, cx: &mut ShardContext<'_>) {
         let call = Call::Stream { stream: "", call: StreamCall::Purge };
         let response = PendingReply::new(&call, "", Bytes::new(), Vec::new()).into_mark(mark);

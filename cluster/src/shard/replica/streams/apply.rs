@@ -157,6 +157,19 @@ impl StreamReplica {
         self.await_snapshot(snapshot, false, cx);
     }
 
+    /// Forgets the stream's epochs if the queued snapshot of a leader replaces log entries that the
+    /// replica has not replayed, and no catch-up will bring the epochs. After a crash, the store
+    /// can have the messages of those entries without their epochs.
+    pub(super) fn forget_unreplayed_epochs(&self, cx: &mut ClusterContext<'_>) {
+        if let Some(snapshot) = self.phase.snapshot()
+            && let Some(replica) = cx.engine.replica(self.stream)
+            && replica.position() < snapshot.last
+            && snapshot.last <= replica.last_sequence()
+        {
+            replica.forget_epochs();
+        }
+    }
+
     fn await_snapshot(&mut self, snapshot: &[u8], is_entry: bool, cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
@@ -277,6 +290,8 @@ impl StreamReplica {
         self.phase.enter(Phase::Applying);
         if lacks_messages {
             self.start_catch_up(last, cx);
+        } else {
+            cx.with_stream(stream, StreamEntry::save_epochs);
         }
     }
 

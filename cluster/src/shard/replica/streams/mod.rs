@@ -264,6 +264,7 @@ impl StreamReplica {
                 self.loss.log_replaced();
                 self.fences.log_replaced(cx.time);
                 self.restore(&snapshot.data, cx);
+                self.forget_unreplayed_epochs(cx);
             }
             GroupEvent::Leads(term) => {
                 let must_skip = self.may_have_lost_its_end(cx);
