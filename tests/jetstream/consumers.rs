@@ -1,6 +1,7 @@
 //! Consumers: pull, push, acknowledgements.
 
 use crate::{api, client, consumer, create, request, start};
+use support::wait_until;
 
 #[test]
 fn a_work_queue_keeps_a_message_until_it_is_acknowledged() {
@@ -16,6 +17,33 @@ fn a_work_queue_keeps_a_message_until_it_is_acknowledged() {
     let ack = line.split(' ').nth(3).expect("where to acknowledge").to_owned();
     assert_eq!(request(&mut wire, &ack, "+ACK"), "");
     assert_eq!(api(&mut wire, "STREAM.INFO.W", "")["state"]["messages"], 0);
+}
+
+/// The Java client does not pull again after a reconnect. Regression test: only a server with links
+/// kept the request.
+#[test]
+fn a_pull_request_with_heartbeats_continues_after_its_client_has_reconnected() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut admin = client(&server, "");
+    create(&mut admin, "S", "");
+    consumer(&mut admin, "S", "c", "");
+    let mut waiting = || api(&mut admin, "CONSUMER.INFO.S.c", "")["num_waiting"].clone();
+
+    let pull = r#"{"batch":2,"expires":600000000000,"idle_heartbeat":300000000000}"#;
+    let mut worker = server.client(r#""headers":true"#);
+    worker.send("SUB jobs 1\r\n");
+    worker.send(format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.c jobs {}\r\n{pull}\r\n", pull.len()));
+    wait_until("the request waits", || (waiting() == 1).then_some(()));
+    drop(worker);
+    wait_until("the request has lost its client", || (waiting() == 0).then_some(()));
+    request(&mut admin, "S", "job");
+
+    let mut worker = server.client(r#""headers":true"#);
+    worker.send("SUB jobs 1\r\n");
+    // A heartbeat may come first.
+    let is_job = |(_, payload): (String, Vec<u8>)| payload == b"job";
+    assert!(is_job(worker.message()) || is_job(worker.message()));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Drives the [owners](PullOwner) of a connection's pull requests.
 //!
-//! A request has an owner if the server can have links, and exactly one subscription of the same
-//! connection matches the reply subject. On a server without links, a consumer ends together with its clients'
-//! connections, so no request can be lost.
+//! A request has an owner if exactly one subscription of the same connection matches the reply
+//! subject. A server without links loses no request in transit, but its requests have owners too:
+//! only such a request continues after its client has reconnected.
 
 use super::{Client, TIMER_PULLS};
 use crate::in_turn;
@@ -40,10 +40,7 @@ impl Client {
         io: &mut Io<'_>,
         p: &Pub<'_>,
     ) -> bool {
-        let can_own = self.shared.traits().takes_headers()
-            && self.shared.kind != ConnectionType::Http
-            && self.shared.server.settings().has_links;
-        if !can_own {
+        if !self.shared.traits().takes_headers() || self.shared.kind == ConnectionType::Http {
             return false;
         }
         let Some(sub) = in_turn(io, || self.only_own_subscription(p.reply)) else { return false };

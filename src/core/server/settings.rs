@@ -56,8 +56,6 @@ pub struct Settings {
     http_tls_timeout_ms: u64,
     /// Reading from streams requires subscribe permission.
     pub read_permissions: bool,
-    /// The server can have routes, gateways or leafnode connections.
-    pub has_links: bool,
 }
 
 /// Converts a duration to the milliseconds that timers take.
@@ -97,10 +95,6 @@ impl Settings {
             )
             .max(1),
             read_permissions: o.read_permissions,
-            has_links: o.cluster.port.is_set()
-                || o.gateway.port.is_set()
-                || o.leafnode.port.is_set()
-                || !o.leafnode.remotes.is_empty(),
             mqtt_tls_timeout_ms: millis(o.mqtt.tls_timeout).max(1),
         }
     }
