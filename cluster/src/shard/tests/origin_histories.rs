@@ -245,6 +245,43 @@ fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
     }
 }
 
+/// A killed replica has the last message in its store, and that message's epoch only in its log.
+/// Regression test: the replica lost that log without a catch-up, and kept the former epoch.
+#[test]
+fn a_replica_that_never_replays_its_log_reports_no_outdated_epoch() {
+    for gets_new_group in [false, true] {
+        let mut cluster = with_copies(json!({}));
+        cluster.fill(0..1);
+        cluster.seconds(3);
+        cluster.discard_log(Some("S"));
+        cluster.step_down("S");
+        // A large message does not stay in the store's write buffer.
+        cluster.send_all(&[("s.a", "", "x".repeat(300_000).as_str())]);
+        cluster.seconds(3);
+
+        let victim = cluster.followers("S")[0];
+        cluster.kill(victim, false);
+        cluster.seconds(10);
+        if gets_new_group {
+            for replicas in [1, 3] {
+                cluster.begin_edit(json!({ "num_replicas": replicas }));
+                cluster.seconds(10);
+            }
+        } else {
+            cluster.discard_log(Some("S"));
+        }
+        cluster.start(victim);
+        cluster.seconds(20);
+        cluster.converge();
+        cluster.make_leader("S", victim);
+        cluster.fill(2..3);
+        cluster.seconds(30);
+        for stream in ["T", "M"] {
+            assert_eq!(cluster.content(stream).len(), 3, "{stream}, {gets_new_group}");
+        }
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn disconnected_source_misses_no_messages_when_its_origin_is_restored_twice() {

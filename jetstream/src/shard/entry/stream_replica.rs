@@ -386,6 +386,10 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Poll<StoreResult<()>> {
         self.stream.expect_snapshot(state);
+        // After a crash, no log entry before the snapshot would repeat a change of the epochs.
+        if self.stream.store().with(|store| store.has_unsaved_epochs()) {
+            self.hold_mark(GroupId::default(), cx);
+        }
         let first = self.stream.state().first_seq.max(StreamSequence::new(1));
         let is_slow = (first < state.first || !state.deleted.is_empty()) && self.changes_slowly();
         let state = state.clone();
@@ -497,21 +501,6 @@ impl StreamEntry {
             self.hold_mark(GroupId::default(), cx);
         }
         false
-    }
-
-    /// Starts a sync if a replica's epochs have changed. Call this when no log entry can repeat the
-    /// change after a crash.
-    pub fn save_epochs(&mut self, cx: &mut ShardContext<'_>) {
-        let is_saved = match self.store_state() {
-            StoreState::Free(mut store) | StoreState::Lagging(mut store) => {
-                !store.get().has_unsaved_epochs()
-            }
-            // A needless sync does no harm.
-            StoreState::Leased => false,
-        };
-        if !is_saved {
-            self.hold_mark(GroupId::default(), cx);
-        }
     }
 
     fn hold_mark(&mut self, mark: GroupId, cx: &mut ShardContext<'_>) {

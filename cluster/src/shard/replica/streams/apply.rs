@@ -157,9 +157,9 @@ impl StreamReplica {
         self.await_snapshot(snapshot, false, cx);
     }
 
-    /// Forgets the stream's epochs if the queued snapshot of a leader replaces log entries that the
-    /// replica has not replayed, and no catch-up will bring the epochs. After a crash, the store
-    /// can have the messages of those entries without their epochs.
+    /// Forgets the stream's epochs if the queued snapshot, which a leader has sent, passes messages
+    /// whose entries the replica has not replayed, and no catch-up will bring the epochs. After a
+    /// crash, the store can have those messages without their epochs.
     pub(super) fn forget_unreplayed_epochs(&self, cx: &mut ClusterContext<'_>) {
         if let Some(snapshot) = self.phase.snapshot()
             && let Some(replica) = cx.engine.replica(self.stream)
@@ -290,8 +290,6 @@ impl StreamReplica {
         self.phase.enter(Phase::Applying);
         if lacks_messages {
             self.start_catch_up(last, cx);
-        } else {
-            cx.with_stream(stream, StreamEntry::save_epochs);
         }
     }
 
@@ -370,6 +368,7 @@ impl StreamReplica {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
                 self.await_snapshot(&entry.data, true, cx);
+                self.forget_unreplayed_epochs(cx);
                 return EntryOutcome::Began;
             }
             _ => {
