@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -24,7 +25,9 @@ func jetStream(client *nats.Conn) jetstream.JetStream { return must(jetstream.Ne
 // orders runs an application on the stream ORDERS. A publisher and a worker stay active during the restarts, and a
 // batch job runs between the restarts. Both consumers must get every acknowledged order, and the stream must keep it.
 func (d *deployment) orders(owner, publisher, reader jetstream.JetStream, replicas int) {
-	stream := must(owner.CreateStream(ctx, jetstream.StreamConfig{Name: "ORDERS", Subjects: []string{"orders.>"}, Replicas: replicas}))
+	stream := placed(d, func() (jetstream.Stream, error) {
+		return owner.CreateStream(ctx, jetstream.StreamConfig{Name: "ORDERS", Subjects: []string{"orders.>"}, Replicas: replicas})
+	})
 	worker := must(reader.CreateConsumer(ctx, "ORDERS", jetstream.ConsumerConfig{Durable: "worker", AckWait: 2 * time.Second}))
 	batch := must(reader.CreateConsumer(ctx, "ORDERS", jetstream.ConsumerConfig{Durable: "batch", AckWait: time.Hour}))
 
@@ -86,6 +89,20 @@ func (d *deployment) orders(owner, publisher, reader jetstream.JetStream, replic
 	})
 }
 
+// placed calls create, which needs the meta leader to choose servers. While another binary runs, placed repeats a call
+// that is refused for a lack of servers: a Go meta leader counts a healthy server as offline for a moment after its start.
+func placed[T any](d *deployment, create func() (T, error)) (created T) {
+	eventually(func() (err error) {
+		created, err = create()
+		lacksServers := err != nil && (strings.Contains(err.Error(), "peer offline") || strings.Contains(err.Error(), "insufficient resources"))
+		if !lacksServers || !d.runsPeer() {
+			ok(err)
+		}
+		return err
+	})
+	return created
+}
+
 // waitUntilReachable waits until a pull request finds a new consumer. A client of a Go server can get the confirmation
 // of the creation before that server knows the consumer's subscription. The request is too small for any message.
 func waitUntilReachable(consumer jetstream.Consumer) {
@@ -115,7 +132,9 @@ func fetch(consumer jetstream.Consumer, position, last uint64) (messages []jetst
 
 // bucket checks that a bucket keeps its revisions, and that a new watcher sees the current value.
 func (d *deployment) bucket(js jetstream.JetStream, replicas int) {
-	bucket := must(js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: "settings", History: 3, Replicas: replicas}))
+	bucket := placed(d, func() (jetstream.KeyValue, error) {
+		return js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: "settings", History: 3, Replicas: replicas})
+	})
 	revision := must(bucket.Create(ctx, "round", []byte("0")))
 	d.check(func() {
 		value := fmt.Append(nil, d.round)
@@ -125,7 +144,7 @@ func (d *deployment) bucket(js jetstream.JetStream, replicas int) {
 		require(errors.Is(err, jetstream.ErrKeyRevisionMismatch), "an update of an old revision: %v", err)
 
 		// The watcher may start on a replica that is one revision behind.
-		watcher := must(bucket.Watch(ctx, "round"))
+		watcher := placed(d, func() (jetstream.KeyWatcher, error) { return bucket.Watch(ctx, "round") })
 		for {
 			if entry := receive(watcher.Updates(), "the watcher"); entry != nil && entry.Revision() == revision {
 				require(bytes.Equal(entry.Value(), value), "the watcher sees %q instead of %q", entry.Value(), value)
