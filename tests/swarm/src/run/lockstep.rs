@@ -289,10 +289,11 @@ impl Runner<'_> {
         let sent = self.now();
         self.lockstep.busy_since = Some(sent);
         // A backup has the consumers' replicas on the stream's leader, which may be followers. Let
-        // those replicas hear of the latest commits. See `docs/cluster-reference.md`.
+        // the consumers act on the last answers, and then let those replicas hear of the commits.
+        // See `docs/cluster-reference.md`.
         let is_backup = matches!(request, Request::Call(api, _) if api.contains("SNAPSHOT"));
         if is_backup && self.servers > 1 && self.lockstep.is_calm() {
-            let slept = self.sleep_until(sent + self.lockstep.slack);
+            let slept = self.sleep_until(sent + 2 * self.lockstep.slack);
             self.or_leave(slept)?;
         }
         let replies = send(self)?;
@@ -333,6 +334,7 @@ impl Runner<'_> {
             Some(stream) if !stream.has("allow_direct") => REQUEST_TIMEOUT + IDLE_TICK + *slack,
             _ if api.contains("GET") => *slack,
             // Some calls wait for an election, or for a copy's first messages.
+            _ if api.contains("SNAPSHOT") => 4 * *slack,
             _ => 3 * *slack,
         }
     }
