@@ -107,6 +107,7 @@ fn tracing_can_be_switched_on_and_off_for_connected_clients() {
     server.wait_for_log("MSG_PAYLOAD: [\"ot...\"]");
     assert_eq!(server.reload("trace: true, trace_headers: true"), Ok(()));
     client.send("PUB foo 5\r\nthird\r\n");
+    client.sync();
     assert_eq!(server.reload(""), Ok(()));
     client.send("PUB foo 5\r\nhides\r\n");
     client.expect_nothing();
