@@ -2,6 +2,7 @@
 """Runs the soak (tests/soak) on this server, on the Go server and on a cluster of both, and writes PAUSES.md."""
 
 import argparse
+import concurrent.futures
 import json
 import os
 import pathlib
@@ -138,8 +139,9 @@ def main():
     parser.add_argument("--events", default="", help="repeat only these events of the soak, and keep the last results of the others")
     parser.add_argument("--results", type=pathlib.Path, default=BUILD / "pauses")
     options = parser.parse_args()
-    for cluster in options.only:
-        measure(cluster, options)
+    # The soaks mostly wait. Side by side, they also meet the same conditions.
+    with concurrent.futures.ThreadPoolExecutor(len(CLUSTERS)) as pool:
+        list(pool.map(lambda cluster: measure(cluster, options), options.only))
     (HERE / "PAUSES.md").write_text(render(options))
 
 
