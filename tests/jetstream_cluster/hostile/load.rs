@@ -21,6 +21,7 @@ const ROUND_TRIPS: usize = 20;
 const MAX_RESIDENT_BYTES: u64 = 400 << 20;
 
 /// Makes the server send a message to each [`costly`] subject. The stream `S` has one message.
+/// If the attack's name ends in `pulls`, a pull request waits for each of those subjects.
 type Attack = fn(&mut Client);
 
 const ATTACKS: [(&str, Attack); 7] = [
@@ -37,12 +38,10 @@ const ATTACKS: [(&str, Attack); 7] = [
             tenant.send("S", "", &[("Nats-Trace-Dest", costly(n).as_str())], b"");
         }
     }),
-    ("deliveries", |tenant| {
-        open_pulls(tenant);
+    ("deliveries-to-pulls", |tenant| {
         (0..MESSAGES).for_each(|_| tenant.send("S", "", &[], b""));
     }),
     ("ended-pulls", |tenant| {
-        open_pulls(tenant);
         tenant.send("$JS.API.CONSUMER.DELETE.S.c", "deleted", &[], b"");
     }),
 ];
@@ -87,8 +86,13 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
         victim.create_stream(json!({ "name": "LIVE", "storage": "memory" }));
         tenant.create_stream(json!({ "name": "S", "allow_direct": true }));
         tenant.publish("S", "first");
-        subscribe_overlapping(&mut receiver);
         receiver.subscribe("r.>");
+        // Open the requests while matches are cheap: the tenant's connection matches each reply subject.
+        if name.ends_with("pulls") {
+            open_pulls(&mut tenant);
+        }
+        subscribe_overlapping(&mut receiver);
+        receiver.flush();
 
         attack(&mut tenant);
         receiver.next_message();
@@ -111,10 +115,7 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
 /// connection.
 #[test]
 fn a_pull_request_is_not_tracked_if_its_subject_is_expensive_to_match() {
-    let server = Server::start(
-        &format!("leafnodes {{ listen: \"127.0.0.1:-1\" }}\n{ACCOUNTS}")
-            .replace("jetstream: enabled, ", ""),
-    );
+    let server = Server::start(&ACCOUNTS.replace("jetstream: enabled, ", ""));
     let [mut tenant, mut receiver] = ["a", "a"].map(|user| Client::connect(server.address(), user));
     subscribe_overlapping(&mut receiver);
     receiver.subscribe("r.>");
