@@ -32,6 +32,8 @@ type sample [len(resourceKinds)]float64
 type resources struct {
 	lock    sync.Mutex
 	samples map[string][]sample
+	// The time from the first to the latest sample. Samples take time, and a stopped server has none, so their number says less.
+	elapsed time.Duration
 	// A verdict needs a first third of at least this length.
 	warmUp time.Duration
 }
@@ -50,6 +52,7 @@ func (r *resources) follow(ctx context.Context, nodes []*rig.Node, csv io.Writer
 				fmt.Fprintf(csv, "%.0f,%s,%d,%.1f,%.0f,%.0f,%.1f,%.1f\n", time.Since(began).Seconds(), n.Name, pid, s[0], s[1], s[2], s[3], s[4])
 				r.lock.Lock()
 				r.samples[n.Name] = append(r.samples[n.Name], s)
+				r.elapsed = time.Since(began)
 				r.lock.Unlock()
 			}
 		}
@@ -113,7 +116,8 @@ func (r *resources) trends(server string) (trends []trend) {
 			t.Thirds[third] = values[len(values)/2]
 			t.Peak = max(t.Peak, slices.Max(values))
 		}
-		if time.Duration(len(samples)/3)*sampleInterval < r.warmUp {
+		// The latest sample can be older than the end of the run.
+		if (r.elapsed+2*sampleInterval)/3 < r.warmUp {
 			t.Verdict = tooShort
 		} else if t.Thirds[2]-t.Thirds[1] > max(t.Thirds[1]/10, resource.slack) {
 			t.Verdict = grows

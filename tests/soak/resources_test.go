@@ -10,14 +10,16 @@ func TestVerdicts(t *testing.T) {
 	for _, test := range []struct {
 		name, verdict string
 		warmUp        time.Duration
+		elapsed       time.Duration
 		value         func(at int) float64
 	}{
-		{"a leak", grows, churnWarmUp, func(at int) float64 { return float64(20 + at) }},
-		{"a cache that fills", "level", churnWarmUp, func(at int) float64 { return float64(min(at, count/3) * 10) }},
-		{"a log that is cut regularly", "level", churnWarmUp, func(at int) float64 { return float64(at % 5 * 10) }},
-		{"a leak in a short run", tooShort, 2 * maxAge, func(at int) float64 { return float64(20 + at) }},
+		{"a leak", grows, churnWarmUp, 10 * time.Minute, func(at int) float64 { return float64(20 + at) }},
+		{"a cache that fills", "level", churnWarmUp, 10 * time.Minute, func(at int) float64 { return float64(min(at, count/3) * 10) }},
+		{"a log that is cut regularly", "level", churnWarmUp, 10 * time.Minute, func(at int) float64 { return float64(at % 5 * 10) }},
+		{"a leak in a short run", tooShort, 2 * maxAge, 10 * time.Minute, func(at int) float64 { return float64(20 + at) }},
+		{"a leak in an hour that lacks samples", grows, 2 * maxAge, time.Hour - sampleInterval, func(at int) float64 { return float64(20 + at) }},
 	} {
-		r := resources{warmUp: test.warmUp, samples: map[string][]sample{}}
+		r := resources{warmUp: test.warmUp, elapsed: test.elapsed, samples: map[string][]sample{}}
 		for at := range count {
 			var s sample
 			for kind := range s {
