@@ -262,7 +262,11 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
         // some newer messages. The recovered totals then cannot show whether a limit displaced this
         // message.
         let may_have_room = config.max_bytes > 0 || rig.store().records_displacements();
+        // The displacing message has survived with the tombstone. The limit need not be reached, because
+        // the crash may have lost an earlier message at the end of the previous block.
+        let displacing = history.states.iter().find(|it| was_gone(it)).map(|it| it.last);
         let displaced = (may_have_room && history.states.iter().any(was_gone))
+            || (has_tombstone && displacing.is_some_and(|it| found.contains_key(&it)))
             || (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
             || (config.max_msgs_per_subject > 0 && of_subject >= config.max_msgs_per_subject);
         if !displaced {
