@@ -333,8 +333,9 @@ impl Runner<'_> {
         match api.strip_prefix("DIRECT.GET.").and_then(|name| model.streams.get(name)) {
             Some(stream) if !stream.has("allow_direct") => REQUEST_TIMEOUT + IDLE_TICK + *slack,
             _ if api.contains("GET") => *slack,
-            // Some calls wait for an election, or for a copy's first messages.
+            // The runner itself waits before a backup.
             _ if api.contains("SNAPSHOT") => 4 * *slack,
+            // Some calls wait for an election, or for a copy's first messages.
             _ => 3 * *slack,
         }
     }
