@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
-use super::record::{DEPENDENT_TIME, NewRecord, RecordKind, stored_len};
+use super::record::{NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore};
 use crate::error::{StoreError, StoreResult};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
@@ -25,6 +25,17 @@ const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 /// How often a store that is being written checks that its open file has not been unlinked.
 const LINK_CHECK_NANOS: u64 = 1_000_000_000;
+
+/// Which block takes a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// The last block, or a new block if the last block is full.
+    Anywhere,
+    /// The block of the message that was just stored, even if that block is full. This is for the
+    /// tombstones that the message causes. A dependent tombstone is valid only in that block, and a
+    /// new block could make the caller wait for the sync of a key.
+    WithLastMessage,
+}
 
 impl FileStore {
     /// Implements [`crate::Store::store_raw_message`].
@@ -48,7 +59,7 @@ impl FileStore {
             // Recovery or expiry has removed messages without writing tombstones. Storing this
             // message may free room under the limits, and the next recovery would then keep those
             // messages.
-            self.append_tombstones_of_displaced(None)?;
+            self.append_tombstones_of_displaced(Placement::Anywhere)?;
         }
         // If the caller supplies the sequence, the timestamp comes from an origin or a backup. Such
         // a timestamp must not force a new block.
@@ -65,7 +76,7 @@ impl FileStore {
             header: message.header,
             payload: message.payload,
         };
-        self.append_record(&record)?;
+        self.append_record(&record, Placement::Anywhere)?;
 
         let block = self.blocks.back_mut().expect("the record was appended to it");
         block.count_message(&record, len, message.ttl);
@@ -158,7 +169,7 @@ impl FileStore {
 
     /// Appends a record that skips all sequences up to `last`.
     fn append_skip(&mut self, last: Mark) -> StoreResult<()> {
-        self.append_record(&NewRecord::skip(last.seq, last.timestamp))?;
+        self.append_record(&NewRecord::skip(last.seq, last.timestamp), Placement::Anywhere)?;
         self.blocks.back_mut().expect("the record was appended to it").count_skip(last);
         self.totals.skip_to(last);
         self.index.mark_stale();
@@ -167,6 +178,16 @@ impl FileStore {
 
     /// Writes a tombstone for a sequence to the last block.
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
+        self.place_tombstone(seq, timestamp, Placement::Anywhere)
+    }
+
+    /// Writes a tombstone for a sequence to the block that `placement` names.
+    pub(super) fn place_tombstone(
+        &mut self,
+        seq: u64,
+        timestamp: i64,
+        placement: Placement,
+    ) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
         if self.index.repeats_tail(&self.blocks, &record) {
             // The index file records an identical tombstone as the block's last record. Remove the
@@ -175,7 +196,7 @@ impl FileStore {
             self.drop_index_file()?;
             self.sync_names()?;
         }
-        self.append_record(&record)?;
+        self.append_record(&record, placement)?;
         let last = self.blocks.len() - 1;
         if let Some(target) = self.blocks.earlier_block_of(seq, last).map(|block| block.index) {
             self.reclaimer.pin(self.blocks[last].index, target, 1);
@@ -191,17 +212,15 @@ impl FileStore {
                 && !self.last_block_takes(record.encoded_len()))
     }
 
-    /// Encodes a record into the last block, rolling it when it is full.
-    fn append_record(&mut self, record: &NewRecord<'_>) -> StoreResult<()> {
+    /// Encodes a record into the block that `placement` names.
+    fn append_record(&mut self, record: &NewRecord<'_>, placement: Placement) -> StoreResult<()> {
         let len = record.encoded_len();
         if len > super::record::MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff {
             return Err(StoreError::MessageTooLarge);
         }
 
-        // A dependent tombstone must lie in the same block as the message that it follows.
-        let is_dependent =
-            record.kind == RecordKind::Tombstone && record.timestamp == DEPENDENT_TIME;
-        let stays = is_dependent && self.blocks.back().is_some_and(|block| !block.sealed);
+        let stays = placement == Placement::WithLastMessage
+            && self.blocks.back().is_some_and(|block| !block.sealed);
         let rolled = if stays { Ok(()) } else { self.roll_if_full(len) };
         match rolled {
             // A removal must persist, so let the last block grow slightly past its size.

@@ -11,6 +11,7 @@
 //! whose read succeeded.
 
 use super::FileStore;
+use super::append::Placement;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use super::subjects::PriorSubjectState;
 use crate::error::StoreResult;
@@ -103,8 +104,7 @@ impl FileStore {
     /// [`Displacements::has_unrecorded`] before that message.
     pub(super) fn record_displacements(&mut self, had_unrecorded: bool) -> StoreResult<()> {
         if self.records_displacements() || (!had_unrecorded && self.takes_spare_tombstones()) {
-            let time = self.syncs.depend_on_last_message(&self.lost, &self.totals);
-            self.append_tombstones_of_displaced(time)?;
+            self.append_tombstones_of_displaced(Placement::WithLastMessage)?;
             self.displacements.has_unrecorded = had_unrecorded;
         }
         Ok(())

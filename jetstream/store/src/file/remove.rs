@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::append::Placement;
 use super::block::{Block, Mark};
 use super::files::{disk_error, replace_block};
 use super::full_disk::NoFiller;
@@ -247,13 +248,11 @@ impl FileStore {
         if why.is_requested() {
             let is_dependent =
                 why == Removal::Replacement && self.syncs.durable() < self.totals.last.seq;
-            let time = if is_dependent {
-                self.syncs.depend_on_last_message(&self.lost, &self.totals)
-            } else {
-                None
-            };
+            let placement =
+                if is_dependent { Placement::WithLastMessage } else { Placement::Anywhere };
+            let time = self.time_of_tombstones(placement);
             // If this rolls the block, the new one is appended, so `position` stays valid.
-            match self.append_tombstone(seq, time.unwrap_or(timestamp)) {
+            match self.place_tombstone(seq, time.unwrap_or(timestamp), placement) {
                 Err(error) if error.is_passing() => {
                     if !self.erase_records(&BTreeSet::from([seq]), &mut NoFiller)? {
                         return Err(error);
@@ -487,7 +486,7 @@ impl FileStore {
             // displaced messages get no tombstones.
             self.sync_now()?;
         }
-        let has_appended = self.append_tombstones_of_displaced(None)?;
+        let has_appended = self.append_tombstones_of_displaced(Placement::Anywhere)?;
         self.displacements.renew();
         if has_appended {
             // Later writes may remove the displacing messages. A crash must not keep those writes
@@ -497,12 +496,23 @@ impl FileStore {
         Ok(())
     }
 
-    /// Appends a tombstone for each displaced message. The tombstone has the timestamp `time`, or
-    /// else the last timestamp of the message's block. Returns whether any tombstone was appended.
+    /// Returns the timestamp that marks the next tombstones as dependent, if they need that mark.
+    fn time_of_tombstones(&mut self, placement: Placement) -> Option<i64> {
+        match placement {
+            Placement::Anywhere => None,
+            Placement::WithLastMessage => {
+                self.syncs.depend_on_last_message(&self.lost, &self.totals)
+            }
+        }
+    }
+
+    /// Appends a tombstone for each displaced message. A tombstone that is not dependent has the
+    /// last timestamp of the message's block. Returns whether any tombstone was appended.
     pub(super) fn append_tombstones_of_displaced(
         &mut self,
-        time: Option<i64>,
+        placement: Placement,
     ) -> StoreResult<bool> {
+        let time = self.time_of_tombstones(placement);
         let mut has_any = false;
         while let Some(index) = self.maintenance.displaced.pop_first() {
             work_counter::count(1);
@@ -515,7 +525,7 @@ impl FileStore {
                 // sequence, so a tombstone for that sequence must have the exact timestamp.
                 let last = self.totals.last;
                 let timestamp = if seq == last.seq { last.timestamp } else { timestamp };
-                self.append_tombstone(seq, timestamp)?;
+                self.place_tombstone(seq, timestamp, placement)?;
                 has_any = true;
             }
         }

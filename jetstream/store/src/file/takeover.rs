@@ -6,6 +6,7 @@
 //! opened.
 
 use super::FileStore;
+use super::append::Placement;
 use super::index_db::IndexFile;
 use super::purge::each_record;
 use super::record::{RawRecord, RecordKind};
@@ -51,7 +52,7 @@ impl FileStore {
             // Startup must not fill the disk. If space is low, the tombstones are written before
             // the next removal or index file instead.
             if self.files.has_ample_room() {
-                self.append_tombstones_of_displaced(None)?;
+                self.append_tombstones_of_displaced(Placement::Anywhere)?;
             }
         }
         Ok(())
@@ -77,7 +78,7 @@ impl FileStore {
             }
         }
         if self.files.has_ample_room() {
-            self.append_tombstones_of_displaced(None)?;
+            self.append_tombstones_of_displaced(Placement::Anywhere)?;
         }
         Ok(())
     }

@@ -130,10 +130,14 @@ impl Runner<'_> {
             self.skip(Unpredictable("replicas move in the background"));
             return Ok(false);
         }
+        let is_fault = matches!(step, Step::Fault(_));
         let prepared = if step.is_concurrent() {
             self.dismiss_workers().map(|()| self.leave_lockstep())
-        } else if matches!(step, Step::Fault(_)) || self.is_move(step) {
-            self.begin_outage()
+        } else if is_fault || self.is_move(step) {
+            match self.begin_outage(is_fault) {
+                Ok(false) => return Ok(false),
+                begun => begun.map(drop),
+            }
         } else {
             Ok(())
         };
@@ -158,7 +162,7 @@ impl Runner<'_> {
         self.or_leave(outcome)
     }
 
-    fn skip(&mut self, Unpredictable(reason): Unpredictable) {
+    pub(super) fn skip(&mut self, Unpredictable(reason): Unpredictable) {
         self.deployment.note(&format!("  skipped: {reason}"));
         self.tally.add(format!("skipped: {reason}"), 1);
     }
@@ -267,6 +271,9 @@ impl Runner<'_> {
             let before = self.deployment.is_go().then(|| trial.clone());
             trial.apply(request, when)?;
             before.map_or(Ok(()), |before| before.require_same_removals_on_go(&trial))?;
+        }
+        if self.lockstep.outage.is_some() {
+            trial.clone().reopen(when.latest)?;
         }
         trial.foresee()?;
         Ok(trial)

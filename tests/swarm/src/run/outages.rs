@@ -49,7 +49,9 @@ impl Runner<'_> {
         }
     }
 
-    pub(super) fn begin_outage(&mut self) -> Stepped {
+    /// Begins the outage of a fault or a move. Returns `false` for a move that must be skipped,
+    /// because the model cannot predict its effect. Only a fault may make a verdict uncertain.
+    pub(super) fn begin_outage(&mut self, is_fault: bool) -> Stepped<bool> {
         self.faults.has_crashed = false;
         self.dismiss_workers()?;
         self.sleep_until(self.now() + REST)?;
@@ -59,10 +61,16 @@ impl Runner<'_> {
             self.outlast_timers()?;
         }
         self.keep_clear(Duration::ZERO)?;
+        if !is_fault && let Err(reason) = self.lockstep.model.clone().reopen(self.now()) {
+            self.skip(reason);
+            return Ok(false);
+        }
+
         let takes_requests = !self.lockstep.has_timer_by(self.now() + LONGEST);
         let (start, losses) = (self.now(), self.ledger.losses);
         self.lockstep.outage = Some(Outage { start, losses, takes_requests, alternative: None });
-        Ok(self.lockstep.model.reopen(self.deployment.now())?)
+        self.lockstep.model.reopen(self.deployment.now())?;
+        Ok(true)
     }
 
     /// Tells the model of each new consumer leader. Leaders also move between outages, because the
