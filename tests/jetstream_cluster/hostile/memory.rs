@@ -245,7 +245,12 @@ fn stored_message_ids_stay_within_max_working_memory() {
 #[test]
 #[ignore = "long"]
 fn consumers_that_deliver_into_a_replicated_stream_use_bounded_memory() {
-    const MAX_GROWTH: u64 = 200 * MIB;
+    // Each server may send its window of 16 MiB and 8 MiB of committed deliveries. The target's
+    // leader grants credit up to a backlog of 16 MiB, beside 16 MiB in flight. If the consumers do
+    // not wait, the proposals stay at their limit of 144 MiB.
+    const MAX_PROPOSALS: u64 = (3 * (16 + 8) + 16 + 16) * MIB;
+    // With RAFT's entries, buffers and cached blocks, a leader on a busy machine has needed 314 MiB.
+    const MAX_GROWTH: u64 = 400 * MIB;
     // jemalloc keeps freed pages for some seconds, so the peak would grow with the machine's speed.
     let variables = &[("_RJEM_MALLOC_CONF", "dirty_decay_ms:0")];
     let mut cluster = Cluster::start_with(Layout { variables, ..Layout::of(3) });
@@ -267,10 +272,16 @@ fn consumers_that_deliver_into_a_replicated_stream_use_bounded_memory() {
         let mut tenant = cluster.client(0);
         let last = |info: &Value| info["state"]["last_seq"].as_u64();
         let first = last(&tenant.api_until("STREAM.INFO.T", |info| last(info).is_some()));
+        let mut proposals = Vec::new();
         for step in 1..=10 {
             let goal = first.map(|first| first + step * 300);
             tenant.api_until("STREAM.INFO.T", |info| last(info) > goal);
+            proposals.extend((0..3).map(|n| metered(&cluster[n], "A", "proposals")).max());
         }
+        // Take the median, because the windows do not apply until the leader's first grant.
+        proposals.sort_unstable();
+        println!("the proposals have taken {proposals:?} bytes");
+        assert!(proposals[proposals.len() / 2] <= MAX_PROPOSALS, "{proposals:?}");
         for n in 0..3 {
             let grown = cluster[n].peak_resident_bytes().saturating_sub(before);
             println!("server {n} has grown by {} MiB", grown / MIB);
