@@ -82,7 +82,11 @@ impl Runner<'_> {
             && (step.is_plain() || trial.streams.values().all(|it| it.keeps_what_it_stores()));
         let is_burst = step.atomic || (step.every == 0 && is_orderly && self.lockstep.is_calm());
         let stream = trial.streams.get(&step.subject[..1]);
+        // As on the Go server, `discard: new` may refuse a fast batch that replaces messages.
+        let may_be_full = trial.displaced != self.lockstep.model.displaced
+            && stream.is_some_and(|it| it.rules.discards_new);
         let is_fast = step.flow > 0
+            && !may_be_full
             && is_burst
             && !step.atomic
             && step.is_plain()
