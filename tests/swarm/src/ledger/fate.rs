@@ -774,7 +774,14 @@ impl<'a> Judge<'a> {
                     && self.is_offered(name, message)
                     && !self.may_be_skipped_by_mirror(name, stay)
             } else {
-                readers.iter().any(has_finished)
+                // As on the Go server, an update may remove a filter beside other consumers. The
+                // message then waits for both of its consumers.
+                let may_wait = |reader: &(&String, &Consumer)| {
+                    reader.1.configs.ever(|rules| rules.filters.is_empty())
+                        && self.has_consumer(name, reader.0)
+                        && !has_finished(reader)
+                };
+                readers.iter().any(has_finished) && !readers.iter().any(may_wait)
             };
             return Removed::by("it was acknowledged", is_possible, is_simple && is_taken);
         }
