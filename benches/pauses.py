@@ -133,7 +133,7 @@ def main():
     parser.add_argument("--ours", default=str(BUILD / "release/nats-server"))
     parser.add_argument("--build", default="release build", help="what --ours is, in words")
     parser.add_argument("--note", default="", help="what else a reader must know of the conditions")
-    parser.add_argument("--interval", default="50ms", help="the rest between two operations of a workload")
+    parser.add_argument("--interval", default="200ms", help="the rest between two operations of a workload")
     parser.add_argument("--patience", default="100s", help="how long the soak waits for a workload")
     parser.add_argument("--only", nargs="*", choices=CLUSTERS, default=CLUSTERS, help="keep the last results of the others")
     parser.add_argument("--events", default="", help="repeat only these events of the soak, and keep the last results of the others")
