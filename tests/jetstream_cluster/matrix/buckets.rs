@@ -28,7 +28,7 @@ fn keys_are_created_updated_and_read(s: &mut Session<'_>) {
 }
 
 fn a_delete_keeps_the_history_of_a_key_and_a_purge_does_not(s: &mut Session<'_>) {
-    create_bucket(s, json!({}));
+    create_bucket_with_strong_reads(s);
     ["1", "2", "3"].iter().for_each(|value| _ = put(s, "a", &[], value));
     put(s, "a", &[("KV-Operation", "DEL")], "");
     assert_eq!(get(s, "$KV.%.a", "4").value("KV-Operation"), "DEL");
@@ -39,7 +39,7 @@ fn a_delete_keeps_the_history_of_a_key_and_a_purge_does_not(s: &mut Session<'_>)
 }
 
 fn a_watcher_gets_the_latest_values_and_then_updates(s: &mut Session<'_>) {
-    create_bucket(s, json!({}));
+    create_bucket_with_strong_reads(s);
     for (key, value) in [("a", "old"), ("b", "1"), ("a", "22")] {
         put(s, key, &[], value);
     }
@@ -96,6 +96,11 @@ fn create_bucket(s: &mut Session<'_>, options: Value) {
         "allow_rollup_hdrs": true, "allow_direct": true,
     });
     s.create_stream(merged(config, options));
+}
+
+/// Without strong reads, a new consumer may start on a replica that still has a replaced value.
+fn create_bucket_with_strong_reads(s: &mut Session<'_>) {
+    create_bucket(s, json!({ "metadata": { "read_consistency": "strong" } }));
 }
 
 fn create_object_store(s: &mut Session<'_>) {
