@@ -103,7 +103,9 @@ impl Server {
         self.core().authenticator().oidc().start(&self.core().log);
         let server = self.clone();
         self.core().lifetime.spawn("responses", move || {
-            server.core().account_registry().expiry().run(|| server.core().accounts());
+            let core = server.core();
+            let mut publisher = nats_core::internal::Publisher::new(core.clone());
+            core.account_registry().expiry().run(|| core.accounts(), |all| publisher.withdraw(all));
         })?;
         self.start_account_loader()?;
 

@@ -16,6 +16,7 @@ mod half_dead;
 mod hand_over;
 mod health;
 mod hostile;
+mod imported_pulls;
 mod imports;
 mod isolation;
 mod layouts;

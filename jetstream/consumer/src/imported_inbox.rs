@@ -2,7 +2,8 @@
 //!
 //! The import replaces the reply subject with a subject that a wildcard subscription of the
 //! client's server matches. On any other server, that subject always has interest, so only the
-//! original inbox shows that the client has left.
+//! original inbox shows that the client has left. A Go server says nothing else; our servers also
+//! [withdraw](jetstream_api::consumer::pull_tag::withdrawal) the request.
 //!
 //! Invariant: an inbox counts as closed only after it has been seen open. The interest in the inbox
 //! can arrive after the request, because the interest may travel on another connection. Also, the

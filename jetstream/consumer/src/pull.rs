@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jetstream_api::consumer::pull_request::PullRequest;
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::{
-    FIRST, PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged,
+    FIRST, PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged, withdrawn_reply,
 };
 use jetstream_api::headers;
 use jetstream_util::time::Timestamp;
@@ -24,9 +24,16 @@ pub(super) type Refusal = String;
 
 impl Consumer {
     /// Handles a pull request or `+NXT`. The messages are sent to `reply`. A request without a
-    /// reply subject is ignored.
+    /// reply subject is ignored, unless it withdraws an earlier request.
     pub fn pull(&mut self, turn: &mut Turn<'_>, reply: &[u8], header: &[u8], body: &[u8]) {
-        if reply.is_empty() || self.is_closed() {
+        if self.is_closed() {
+            return;
+        }
+        if reply.is_empty() {
+            if let Some((reply, pull)) = withdrawn_reply(header).zip(self.mode.pull_mut()) {
+                pull.withdraw(reply);
+                self.update_charges();
+            }
             return;
         }
         if let Err(refusal) = self.take_request(turn, reply, header, body) {

@@ -14,6 +14,7 @@ use jetstream_api::consumer::pull_tag::tagged;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The shortest interval between searches of a full queue for expired requests.
@@ -26,6 +27,9 @@ const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 /// While at most this many requests wait, every request of a client may cause a scan of the queue.
 /// The value is the default `max_waiting`.
 const MAX_ALWAYS_CHECKED: usize = 512;
+/// The longest reply subject that a withdrawal may name. Imports make much shorter subjects.
+const MAX_WITHDRAWN_BYTES: usize = 64;
+
 /// The parts of a consumer that the selection of a request and pinning need.
 pub(super) struct PullContext<'a> {
     pub(super) config: &'a ConsumerConfig,
@@ -79,6 +83,8 @@ enum Verdict {
 pub(super) struct PullState {
     waiting: WaitingQueue,
     absent: AbsentPulls,
+    /// The reply subjects of withdrawn requests that are still in the queue.
+    withdrawn: BTreeSet<Box<[u8]>>,
     pinning: Pinning,
     /// When a client last used the consumer.
     last_used: Timestamp,
@@ -93,6 +99,7 @@ impl PullState {
         PullState {
             waiting: WaitingQueue::new(max, ranked),
             absent: AbsentPulls::default(),
+            withdrawn: BTreeSet::new(),
             pinning: Pinning::default(),
             last_used: now,
             last_checked: now,
@@ -142,6 +149,19 @@ impl PullState {
     pub(super) fn remove_replaced(&mut self, is_replaced: impl Fn(&WaitingRequest) -> bool) {
         self.waiting.remove_replaced(&is_replaced);
         self.absent.remove_replaced(&is_replaced);
+    }
+
+    /// Drops the requests with a reply subject that an import has given up. In a long queue, many
+    /// withdrawals share one scan, and their requests get no message meanwhile.
+    pub(super) fn withdraw(&mut self, reply: &[u8]) {
+        if reply.len() > MAX_WITHDRAWN_BYTES {
+            return;
+        }
+        self.withdrawn.insert(reply.into());
+        if self.withdrawn.len() * MAX_ALWAYS_CHECKED >= self.waiting.len() {
+            let withdrawn = std::mem::take(&mut self.withdrawn);
+            self.waiting.remove_replaced(|request| withdrawn.contains(&request.reply[..]));
+        }
     }
 
     /// Whether so many requests wait that the rate of scans is limited.
@@ -199,7 +219,11 @@ impl PullState {
         };
 
         let mut absent = Vec::new();
+        let withdrawn = std::mem::take(&mut self.withdrawn);
         self.waiting.retain(|request| {
+            if withdrawn.contains(&request.reply[..]) {
+                return false;
+            }
             if let Some(inbox) = &mut request.inbox {
                 inbox.look_up(interest, now.saturating_since(request.received));
             }
@@ -352,7 +376,7 @@ impl PullState {
             // for the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
-        if !request.has_interest(turn.interest) {
+        if !request.has_interest(turn.interest) || self.withdrawn.contains(&request.reply[..]) {
             return Some(Verdict::End(None));
         }
         // A single request needs no check here, because each turn checks the front request at its

@@ -1,7 +1,9 @@
 //! Expiry of pending service responses. One thread serves the tables of all accounts, and sleeps
-//! until the earliest deadline.
+//! until the earliest deadline. The thread also sends the [withdrawals](super::imported_pulls) of pull
+//! requests.
 
 use super::Account;
+use super::imported_pulls::Withdrawal;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +20,16 @@ const MAX_CHECK_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of ended subscriptions that are queued for checking. The responses of further
 /// subscriptions simply time out.
 const MAX_ENDED_INTEREST: usize = 1024;
+/// The maximum number of queued withdrawals, which is the most requests that a consumer holds.
+/// Further requests stay until they expire.
+const MAX_WITHDRAWALS: usize = 65_536;
+
+/// The work for which the thread has woken up.
+enum Task {
+    /// Check these ended subscriptions, and scan the tables.
+    Scan(Vec<(u32, Box<[u8]>)>),
+    Withdraw(Vec<Withdrawal>),
+}
 
 #[derive(Default)]
 struct ExpiryState {
@@ -25,6 +37,7 @@ struct ExpiryState {
     next: Option<Instant>,
     /// The account id and subject of each ended subscription to check.
     ended_interest: Vec<(u32, Box<[u8]>)>,
+    withdrawals: Vec<Withdrawal>,
     ended: bool,
 }
 
@@ -55,16 +68,42 @@ impl Expiry {
         }
     }
 
+    pub(super) fn queue_withdrawal(&self, withdrawal: Withdrawal) {
+        let mut state = self.state.lock();
+        if !state.ended && state.withdrawals.len() < MAX_WITHDRAWALS {
+            state.withdrawals.push(withdrawal);
+            self.changed.notify_one();
+        }
+    }
+
     /// Ends the thread.
     pub fn end(&self) {
-        self.state.lock().ended = true;
+        let unsent = {
+            let mut state = self.state.lock();
+            state.ended = true;
+            std::mem::take(&mut state.withdrawals)
+        };
+        // Dropping an account can queue a withdrawal, so the lock must be free.
+        drop(unsent);
         self.changed.notify_all();
     }
 
-    /// Expires the pending responses of all accounts, until the thread is ended.
-    pub fn run(&self, accounts: impl Fn() -> Vec<Arc<Account>>) {
+    /// Expires the pending responses of all accounts, until the thread is ended. `withdraw` must
+    /// publish its messages.
+    pub fn run(
+        &self,
+        accounts: impl Fn() -> Vec<Arc<Account>>,
+        mut withdraw: impl FnMut(&[Withdrawal]),
+    ) {
         let mut earliest_scan = Instant::now();
-        while let Some(ended_interest) = self.wait() {
+        while let Some(task) = self.wait() {
+            let ended_interest = match task {
+                Task::Scan(ended_interest) => ended_interest,
+                Task::Withdraw(withdrawals) => {
+                    withdraw(&withdrawals);
+                    continue;
+                }
+            };
             let accounts = accounts();
             let deadline = Instant::now() + MAX_CHECK_TIME;
             for (id, subject) in ended_interest {
@@ -87,9 +126,8 @@ impl Expiry {
         }
     }
 
-    /// Waits until work is due and returns the ended subscriptions, or `None` when the thread must
-    /// end.
-    fn wait(&self) -> Option<Vec<(u32, Box<[u8]>)>> {
+    /// Waits until work is due. Returns `None` when the thread must end.
+    fn wait(&self) -> Option<Task> {
         let mut state = self.state.lock();
         loop {
             if state.ended {
@@ -99,14 +137,17 @@ impl Expiry {
                 // Clearing the deadline is safe, because the caller either scans all tables or
                 // schedules a new scan.
                 state.next = None;
-                return Some(std::mem::take(&mut state.ended_interest));
+                return Some(Task::Scan(std::mem::take(&mut state.ended_interest)));
             }
             match state.next {
-                None => self.changed.wait(&mut state),
                 Some(next) if next <= Instant::now() => {
                     state.next = None;
-                    return Some(Vec::new());
+                    return Some(Task::Scan(Vec::new()));
                 }
+                _ if !state.withdrawals.is_empty() => {
+                    return Some(Task::Withdraw(std::mem::take(&mut state.withdrawals)));
+                }
+                None => self.changed.wait(&mut state),
                 Some(next) => {
                     self.changed.wait_until(&mut state, next);
                 }

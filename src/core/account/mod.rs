@@ -5,6 +5,7 @@ pub(crate) mod expiry;
 mod fallbacks;
 pub(crate) mod gateway_replies;
 pub mod import_export;
+pub mod imported_pulls;
 pub mod imports;
 pub mod interest;
 mod interventions;

@@ -5,7 +5,7 @@
 //! account's table; see [`super::responses`]. The two locks are never held at the same time.
 
 use super::Account;
-use super::responses::{REPLY_PREFIX, Response};
+use super::responses::{MAX_HOPS, REPLY_PREFIX, Response};
 use crate::latency::MissingReply;
 use ::sublist::subject::{is_subset_match, subject_has_wildcard};
 use parking_lot::Mutex;
@@ -167,6 +167,24 @@ impl Account {
         }
     }
 
+    /// Follows the imports that a request has crossed after it got the reply subject `reply` in this
+    /// account, and withdraws the pull requests that it has become. Call this when `reply` no longer
+    /// leads to the client.
+    pub(crate) fn end_pulls_behind(&self, reply: &[u8]) {
+        let behind = |account: &Account, reply: &[u8]| match account.reply_index.len() {
+            0 => Vec::new(),
+            _ => account.reply_index.matching(reply, None, MAX_HOPS).0,
+        };
+        let mut open = behind(self, reply);
+        for _ in 0..MAX_HOPS {
+            let Some(((_, subject), by)) = open.pop() else { break };
+            if let Some(responses) = by.existing_responses() {
+                responses.forget_pull(&subject);
+            }
+            open.extend(behind(&by, &subject));
+        }
+    }
+
     /// Returns whether all `replies` were checked by `deadline`.
     fn forget_without_interest(
         &self,
@@ -183,6 +201,7 @@ impl Account {
             let Some(responses) = by.existing_responses() else { continue };
             if let Some(response) = responses.forget(&subject) {
                 response.failed(MissingReply::InterestLost);
+                by.end_pulls_behind(&subject);
             }
         }
         true

@@ -9,6 +9,7 @@
 use super::Account;
 use super::expiry::Expiry;
 use super::import_export::ServiceExport;
+use super::imported_pulls::ImportedPull;
 use crate::latency::sampling::header_bytes;
 use crate::latency::{MissingReply, TrackedRequest};
 use jetstream_util::base62;
@@ -69,6 +70,8 @@ pub struct Response {
     pub right: PublishRight,
     /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<TrackedRequest>>,
+    /// The pull request that this entry leads back to, if any.
+    pub(crate) pull: Option<Arc<ImportedPull>>,
     /// This entry receives message traces instead of a response; each server may send one trace.
     of_traces: bool,
     since: Instant,
@@ -92,6 +95,7 @@ impl Response {
             share: false,
             right: PublishRight::Unknown,
             tracked: None,
+            pull: None,
             of_traces: false,
             since: now,
         }
@@ -122,7 +126,9 @@ impl Response {
 
     /// Returns the size in bytes of the data whose length the requestor controls.
     pub(super) fn bytes(&self) -> usize {
-        self.reply.len() + self.tracked.as_ref().map_or(0, |tracked| header_bytes(tracked.header()))
+        self.reply.len()
+            + self.tracked.as_ref().map_or(0, |tracked| header_bytes(tracked.header()))
+            + self.pull.as_deref().map_or(0, ImportedPull::bytes)
     }
 
     fn deadline(&self) -> Instant {
@@ -183,7 +189,7 @@ impl Responses {
         // Index the response first, because any thread that finds it in the table may remove it
         // from both the table and the index.
         let requestor = response.requestor.clone();
-        let reply = response.reply.clone();
+        let (reply, pull) = (response.reply.clone(), response.pull.clone());
         requestor.reply_index.add(&response, &subject);
         let recorded = {
             let mut waiting = self.waiting.lock();
@@ -209,6 +215,9 @@ impl Responses {
             }
         }
 
+        if let Some(pull) = pull {
+            pull.set_reply(&subject);
+        }
         self.expiry.wake_by(deadline);
         Some(subject)
     }
@@ -245,6 +254,14 @@ impl Responses {
         Some(response)
     }
 
+    /// Removes a pending response if it belongs to a pull request.
+    pub(super) fn forget_pull(&self, subject: &[u8]) {
+        let is_pull = self.waiting.lock().get(subject).is_some_and(|it| it.pull.is_some());
+        if is_pull {
+            self.forget(subject);
+        }
+    }
+
     /// Removes the responses that have timed out. Returns the earliest deadline of the others.
     pub fn expire(&self, now: Instant) -> Option<Instant> {
         let (expired, next) = {
@@ -273,6 +290,7 @@ impl Responses {
         };
         let ended: Vec<_> = self.waiting.lock().extract_if(|_, response| ends(response)).collect();
         for (subject, response) in ended {
+            response.responder.end_pulls_behind(&subject);
             response.requestor.reply_index.remove(&response, subject);
         }
     }

@@ -10,6 +10,7 @@ use super::admission::{check_dead_letters, may_enter, publish_right};
 use super::owned::confine_trace;
 use super::subjects::ACK_PREFIX;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
+use crate::account::imported_pulls::ImportedPull;
 use crate::account::responses::{MAX_HOPS, PublishRight, Response, reply_subject};
 use crate::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::auth::read_permissions::Refusal;
@@ -22,6 +23,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_subset_match;
 use eventloop::Stager;
 use jetstream_api::admission::{Cause, Via, is_inbox};
+use jetstream_api::consumer::pull_tag::withdrawn_reply;
 use jetstream_api::consumer::subjects::is_pull;
 use jetstream_api::headers::RELAYED_TO_SYSTEM;
 use jetstream_api::intervention::Intervention;
@@ -202,6 +204,15 @@ impl Fanout {
         }
 
         let Some(importer) = import.importer() else { return false };
+        if message.reply.is_empty()
+            && !import.automatic
+            && let Some(reply) = withdrawn_reply(message.header())
+        {
+            // The consumer knows the request by the reply subject that this import has given it.
+            importer.end_pulls_behind(reply);
+            return true;
+        }
+
         let exporter = &import.exporter;
         let target = import.target(message.routed_by());
         if is_wider_than(&target, &import.to) {
@@ -246,6 +257,11 @@ impl Fanout {
                 Response::new(&importer, exporter, message.reply, &import.export, now);
             response.right = publish_right(origin, message.reply);
             response.imported = Some(import.to.clone());
+            if !import.automatic {
+                let body = message.payload_crlf.get(message.header_len..message.len());
+                let body = body.unwrap_or_default();
+                response.pull = ImportedPull::of(exporter, &subject, body).map(Arc::new);
+            }
             let reply = self.expect(response.to_request(import.share, tracked));
             if reply.is_none() {
                 return false;
@@ -260,6 +276,7 @@ impl Fanout {
                 if let Some(reply) = expected
                     && let Some(response) = exporter.responses(0).forget(&reply)
                 {
+                    response.pull.iter().for_each(|pull| pull.end());
                     response.failed(MissingReply::NoDelivery);
                 }
                 // Unlike with a stream import, a request that is not forwarded to the service
@@ -323,9 +340,11 @@ impl Fanout {
         if unheard
             && let Some(reply) = expected
             && let Some(response) = exporter.responses(0).forget(&reply)
-            && !any
         {
-            response.failed(MissingReply::NoDelivery);
+            response.pull.iter().for_each(|pull| pull.end());
+            if !any {
+                response.failed(MissingReply::NoDelivery);
+            }
         }
         any
     }
@@ -463,6 +482,13 @@ impl Fanout {
             return false;
         }
 
+        if let Some(pull) = &response.pull {
+            if message.is_delivery() {
+                pull.delivered();
+            } else if headers::status(message.header()).is_some_and(|status| status.code != 100) {
+                pull.end();
+            }
+        }
         if let Some(tracked) = &response.tracked {
             let results = responder.results();
             match origin.client {

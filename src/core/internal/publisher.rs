@@ -2,6 +2,7 @@
 
 use super::client::Client;
 use super::link_shares::{LinkShares, OutputLevel, SHARE_BYTES};
+use crate::account::imported_pulls::Withdrawal;
 use crate::account::{Account, TrafficBatch};
 use crate::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject, may_enter};
 use crate::peers::link::Link;
@@ -121,6 +122,16 @@ impl Publisher {
         message: &OutgoingMessage<'_>,
     ) -> bool {
         self.send(account, origin, Sender::OnBehalf, None, message, None)
+    }
+
+    /// Publishes the withdrawals of pull requests, and hands them over.
+    pub fn withdraw(&mut self, withdrawals: &[Withdrawal]) {
+        let origin = Origin::internal(Kind::JetStream, 0, Cause::Publish);
+        for Withdrawal { account, subject, header } in withdrawals {
+            let message = OutgoingMessage { subject, header, ..OutgoingMessage::default() };
+            self.publish_in(account, &origin, &message);
+        }
+        self.hand_over();
     }
 
     fn send(

@@ -31,6 +31,23 @@ pub const PROBE_LEVEL: &str = "2147483647";
 pub const WITHDRAWN: &str = "Request Withdrawn";
 /// The request is the rest of an earlier request. The consumer sends its first heartbeat at once.
 pub const RESENT: &str = "resent";
+/// The header of a message that withdraws the request with this reply subject, which a service import
+/// has made. The message has no reply subject of its own, so a Go server ignores it.
+const WITHDRAWS: &str = "Nats-Pull-Withdrawn";
+
+/// Returns the header block of the message that withdraws the request with an import's `reply`.
+pub fn withdrawal(reply: &[u8]) -> Vec<u8> {
+    let mut header = Vec::new();
+    headers::append(&mut header, WITHDRAWS, &String::from_utf8_lossy(reply));
+    header
+}
+
+/// Returns the reply subject that a [`withdrawal`] names. Only the random subjects of imports count,
+/// so that a client cannot withdraw another client's request.
+pub fn withdrawn_reply(header: &[u8]) -> Option<&[u8]> {
+    headers::value(header, WITHDRAWS)
+        .filter(|reply| reply.starts_with(b"_R_.") && sublist::subject::subject_is_literal(reply))
+}
 
 /// Identifies one transmission of a pull request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -10,6 +10,7 @@ use crate::config::ConsumerConfig;
 use crate::working_memory::WorkingMemory;
 use bytes::BytesMut;
 use jetstream_util::base62::short_hash;
+use std::borrow::Cow;
 use std::sync::Arc;
 
 const ACK_PREFIX: &str = "$JS.ACK.";
@@ -160,6 +161,17 @@ pub fn is_pull_with_any_prefix(subject: &[u8]) -> bool {
 #[inline]
 pub fn is_pull_by_ack(subject: &[u8], body: &[u8]) -> bool {
     body.starts_with(b"+NXT") && subject.starts_with(b"$JS.ACK.")
+}
+
+/// If a message is a pull request or `+NXT`, returns the subject of the consumer's pull requests and
+/// the body of the request.
+pub fn pull_subject<'a>(subject: &'a [u8], body: &'a [u8]) -> Option<(Cow<'a, [u8]>, &'a [u8])> {
+    if !is_pull_by_ack(subject, body) {
+        return is_pull_with_any_prefix(subject).then_some((subject.into(), body));
+    }
+    let (stream, consumer) = acked_names(subject)?;
+    let subject = [NEXT_PREFIX.as_bytes(), stream, b".", consumer].concat();
+    Some((subject.into(), body.strip_prefix(b"+NXT")?.trim_ascii()))
 }
 
 /// A subscription that shows other servers that a consumer has a leader.
