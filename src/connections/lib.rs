@@ -46,3 +46,5 @@ fn in_turn<R>(io: &mut eventloop::Io<'_>, check: impl FnOnce() -> R) -> R {
     io.stager.charge(spent);
     result
 }
+
+pub use client::pulls::LAST_STATUS_PAUSE;

@@ -68,6 +68,8 @@ pub enum ReactorMessage {
     LameDuck,
     /// Stop accepting gateways, and close the inbound ones.
     CloseInboundGateways,
+    /// End the pull requests that would be lost with their connections.
+    EndPulls,
     /// Close all connections and stop the reactor.
     Shutdown,
 }
@@ -720,6 +722,13 @@ impl Service for Worker {
                         && gateway.is_inbound()
                     {
                         gateway.link_state.close(io, ClosedState::ServerShutdown);
+                    }
+                });
+            }
+            ReactorMessage::EndPulls => {
+                core.for_each(self, |_, conn, io| {
+                    if let Connection::Client(client) = conn {
+                        client.end_unsent_pulls(io);
                     }
                 });
             }

@@ -3,6 +3,7 @@
 use super::Server;
 use nats_base::closed::ClosedState;
 use nats_base::config::options::auth::ConnectionType;
+use nats_connections::LAST_STATUS_PAUSE;
 use nats_connections::worker::ReactorMessage;
 use nats_core::delivery::Kind;
 use std::sync::Arc;
@@ -57,12 +58,21 @@ impl Server {
 
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.services().stop_jetstream();
+        self.end_pull_requests();
         self.core().lifetime.close_inboxes();
         self.connections().reactors.notify_all(|| ReactorMessage::Shutdown);
         self.core().lifetime.join_threads();
         log_notice!(self.core().log, "Server Exiting..");
 
         self.core().lifetime.end_shutdown();
+    }
+
+    /// Ends the clients' pull requests, and gives the clients time to read the last statuses.
+    fn end_pull_requests(&self) {
+        if self.core().clients().iter().any(|client| client.traits().owns_pulls()) {
+            self.connections().reactors.notify_all(|| ReactorMessage::EndPulls);
+            std::thread::sleep(LAST_STATUS_PAUSE);
+        }
     }
 
     /// Closes the MQTT connections while JetStream and links can still accept their will messages.

@@ -104,6 +104,32 @@ fn waiting_pull_requests_are_notified_of_shutdown() {
     server.wait_for_log("JetStream Shutdown");
 }
 
+/// A worker of nats-py never fetches again if the status and the close arrive together. The pause is
+/// a lower bound, which a slow machine cannot break.
+#[test]
+fn a_connection_outlasts_the_status_that_ends_its_pull_request_at_shutdown() {
+    let store = tempfile::tempdir().expect("a directory");
+    let mut server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", "");
+    consumer(&mut wire, "S", "c", "");
+    wire.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.c inbox 2\r\n10\r\n");
+    wire.expect_nothing();
+    server.signal("TERM");
+    assert!(wire.message().1.starts_with(b"NATS/1.0 409 Server Shutdown"));
+    wire.expect_close();
+
+    let (_, log) = server.wait_for_exit();
+    let time_of = |text: &str| {
+        let line = log.lines().rfind(|line| line.ends_with(text)).expect(text);
+        let words: Vec<&str> = line.split(' ').collect();
+        let time = format!("{}T{}Z", words[1].replace('/', "-"), words[2]);
+        time.parse::<jiff::Timestamp>().expect("a time")
+    };
+    let pause = time_of("Server Exiting..").duration_since(time_of("JetStream Shutdown"));
+    assert!(pause.as_millis() >= 50, "{log}");
+}
+
 /// These consumers deliver into a stream, which never acknowledges, so only their read speed limits
 /// them.
 #[test]

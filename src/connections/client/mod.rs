@@ -6,7 +6,7 @@ mod adapter;
 pub(crate) mod changes;
 pub(crate) mod login;
 mod pre_connect;
-mod pulls;
+pub(crate) mod pulls;
 mod read_permissions;
 mod reload;
 mod throttle;
@@ -63,6 +63,7 @@ const TIMER_SUBSCRIPTIONS: u8 = 4;
 const TIMER_EXPIRY: u8 = 5;
 const TIMER_THROTTLE: u8 = 6;
 pub(crate) const TIMER_PULLS: u8 = 7;
+const TIMER_LEAVE: u8 = 8;
 
 /// The longest base delay between CONNECT and the first PING.
 const FIRST_PING_MS: u64 = 2_000;
@@ -251,12 +252,12 @@ impl Client {
     /// Closes the connection. The first reason given is kept.
     pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
         let first = self.reason.is_none();
+        if first && reason == ClosedState::ServerShutdown && self.end_unsent_pulls(io) {
+            return io.arm(TIMER_LEAVE, pulls::LAST_STATUS_PAUSE.as_millis() as u64);
+        }
         let reason = *self.reason.get_or_insert(reason);
         if first {
             self.notify_closed(reason);
-        }
-        if first && reason == ClosedState::ServerShutdown {
-            self.end_unsent_pulls(io);
         }
         io.close(!reason.skips_flush());
     }
@@ -521,6 +522,7 @@ impl Client {
             TIMER_SUBSCRIPTIONS => self.close(io, ClosedState::MaxSubscriptionsExceeded),
             TIMER_EXPIRY => self.expiry_timer(io),
             TIMER_THROTTLE => self.throttle_timer(io),
+            TIMER_LEAVE => self.close(io, ClosedState::ServerShutdown),
             _ => {}
         }
     }

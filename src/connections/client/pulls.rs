@@ -29,6 +29,9 @@ const MAX_SERVED: usize = 1_024;
 /// ordinary lookup takes a few dozen. A request whose lookup costs more gets no owner, because an
 /// owner repeats the lookup even while the client is idle.
 const MAX_LOOKUP_STEPS: usize = 512;
+/// The time between the statuses that end a client's pull requests at shutdown, and the close of its
+/// connection. A worker of nats-py that gets both at once never fetches again.
+pub const LAST_STATUS_PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
     /// Publishes an admitted pull request through its owner. Returns `false` if the request has no
@@ -130,17 +133,24 @@ impl Client {
     }
 
     /// Ends the open pull requests at server shutdown, which would otherwise be lost with the
-    /// connection.
-    pub(super) fn end_unsent_pulls(&self, io: &mut Io<'_>) {
-        if !self.shared.traits().owns_pulls() {
-            return;
+    /// connection. Only the first call does so. Returns whether a request has ended, in which case the
+    /// connection must stay open for [`LAST_STATUS_PAUSE`].
+    pub(crate) fn end_unsent_pulls(&self, io: &mut Io<'_>) -> bool {
+        if !self.shared.traits().owns_pulls() || self.reason.is_some() {
+            return false;
         }
-        let open: Vec<_> = self
-            .shared
-            .with_pulls(|pulls| pulls.open().map(|it| it.subscription.clone()).collect());
+        let open: Vec<_> = self.shared.with_pulls(|pulls| {
+            let was_leaving = std::mem::replace(&mut pulls.is_leaving, true);
+            pulls.open().filter(|_| !was_leaving).map(|it| it.subscription.clone()).collect()
+        });
+        let mut has_ended = false;
         for sub in open {
-            self.tell_client(io, &sub, |owner, _, effects| owner.shut_down(effects));
+            self.tell_client(io, &sub, |owner, _, effects| {
+                owner.shut_down(effects);
+                has_ended |= !effects.is_empty();
+            });
         }
+        has_ended
     }
 
     /// Returns the only subscription of this connection that matches a reply subject, or `None` if

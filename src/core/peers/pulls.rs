@@ -57,6 +57,8 @@ pub struct OwnedPulls {
     charged_account: Option<u32>,
     /// The reactor's tick for which the connection's timer is armed.
     pub timer_tick: Option<u64>,
+    /// The server has ended the open requests, and is about to close the connection.
+    pub is_leaving: bool,
 }
 
 /// The resources that inboxes hold, and the cost of looking up their receivers once.
@@ -123,6 +125,7 @@ impl OwnedPulls {
             lookup_steps: Charge::default(),
             charged_account: None,
             timer_tick: None,
+            is_leaving: false,
         }
     }
 
