@@ -79,12 +79,21 @@ enum Verdict {
     End(Option<&'static str>),
 }
 
+/// The reply subjects of withdrawn requests that are still in the queue.
+#[derive(Default)]
+struct Withdrawn(BTreeSet<Box<[u8]>>);
+
+impl Withdrawn {
+    fn has(&self, request: &WaitingRequest) -> bool {
+        self.0.contains(&request.reply[..])
+    }
+}
+
 /// The state that only a pull consumer has.
 pub(super) struct PullState {
     waiting: WaitingQueue,
     absent: AbsentPulls,
-    /// The reply subjects of withdrawn requests that are still in the queue.
-    withdrawn: BTreeSet<Box<[u8]>>,
+    withdrawn: Option<Box<Withdrawn>>,
     pinning: Pinning,
     /// When a client last used the consumer.
     last_used: Timestamp,
@@ -99,7 +108,7 @@ impl PullState {
         PullState {
             waiting: WaitingQueue::new(max, ranked),
             absent: AbsentPulls::default(),
-            withdrawn: BTreeSet::new(),
+            withdrawn: None,
             pinning: Pinning::default(),
             last_used: now,
             last_checked: now,
@@ -157,10 +166,12 @@ impl PullState {
         if reply.len() > MAX_WITHDRAWN_BYTES {
             return;
         }
-        self.withdrawn.insert(reply.into());
-        if self.withdrawn.len() * MAX_ALWAYS_CHECKED >= self.waiting.len() {
-            let withdrawn = std::mem::take(&mut self.withdrawn);
-            self.waiting.remove_replaced(|request| withdrawn.contains(&request.reply[..]));
+        let mut withdrawn = self.withdrawn.take().unwrap_or_default();
+        withdrawn.0.insert(reply.into());
+        if withdrawn.0.len() * MAX_ALWAYS_CHECKED >= self.waiting.len() {
+            self.waiting.remove_replaced(|request| withdrawn.has(request));
+        } else {
+            self.withdrawn = Some(withdrawn);
         }
     }
 
@@ -219,9 +230,9 @@ impl PullState {
         };
 
         let mut absent = Vec::new();
-        let withdrawn = std::mem::take(&mut self.withdrawn);
+        let withdrawn = self.withdrawn.take();
         self.waiting.retain(|request| {
-            if withdrawn.contains(&request.reply[..]) {
+            if withdrawn.as_ref().is_some_and(|it| it.has(request)) {
                 return false;
             }
             if let Some(inbox) = &mut request.inbox {
@@ -376,7 +387,9 @@ impl PullState {
             // for the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
-        if !request.has_interest(turn.interest) || self.withdrawn.contains(&request.reply[..]) {
+        if !request.has_interest(turn.interest)
+            || self.withdrawn.as_ref().is_some_and(|it| it.has(request))
+        {
             return Some(Verdict::End(None));
         }
         // A single request needs no check here, because each turn checks the front request at its
