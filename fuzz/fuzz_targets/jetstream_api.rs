@@ -107,6 +107,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         info_queue_limit: 0,
         working_memory: jetstream_api::working_memory::DEFAULT_MIN_BYTES..=u64::MAX,
         memory_budget: Default::default(),
+        expiry_limit: Default::default(),
         batches: BatchLimits::default(),
         ack_format: AckFormat::V1,
         api_reply_v2: false,

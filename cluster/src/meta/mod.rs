@@ -9,6 +9,7 @@
 pub mod assignment;
 pub(crate) mod assignments;
 pub(crate) mod balance;
+pub(crate) mod clocks;
 pub(crate) mod consumer_request;
 pub mod convergence;
 pub mod group;

@@ -71,11 +71,12 @@ use jetstream::shard::{
 use jetstream_api::message::Incoming;
 use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
 use jetstream_stream::sourcing::Withdrawal;
-use jetstream_util::clock::ClockStep;
+use jetstream_util::clock::{ClockCorrection, ClockStep};
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
 pub use join_error::JoinError;
+use meta::cluster_time::ClusterTime;
 use meta::foreign_cluster::{ForeignPeers, Verdict};
 use meta::identity::FormerSystemAccounts;
 use meta::legacy_leaders::LegacyLeaders;
@@ -139,6 +140,7 @@ pub(crate) struct ClusterState {
     failed_creations: FailedCreations,
     meta_snapshots: MetaSnapshots,
     servers: Servers,
+    cluster_time: ClusterTime,
     foreign_peers: ForeignPeers,
     former_system_accounts: FormerSystemAccounts,
     orphan_sweeper: OrphanSweeper,
@@ -508,6 +510,15 @@ impl ServerShard {
         }
     }
 
+    /// Makes `correction` follow the time on which most servers agree, if this is the meta shard.
+    /// `steady` is the driver's monotonic time at `now`.
+    pub fn share_time(&self, correction: &ClockCorrection, now: Timestamp, steady: Time) {
+        if let Some(cluster) = self.meta_shard() {
+            let uptime = now.saturating_since(cluster.services.since);
+            correction.set_agreed(cluster.state.cluster_time.agreed(uptime), steady);
+        }
+    }
+
     /// Adjusts to a step of the wall clock, like [`Shard::clock_stepped`].
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.engine.clock_stepped(step);
@@ -559,6 +570,7 @@ impl ClusterState {
             failed_creations: FailedCreations::default(),
             meta_snapshots: MetaSnapshots::default(),
             servers: Servers::default(),
+            cluster_time: ClusterTime::default(),
             foreign_peers: ForeignPeers::default(),
             former_system_accounts: FormerSystemAccounts::default(),
             orphan_sweeper: OrphanSweeper::default(),

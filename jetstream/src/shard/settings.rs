@@ -4,6 +4,7 @@ use super::recovery::paths::StorePaths;
 use jetstream_api::consumer::subjects::AckFormat;
 use jetstream_api::guarantees::Guarantees;
 use jetstream_api::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_store::age::ExpiryLimit;
 use jetstream_store::file::encryption::EncryptionConfig;
 use jetstream_store::keys::Keys;
 use jetstream_store::memory_budget::MemoryBudget;
@@ -64,6 +65,8 @@ pub struct Settings {
     pub working_memory: RangeInclusive<u64>,
     /// The budget for the caches of all stores and RAFT logs. Clones of the settings share it.
     pub memory_budget: MemoryBudget,
+    /// The limit for the expiry of all streams' messages. Clones of the settings share it.
+    pub expiry_limit: ExpiryLimit,
     /// Bounds on batches.
     pub batches: BatchLimits,
     /// Whether backups are in the form of servers before 2.15.
@@ -105,6 +108,7 @@ impl Settings {
             info_queue_limit: 0,
             working_memory: DEFAULT_MIN_BYTES..=u64::MAX,
             memory_budget: MemoryBudget::default(),
+            expiry_limit: ExpiryLimit::default(),
             batches: BatchLimits::default(),
             tar_backups: false,
             ack_format: AckFormat::V1,

@@ -15,6 +15,8 @@ use jetstream_api::types::StreamSequence;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 /// The maximum number of TTLs that one proposal expires, unless more TTLs end in the same
@@ -23,6 +25,34 @@ const TTLS_PER_PROPOSAL: usize = 10_000;
 /// The maximum number of TTL proposals in one pass. The next pass repeats proposals that have not
 /// been applied yet.
 const MAX_TTL_PROPOSALS: usize = 25;
+
+/// How soon a pass is repeated while the [`ExpiryLimit`] holds it back.
+pub(crate) const LIMITED_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The latest time that all stores of a server may take for the present when they expire messages. A
+/// clustered server sets the limit by the clocks of the other servers, so that its own clock cannot
+/// expire messages early. Clones share the limit. By default, there is no limit.
+#[derive(Clone, Debug)]
+pub struct ExpiryLimit(Arc<AtomicI64>);
+
+impl Default for ExpiryLimit {
+    fn default() -> ExpiryLimit {
+        ExpiryLimit(Arc::new(AtomicI64::new(i64::MAX)))
+    }
+}
+
+impl ExpiryLimit {
+    /// Sets the limit. With `None`, nothing expires.
+    pub fn set(&self, latest: Option<Timestamp>) {
+        self.0.store(latest.map_or(i64::MIN, Timestamp::nanos), Ordering::Relaxed);
+    }
+
+    /// Returns the time by which messages expire while the clock shows `now`, if any may expire.
+    pub(crate) fn apply(&self, now: Timestamp) -> Option<Timestamp> {
+        let latest = self.0.load(Ordering::Relaxed);
+        (latest > i64::MIN).then(|| now.min(Timestamp::from_nanos(latest)))
+    }
+}
 
 /// The messages that have expired by the leader's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

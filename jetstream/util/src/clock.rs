@@ -5,10 +5,72 @@
 //! clock ([`WallClock`]) and shifts all running timers after a step ([`ClockStep`]).
 
 use crate::time::Timestamp;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 /// Smaller differences are drift between the two clocks, too small to affect deadlines.
 const SMALLEST_STEP: Duration = Duration::from_millis(250);
+
+/// The difference up to which two clocks of a cluster count as agreeing. A server's clock can seem
+/// to be behind by half of this, because its reports take time to arrive.
+pub const TOLERANCE: Duration = Duration::from_secs(60);
+
+/// Returns how far two times are apart.
+pub fn distance(one: Timestamp, other: Timestamp) -> Duration {
+    one.max(other).saturating_since(one.min(other))
+}
+
+/// Replaces a server's wall clock with the time that most servers of its cluster show, while the two
+/// differ by more than [`TOLERANCE`]. All shards of the server share one value.
+///
+/// The correction is a fixed offset, so the corrected clock runs as evenly as the wall clock. The
+/// shards notice a change of the offset as a [`ClockStep`].
+#[derive(Debug)]
+pub struct ClockCorrection {
+    /// The agreed time at the zero of the monotonic clock, in nanoseconds, or [`Self::UNKNOWN`].
+    agreed_origin: AtomicI64,
+    /// The nanoseconds that are added to the wall clock.
+    offset: AtomicI64,
+}
+
+impl Default for ClockCorrection {
+    fn default() -> ClockCorrection {
+        ClockCorrection { agreed_origin: AtomicI64::new(Self::UNKNOWN), offset: AtomicI64::new(0) }
+    }
+}
+
+impl ClockCorrection {
+    const UNKNOWN: i64 = i64::MIN;
+
+    /// Records the time on which most servers agree, if any, at the monotonic time `steady`.
+    pub fn set_agreed(&self, agreed: Option<Timestamp>, steady: Duration) {
+        let origin = agreed.map_or(Self::UNKNOWN, |time| time.saturating_sub(steady).nanos());
+        self.agreed_origin.store(origin, Ordering::Relaxed);
+    }
+
+    /// Returns the time to use while the wall clock shows `wall`, at the monotonic time `steady`.
+    pub fn apply(&self, wall: Timestamp, steady: Duration) -> Timestamp {
+        let moved = |offset: i64| Timestamp::from_nanos(wall.nanos().saturating_add(offset));
+        let origin = self.agreed_origin.load(Ordering::Relaxed);
+        let before = self.offset.load(Ordering::Relaxed);
+        let agreed = Timestamp::from_nanos(origin).saturating_add(steady);
+
+        // A correction ends at a smaller difference than it begins, so that a clock near the limit
+        // does not step back and forth.
+        let tolerance = if before == 0 { TOLERANCE } else { TOLERANCE / 2 };
+        let offset = if origin == Self::UNKNOWN || distance(wall, agreed) <= tolerance {
+            0
+        } else if distance(moved(before), agreed) <= TOLERANCE / 2 {
+            before
+        } else {
+            agreed.nanos().saturating_sub(wall.nanos())
+        };
+        if offset != before {
+            self.offset.store(offset, Ordering::Relaxed);
+        }
+        moved(offset)
+    }
+}
 
 /// Returns the offset in nanoseconds that converts the times of another clock to the times of the
 /// local clock. `shown` is a time that the other clock has already reached, and `now` is the local
@@ -89,6 +151,27 @@ impl WallClock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clock_is_corrected_only_while_it_is_far_from_the_agreed_time() {
+        let correction = ClockCorrection::default();
+        for (agreed, wall, used) in [
+            (None, 8_200, 8_200),
+            (Some(1_000), 1_060, 1_060),
+            (Some(1_000), 8_200, 1_000),
+            // Late reports do not move the corrected clock.
+            (Some(980), 8_200, 1_000),
+            (Some(1_000), 1_045, 1_000),
+            (Some(1_000), 1_030, 1_030),
+            (Some(1_000), 100, 1_000),
+            (None, 100, 100),
+        ] {
+            let steady = Duration::from_secs(7);
+            correction.set_agreed(agreed.map(Timestamp::from_seconds), steady);
+            let time = correction.apply(Timestamp::from_seconds(wall), steady);
+            assert_eq!(time, Timestamp::from_seconds(used), "{agreed:?}, {wall}");
+        }
+    }
 
     fn step(seconds: i64, to: i64) -> ClockStep {
         ClockStep { nanos: seconds * 1_000_000_000, now: Timestamp::from_seconds(to) }

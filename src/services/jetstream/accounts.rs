@@ -7,7 +7,7 @@
 //! stop the streams in bounded steps. In a cluster, the assignments decide which stores are opened.
 
 use super::Handle;
-use super::worker::now;
+use super::clock::now;
 use cluster::shard::ServerShard;
 use jetstream::shard::{AccountSpec, Host, Level, OpenedAccount};
 use jetstream_util::cpu_yield::paced;

@@ -1,8 +1,9 @@
 //! Opens a store directory of this machine for reading: for `nats-server store`, `--migrate` and
 //! `--recover`.
 
+use super::clock::now;
 use super::settings::{self, StoreDir};
-use super::worker::{SystemRandom, now};
+use super::worker::SystemRandom;
 use cluster::inspect::{Entries, Findings, Inspector};
 use cluster_raft::storage::StoredLogs;
 use jetstream_disk::{Disk, DiskFile, OpenMode, RealDisk};

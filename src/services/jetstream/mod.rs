@@ -8,6 +8,7 @@
 
 mod accounts;
 mod backlog;
+mod clock;
 mod domain;
 mod driver;
 pub mod inspection;
@@ -410,12 +411,12 @@ pub(crate) fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
 
 /// Applies the configured JetStream limits of accounts, and waits for the shards. Does nothing in
 /// operator mode, where claims set the limits.
-pub fn follow_accounts(server: &ServerServices) {
+pub fn follow_accounts(server: &ServerServices, options: &Options) {
     let Some(handle) = server.jetstream() else { return };
     if server.core().authenticator().operators().is_some() {
         return;
     }
-    let mut accounts = settings::accounts(server.core(), &server.core().options());
+    let mut accounts = settings::accounts(server.core(), options);
     // Process accounts that lose JetStream first, because other accounts may need their
     // reservations.
     accounts.sort_by_key(|spec| spec.limits.is_some());

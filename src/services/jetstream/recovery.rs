@@ -1,9 +1,10 @@
 //! `--recover`: performs the startup recovery that a Go server cannot do, without serving clients
 //! or contacting peers.
 
+use super::clock::now;
 use super::inspection::inspect;
 use super::settings::{self, StoreDir};
-use super::worker::{SystemRandom, now};
+use super::worker::SystemRandom;
 use super::{StartError, store_lock};
 use cluster::inspect::{Entries, Findings, InspectedStream};
 use cluster_raft::storage::StoredLogs;

@@ -10,6 +10,7 @@ use jetstream_api::guarantees::{Commit, Guarantees};
 use jetstream_api::responses::AccountLimits;
 use jetstream_api::responses::Tiers;
 use jetstream_api::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_store::age::ExpiryLimit;
 use jetstream_store::file::encryption::Cipher;
 use jetstream_store::keys::Keys;
 use jetstream_store::memory_budget::{DEFAULT_LIMIT_BYTES, MemoryBudget};
@@ -101,6 +102,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         info_queue_limit: positive(o.info_queue_limit),
         working_memory: working_memory(o),
         memory_budget: MemoryBudget::new(cache_bytes(server, o)),
+        expiry_limit: ExpiryLimit::default(),
         batches: batches(o),
         tar_backups: has_flag("js_tar_backups"),
         ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },

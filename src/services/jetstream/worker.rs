@@ -21,6 +21,7 @@
 //! because the messages would only move from disk into memory.
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
+use super::clock::Clock;
 use super::driver::{Driver, Subscriptions, watcher_of};
 use super::interests::ShardInterests;
 use super::requester::Sender;
@@ -42,7 +43,6 @@ use jetstream_api::message::Incoming;
 use jetstream_disk::{JournaledDisk, SharedDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::keys::Secrets;
-use jetstream_util::clock::WallClock;
 use jetstream_util::cpu_yield::paced;
 use jetstream_util::time::Timestamp;
 use nats_base::process::banner;
@@ -56,7 +56,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::thread::Scope;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 /// The time that a pass spends on each of three kinds of work: priority messages, other messages
 /// and deliveries. Timers get half of this time. Finishing a job and committing get a quarter of
@@ -97,32 +97,6 @@ impl RandomSource for SystemRandom {
         if let Err(error) = getrandom::fill(buffer) {
             panic!("no randomness from the system: {error}");
         }
-    }
-}
-
-pub(super) fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_nanos(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
-}
-
-/// Detects when the wall clock is set.
-struct Clock {
-    started: Instant,
-    wall: WallClock,
-}
-
-impl Clock {
-    fn start() -> Clock {
-        Clock { started: Instant::now(), wall: WallClock::new(now(), Duration::ZERO) }
-    }
-
-    /// Returns the current time. If the wall clock was set, tells the engine first.
-    fn notify(&mut self, engine: &mut ServerShard) -> Timestamp {
-        let now = now();
-        if let Some(step) = self.wall.look(now, self.started.elapsed()) {
-            engine.clock_stepped(step);
-        }
-        now
     }
 }
 
@@ -270,13 +244,14 @@ pub(super) fn start(
     let system =
         system.map(|account| Client::new(server.core(), Kind::System, account, first_inbox));
     let idle = Arc::new(AtomicUsize::new(THREADS - 1));
+    let clock = Clock::start();
     let worker = |(mut engine, inbox): (Shard, &Arc<Inbox>)| {
         let idle = idle.clone();
         engine.set_parallel_for(Arc::new(move |count, call| parallel_for(&idle, count, call)));
         Worker {
             shard: engine.shard().index,
             engine: ServerShard::alone(engine),
-            clock: Clock::start(),
+            clock: clock.clone(),
             subscriptions: Subscriptions::new(
                 server.core(),
                 &router,
@@ -829,6 +804,7 @@ impl Worker {
 
     /// Arms the timer for the engine's next deadline, or for the next check of slow clients.
     fn set_clock(&mut self, inbox: &Inbox) {
+        let now = || self.clock.peek();
         let look = (!self.slow.is_empty()).then(|| now().saturating_add(HOLD_CHECK));
         let summary = self
             .subscriptions

@@ -11,6 +11,7 @@
 //! Invariant: the stream shards receive assignment changes in log order.
 
 mod broken_routes;
+pub(crate) mod cluster_time;
 pub(crate) mod directories;
 pub(crate) mod evacuation_room;
 pub(crate) mod foreign_cluster;
@@ -282,6 +283,7 @@ impl ClusterState {
     /// Reads the files that the previous run left next to the logs. Must be called before the meta
     /// group's log is opened.
     pub(super) fn start_membership(&mut self, cx: &mut ClusterContext<'_>) {
+        self.cluster_time.review(cx);
         if cx.settings.is_observer && membership::was_not_extended(cx) {
             self.observe_meta(false, cx);
         }
@@ -311,6 +313,7 @@ impl ClusterState {
             self.start_meta(cx);
         }
         self.servers.tick(self.leadership.is_meta_observer(), is_full, cx);
+        self.cluster_time.review(cx);
         interim_leader::tick(&self.leadership, &mut self.assets, cx);
     }
 
@@ -321,7 +324,11 @@ impl ClusterState {
         payload: &[u8],
         cx: &mut ClusterContext<'_>,
     ) {
-        match self.servers.on_event(subject, payload, cx) {
+        let event = self.servers.on_event(subject, payload, cx);
+        if matches!(event, Some(ServerEvent::Seen { has_started: true, .. })) {
+            self.cluster_time.review(cx);
+        }
+        match event {
             Some(ServerEvent::Namesake(reason)) => {
                 cx.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
                 self.disable(reason, Files::Keep, cx);

@@ -1,7 +1,7 @@
 //! Streams and consumers while wall clocks are changed. Their logs and snapshots carry the times of
 //! the leader's clock.
 
-use super::script::{SECOND, numbers, text};
+use super::script::{SECOND, merged, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::entries::stream::StreamOp;
 use cluster_raft::types::EntryKind;
@@ -117,6 +117,48 @@ fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
     cluster.clocks_ahead.insert(server, Duration::from_secs(seconds));
     cluster.start(server);
     cluster.seconds(30);
+}
+
+/// The simulated servers do not correct their clocks, so only the limit for expiry protects the
+/// messages.
+#[test]
+#[ignore = "long"]
+fn a_server_whose_clock_is_far_ahead_expires_nothing_early() {
+    for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
+        for (limit, ttl) in
+            [(json!({ "max_age": 100 * SECOND }), ""), (json!({}), "Nats-TTL: 100s")]
+        {
+            let tag = if replicas == 1 { "s2" } else { "C" };
+            let config = json!({
+                "storage": storage, "num_replicas": replicas, "allow_msg_ttl": true,
+                "placement": { "tags": [tag] },
+            });
+            let mut cluster = TestCluster::with_stream(merged(config, limit));
+            cluster.send("s.a", ttl, "0");
+            restart_ahead(&mut cluster, 2, 7_200);
+            cluster.hand_over("S", 2);
+            cluster.seconds(10);
+            assert_eq!(cluster.content("S"), ["0"], "{storage}, R{replicas}, {ttl}");
+            assert!(cluster.log().contains("The clock of s2 is 7200s ahead of most servers"));
+
+            cluster.seconds(70);
+            assert_eq!(cluster.content("S"), numbers(0..0), "{storage}, R{replicas}, {ttl}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn two_servers_whose_clocks_differ_expire_by_the_earlier_clock() {
+    let mut cluster = TestCluster::new(2);
+    cluster.add_stream(json!({ "num_replicas": 2, "max_age": 100 * SECOND }));
+    cluster.fill(0..1);
+    restart_ahead(&mut cluster, 1, 7_200);
+    cluster.hand_over("S", 1);
+    cluster.seconds(10);
+    assert_eq!(cluster.content("S"), ["0"]);
+    cluster.seconds(70);
+    assert_eq!(cluster.content("S"), numbers(0..0));
 }
 
 #[test]

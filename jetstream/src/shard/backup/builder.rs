@@ -222,7 +222,7 @@ impl StreamBuilder {
         // can have lower sequences.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
         let filled = if config.storage == StorageType::Memory {
-            MemoryStore::new(config).map(|store| TargetStore::Memory(Box::new(store)))
+            plan.files.memory_store(config).map(|store| TargetStore::Memory(Box::new(store)))
         } else {
             let store =
                 plan.files.open_files(&plan.account, &config, plan.dir.clone(), created, now);

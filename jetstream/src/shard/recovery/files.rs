@@ -240,13 +240,18 @@ impl Files {
         now: Timestamp,
     ) -> StoreResult<Box<dyn Store>> {
         if config.storage == StorageType::Memory {
-            return Ok(Box::new(MemoryStore::new(config.clone())?));
+            return Ok(Box::new(self.memory_store(config.clone())?));
         }
         let dir = self.settings.paths().stream(account, &config.name);
         let mut options = self.options(account, dir, created);
         // The two parents are the account's directory and its `streams` subdirectory.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
         Ok(Box::new(FileStore::open(options, config.clone(), now)?))
+    }
+
+    /// Creates the store of a stream in memory.
+    pub(crate) fn memory_store(&self, config: StreamConfig) -> StoreResult<MemoryStore> {
+        Ok(MemoryStore::new(config)?.with_expiry_limit(self.settings.expiry_limit.clone()))
     }
 
     /// Opens the store of a stream in that directory.
@@ -266,6 +271,7 @@ impl Files {
         options.encryption = self.settings.encryption(account);
         options.memory = self.settings.memory_budget.clone();
         options.age_rule = self.age_rule;
+        options.expiry_limit = self.settings.expiry_limit.clone();
         options.parallel_for =
             if self.is_serving { on_half(&self.parallel_for) } else { self.parallel_for.clone() };
         options

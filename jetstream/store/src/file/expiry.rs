@@ -4,7 +4,7 @@
 use super::FileStore;
 use super::remove::Removal;
 use super::timers::PROPOSAL_INTERVAL;
-use crate::age::AgeDecision;
+use crate::age::{AgeDecision, LIMITED_INTERVAL};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::schedules::Schedules;
@@ -15,6 +15,17 @@ use jetstream_util::time::Timestamp;
 /// The maximum number of messages that one pass removes or proposes to remove. The next pass
 /// follows immediately and handles the rest.
 const MAX_PER_PASS: usize = 10_000;
+
+/// When an expiry pass must be followed by another.
+enum NextPass {
+    /// The pass has used up its budget.
+    Now,
+    /// The store has messages. The value is the number of nanoseconds until the oldest message
+    /// expires, if known.
+    After(Option<i64>),
+    /// Nothing is left to expire.
+    Never,
+}
 
 impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
@@ -197,15 +208,36 @@ impl FileStore {
     /// Removes the messages that expired while the store was closed, before any client can read
     /// them.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        if !self.expiry.removes_at_open(&self.config) {
-            return Ok(());
+        match self.expiry.limited(now) {
+            Some(until) if self.expiry.removes_at_open(&self.config) => {
+                self.expire_by_age(until, &mut { usize::MAX }).map(drop)
+            }
+            _ => Ok(()),
         }
-        self.expire_by_age(now, &mut { usize::MAX }).map(drop)
     }
 
     /// Runs one expiry pass, for `max_age` and for per-message TTLs.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
+        let until = self.expiry.limited(now);
+        let mut next = match until {
+            Some(until) => self.expire_until(until)?,
+            None => NextPass::After(None),
+        };
+        if until != Some(now) && matches!(next, NextPass::After(_)) {
+            next = NextPass::After(i64::try_from(LIMITED_INTERVAL.as_nanos()).ok());
+        }
+
+        match next {
+            NextPass::Now => self.expiry.set_next_pass(now.nanos()),
+            NextPass::After(oldest) => self.expiry.arm(&self.config, now, oldest),
+            NextPass::Never => self.expiry.disarm(),
+        }
+        Ok(())
+    }
+
+    /// Expires the messages that are due by `now`, which may be earlier than the clock.
+    fn expire_until(&mut self, now: Timestamp) -> StoreResult<NextPass> {
         self.expiry.forget_proposals_of_absent(&self.blocks);
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
@@ -242,19 +274,16 @@ impl FileStore {
         self.tidy()?;
 
         if left == 0 {
-            self.expiry.set_next_pass(now.nanos());
-            return Ok(());
+            return Ok(NextPass::Now);
         }
         if self.totals.messages == 0 && !self.expiry.has_ttls() {
-            self.expiry.disarm();
-            return Ok(());
+            return Ok(NextPass::Never);
         }
 
         if waiting {
             oldest = Some(oldest.map_or(PROPOSAL_INTERVAL, |o| o.min(PROPOSAL_INTERVAL)));
         }
-        self.expiry.arm(&self.config, now, oldest);
-        Ok(())
+        Ok(NextPass::After(oldest))
     }
 
     /// Starts or stops the timers, as the configuration requires.

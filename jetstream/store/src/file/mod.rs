@@ -150,7 +150,7 @@ use self::store_files::StoreFiles;
 use self::store_keys::StoreKeys;
 use self::subjects::Subjects;
 use self::totals::Totals;
-use crate::age::AgeRule;
+use crate::age::{AgeRule, ExpiryLimit};
 use crate::error::{StoreError, StoreResult};
 use crate::memory_budget::MemoryBudget;
 use crate::read_budget::ReadMeter;
@@ -228,6 +228,8 @@ pub struct FileStoreOptions {
     /// The rule that applies until [`Store::set_age_rule`](crate::Store::set_age_rule) is called.
     /// With [`AgeRule::Remove`], opening the store removes the messages that are too old.
     pub age_rule: AgeRule,
+    /// The server's limit for expiry.
+    pub expiry_limit: ExpiryLimit,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -257,6 +259,7 @@ impl FileStoreOptions {
             is_log: false,
             synced_through: None,
             age_rule: AgeRule::Remove,
+            expiry_limit: ExpiryLimit::default(),
             memory: MemoryBudget::default(),
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,

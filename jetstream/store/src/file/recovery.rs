@@ -150,7 +150,7 @@ impl FileStore {
             now: now.nanos(),
             maintenance: Maintenance::new(1, Summaries::new(options.summaries_from)),
             reclaimer: Default::default(),
-            expiry: super::timers::Expiry::new(options.age_rule),
+            expiry: super::timers::Expiry::new(options.age_rule, options.expiry_limit),
             snapshots: Default::default(),
         })
     }

@@ -9,7 +9,7 @@ use super::store_files::StoreFiles;
 use super::subjects::Subjects;
 use super::sync_order::SyncOrder;
 use super::totals::Totals;
-use crate::age::{AgeDecision, AgeExpiry, AgeRule, rule_cutoff};
+use crate::age::{AgeDecision, AgeExpiry, AgeRule, ExpiryLimit, rule_cutoff};
 use crate::markers::marker_for;
 use crate::message::StoredMessage;
 use crate::schedules::Schedules;
@@ -48,6 +48,7 @@ pub(super) struct Expiry {
     /// See [`Store::set_proposes_expiry`](crate::Store::set_proposes_expiry).
     proposes: bool,
     age: AgeExpiry,
+    limit: ExpiryLimit,
     /// All messages below this sequence never expire, so a pass by age starts here.
     age_cursor: u64,
     deadline: Option<i64>,
@@ -58,13 +59,14 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    pub(super) fn new(rule: AgeRule) -> Expiry {
+    pub(super) fn new(rule: AgeRule, limit: ExpiryLimit) -> Expiry {
         Expiry {
             ttls: None,
             schedules: None,
             saves_schedules: false,
             proposes: false,
             age: AgeExpiry::new(rule),
+            limit,
             age_cursor: 0,
             deadline: None,
             proposed: HashMap::new(),
@@ -385,6 +387,11 @@ impl Expiry {
             schedules.retain(|seq| seq <= last);
         }
         self.forget_proposals();
+    }
+
+    /// See [`ExpiryLimit::apply`].
+    pub(super) fn limited(&self, now: Timestamp) -> Option<Timestamp> {
+        self.limit.apply(now)
     }
 
     /// Whether an expiry pass is due.

@@ -3,7 +3,7 @@
 use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::StoreEffect;
-use crate::age::{AgeDecision, rule_cutoff};
+use crate::age::{AgeDecision, ExpiryLimit, LIMITED_INTERVAL, rule_cutoff};
 use crate::error::StoreResult;
 use crate::limits::limit;
 use crate::markers::marker_for;
@@ -42,6 +42,13 @@ impl ScheduleSource for Source<'_> {
 }
 
 impl MemoryStore {
+    /// Makes the store follow the server's limit for expiry.
+    #[must_use]
+    pub fn with_expiry_limit(mut self, limit: ExpiryLimit) -> MemoryStore {
+        self.expiry_limit = limit;
+        self
+    }
+
     fn max_age(&self) -> Option<Duration> {
         limit(self.config.max_age).map(Duration::from_nanos)
     }
@@ -151,13 +158,19 @@ impl MemoryStore {
     /// Removes expired messages, or asks the stream to remove them.
     pub(super) fn expire(&mut self, now: Timestamp) {
         let mut budget = MAX_PER_PASS;
-        let mut oldest_left = self.expire_by_age(now, &mut budget);
-        self.effects.extend(self.age.end_pass(budget > 0, now));
-        if self.age.waits_since().is_some() {
-            oldest_left = oldest_left.map(|left| left.min(PROPOSED_INTERVAL));
+        let until = self.expiry_limit.apply(now);
+        let mut oldest_left = None;
+        if let Some(until) = until {
+            oldest_left = self.expire_by_age(until, &mut budget);
+            self.effects.extend(self.age.end_pass(budget > 0, until));
+            self.expire_by_ttl(until, &mut budget);
         }
 
-        self.expire_by_ttl(now, &mut budget);
+        if until != Some(now) && !self.slots.is_empty() {
+            oldest_left = Some(LIMITED_INTERVAL);
+        } else if self.age.waits_since().is_some() {
+            oldest_left = oldest_left.map(|left| left.min(PROPOSED_INTERVAL));
+        }
         self.age_deadline = None;
         if budget == 0 {
             self.age_deadline = Some(now);

@@ -17,7 +17,7 @@ mod record;
 mod slots;
 mod subjects;
 
-use crate::age::{AgeExpiry, AgeRule, ExpiredRange};
+use crate::age::{AgeExpiry, AgeRule, ExpiredRange, ExpiryLimit};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
@@ -80,6 +80,7 @@ pub struct MemoryStore {
     /// See [`Store::set_proposes_expiry`].
     proposes_expiry: bool,
     age: AgeExpiry,
+    expiry_limit: ExpiryLimit,
     /// All messages below this sequence never expire, so a pass by age starts here.
     age_cursor: u64,
     /// When to look for expired messages next.
@@ -142,6 +143,7 @@ impl MemoryStore {
             age_deadline: None,
             proposes_expiry: false,
             age: AgeExpiry::new(AgeRule::Remove),
+            expiry_limit: ExpiryLimit::default(),
             age_cursor: 0,
             received_any: false,
             effects: VecDeque::new(),

@@ -1,0 +1,71 @@
+//! Applies the [time on which the servers agree](crate::meta::clocks) to this server.
+
+use crate::meta::clocks::{self, Agreement, Clocks};
+use crate::shard::ClusterContext;
+use cluster_raft::types::PeerId;
+use jetstream::shard::Level;
+use jetstream_util::clock::{TOLERANCE, distance};
+use jetstream_util::time::{Time, Timestamp};
+use std::collections::BTreeSet;
+
+/// The meta shard's view of the cluster's clocks.
+#[derive(Default)]
+pub(crate) struct ClusterTime {
+    clocks: Clocks,
+    agreement: Agreement,
+    /// The servers whose clocks have been logged as differing.
+    outliers: BTreeSet<PeerId>,
+}
+
+impl ClusterTime {
+    /// Returns the time that most servers show when this server has run for `uptime`, if any.
+    pub(crate) fn agreed(&self, uptime: Time) -> Option<Timestamp> {
+        let Agreement::Majority(origin) = self.agreement else { return None };
+        Some(origin.saturating_add(uptime))
+    }
+
+    /// Compares the clocks, and sets the limit for the expiry of messages. Call this at startup,
+    /// after a server's statistics, and on every tick.
+    pub(crate) fn review(&mut self, cx: &mut ClusterContext<'_>) {
+        self.clocks.follow(cx.nodes);
+        let mut voters: BTreeSet<PeerId> = cx.meta_members().iter().copied().collect();
+        voters.insert(cx.own);
+        let origin_of = |peer: PeerId| {
+            let reported = self.clocks.origin(peer);
+            if peer == cx.own { reported.or(Some(cx.since)) } else { reported }
+        };
+        let origins: Vec<(PeerId, Timestamp)> =
+            voters.iter().filter_map(|peer| Some((*peer, origin_of(*peer)?))).collect();
+
+        // A new or emptied server does not know the other members yet.
+        let expected = cx
+            .groups
+            .raft(cx.meta.id())
+            .map_or(usize::MAX, |raft| raft.members().cluster_size as usize);
+        let known = origins.iter().map(|(_, origin)| *origin).collect();
+        self.agreement = clocks::compare(known, voters.len().max(expected), cx.time);
+        cx.engine.settings().expiry_limit.set(self.agreement.expiry_limit(cx.now, cx.time));
+        self.report_outliers(&origins, cx);
+    }
+
+    fn report_outliers(&mut self, origins: &[(PeerId, Timestamp)], cx: &mut ClusterContext<'_>) {
+        let (reference, whose, effect) = match self.agreement {
+            Agreement::Awaited => return,
+            Agreement::Majority(origin) => (origin, "most servers", "JetStream uses their time"),
+            Agreement::Earliest(origin) => {
+                (origin, "another server", "messages expire by the earliest clock")
+            }
+        };
+        for (peer, origin) in origins {
+            let seconds = distance(*origin, reference).as_secs();
+            if seconds <= TOLERANCE.as_secs() / 2 {
+                self.outliers.remove(peer);
+            } else if seconds > TOLERANCE.as_secs() && self.outliers.insert(*peer) {
+                let side = if *origin > reference { "ahead of" } else { "behind" };
+                let name = cx.nodes.name(*peer);
+                let text = format!("The clock of {name} is {seconds}s {side} {whose}; {effect}");
+                cx.out.log(Level::Warn, &text);
+            }
+        }
+    }
+}
