@@ -254,3 +254,26 @@ fn shutdown_is_safe_while_accounts_are_being_enabled() {
         assert!(!log.iter().any(|line| line.contains("panicked")), "{log:?}");
     }
 }
+
+#[test]
+fn the_first_user_of_an_account_that_a_reload_adds_can_use_jetstream() {
+    let store = tempfile::tempdir().expect("a directory");
+    let account = |n| format!("A{n} {{ jetstream: on, users: [{{ user: u{n}, password: p }}] }}\n");
+    let accounts = |last| format!("accounts {{ {} }}", (0..=last).map(account).collect::<String>());
+    let server = start(store.path(), "", &accounts(0));
+    for n in 1..=10 {
+        std::thread::scope(|scope| {
+            scope.spawn(|| server.reload(&config(store.path(), "", &accounts(n))));
+            let mut wire = loop {
+                let mut wire = server.connect();
+                let login = format!(r#"{{"verbose":false,"user":"u{n}","pass":"p"}}"#);
+                wire.send(format!("CONNECT {login}\r\nSUB inbox 1\r\nPING\r\n"));
+                if wire.try_line().is_some_and(|line| line == "PONG") {
+                    break wire;
+                }
+            };
+            let info = request(&mut wire, "$JS.API.INFO", "");
+            assert!(!info.contains("\"error\""), "{info}");
+        });
+    }
+}

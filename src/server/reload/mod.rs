@@ -116,6 +116,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> 
 
     // No step after this point can fail.
     let before = server.connections().all_tls();
+    prepare_jetstream(server, &changes, &new);
     server.replace(new.clone(), tls, Arc::new(authenticator));
     for change in &changes {
         apply(server, change, &old, &new);
@@ -196,6 +197,24 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> 
     };
     log_notice!(server.core().log, "Reloaded server configuration {digest}");
     Ok(())
+}
+
+/// Gives JetStream its new limits, and then its accounts, which may need those limits. A new account
+/// must have its JetStream before its users can log in.
+fn prepare_jetstream(server: &Server, changes: &[Change], new: &Options) {
+    let Some(jetstream) = server.services().jetstream() else { return };
+    let usage = jetstream.usage();
+    if changes.contains(&Change::JetStreamDefaultMaxConsumers) {
+        usage.set_max_consumers(new.jetstream.limits.default_max_consumers);
+    }
+    if changes.contains(&Change::JetStreamMaxMemory) || changes.contains(&Change::JetStreamMaxStore)
+    {
+        // A limit that is not configured keeps its automatically chosen value.
+        let memory = new.jetstream.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
+        let store = new.jetstream.store_limit().unwrap_or_else(|| usage.max(StorageType::File));
+        usage.set_max(memory, store);
+    }
+    nats_services::jetstream::follow_accounts(server.services(), new);
 }
 
 /// Loads the options that the server would use if it started now.
@@ -388,24 +407,8 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
             server.remove_ports_file();
             server.write_ports_file();
         }
-        Change::Accounts => nats_services::jetstream::follow_accounts(server.services()),
         Change::JetStreamMetaCompaction => {
             nats_services::jetstream::follow_meta_compaction(server.services(), &new.jetstream)
-        }
-        Change::JetStreamDefaultMaxConsumers => {
-            if let Some(jetstream) = server.services().jetstream() {
-                jetstream.usage().set_max_consumers(new.jetstream.limits.default_max_consumers);
-            }
-        }
-        Change::JetStreamMaxMemory | Change::JetStreamMaxStore => {
-            if let Some(jetstream) = server.services().jetstream() {
-                let o = &new.jetstream;
-                let usage = jetstream.usage();
-                // A limit that is not configured keeps its automatically chosen value.
-                let memory = o.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
-                let store = o.store_limit().unwrap_or_else(|| usage.max(StorageType::File));
-                usage.set_max(memory, store);
-            }
         }
         _ => {}
     }
