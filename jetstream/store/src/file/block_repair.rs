@@ -16,7 +16,7 @@ use super::files::{BlockContent, disk_error, numbered, read_block, replace_block
 use super::index_db::IndexFile;
 use super::purge::each_record;
 use super::record::{NamedHash, NewRecord, RecordKind, find_next};
-use super::scan::{find_unwritten, last_before_damage, scan_verified};
+use super::scan::{find_unwritten, is_never_written, last_before_damage, scan_verified};
 use super::store_files::{BlockKey, StoreFiles};
 use super::store_keys::StoreKeys;
 use super::subject_totals::SubjectTotals;
@@ -99,7 +99,11 @@ impl BlockRepair<'_> {
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
         let is_plain = !content.compressed && content.damage.is_none();
         let only_end = is_plain && scan.damaged_bytes > 0 && scan.is_sound_to_its_end();
-        let ends_in_torn_record = only_end && is_last && scan.ends_in_torn_record();
+        let ends_in_torn_record = only_end && is_last && {
+            let file = self.files.disk().read(&path);
+            let written = written_len(&file.map_err(|error| disk_error("read", &path, &error))?);
+            is_never_written(&content.data, scan.end, written, &hash)
+        };
         if ends_in_torn_record {
             scan.pass_over_end();
         }

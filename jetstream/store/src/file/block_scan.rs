@@ -3,7 +3,7 @@
 use super::block::{Block, MAX_SPAN, Mark};
 use super::cold::point_read::Marks;
 use super::message_table::Outline;
-use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
+use super::record::{EMPTY_RECORD_LEN, NamedHash, Record, RecordKind};
 use super::scan::{ScanItem, scan_verified};
 use jetstream_api::headers;
 use jetstream_api::types::MessageTtl;
@@ -245,15 +245,6 @@ impl<'a> BlockScan<'a> {
     /// Whether nothing but the end of the block is damaged.
     pub(super) fn is_sound_to_its_end(&self) -> bool {
         self.damaged_bytes == self.data.len().saturating_sub(self.end) as u64
-    }
-
-    /// Whether the block ends in a torn record: the server stopped while writing it, so it was
-    /// never acknowledged.
-    pub(super) fn ends_in_torn_record(&self) -> bool {
-        let rest = self.data.get(self.end..).unwrap_or_default();
-        let is_cut =
-            matches!(RawRecord::parse(rest), Err(RecordError::TooShort | RecordError::Overrun));
-        !rest.is_empty() && (is_cut || rest.iter().all(|byte| *byte == 0))
     }
 
     /// Stops counting the block's trailing bytes as corruption.

@@ -63,8 +63,8 @@ pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) 
             is_damaged &= record.kind == RecordKind::Tombstone;
         }
         ScanItem::Damage(range) => {
-            let tail = data.get(range.start..written).unwrap_or_default();
-            is_damaged |= range.end < data.len() || !is_torn(tail, hash);
+            is_damaged |=
+                range.end < data.len() || !is_never_written(data, range.start, written, hash);
         }
     });
     is_damaged.then_some(last)
@@ -91,6 +91,18 @@ pub(super) fn find_unwritten(data: &[u8], file: &[u8], hash: &NamedHash) -> Opti
         before.ends_with(&[0; 4]) || after.starts_with(&[0; 8])
     });
     is_unwritten.then_some((gap.start, last))
+}
+
+/// Whether the bytes of a block from `offset` on are what a power loss leaves of an unfinished write:
+/// the start of a record, then zeros. The zeros are those of the file, whose first `written` bytes
+/// precede them, because decryption turns zeros into noise.
+pub(super) fn is_never_written(
+    data: &[u8],
+    offset: usize,
+    written: usize,
+    hash: &NamedHash,
+) -> bool {
+    is_torn(data.get(offset..written).unwrap_or_default(), hash)
 }
 
 /// Whether `tail` is only the start of a record.

@@ -242,6 +242,35 @@ fn truncated_last_block_keeps_complete_records_and_the_last_sequence() {
     }
 }
 
+/// A power loss can keep the length of a file, and lose the bytes at its end.
+#[test]
+fn zeros_after_the_last_durable_record_are_no_damage() {
+    // The unsynced record is absent, or keeps the first bytes of its header or of its payload.
+    for kept in [0, 3, 40] {
+        Rig::each(
+            1 << 20,
+            |_| {},
+            |rig| {
+                rig.put_many("foo", 3);
+                rig.store().sync().unwrap();
+                let (all, durable) = (rig.all(), rig.read_file("1.blk").len());
+                rig.put("foo", &"unsynced".repeat(20));
+                rig.store().sync().unwrap();
+                rig.close_roughly();
+
+                let mut file = rig.read_file("1.blk");
+                file.truncate(durable + kept);
+                file.extend([0; 900]);
+                rig.write_file("1.blk", &file);
+                rig.open();
+                assert_eq!(warnings(rig), [""; 0], "{kept}");
+                assert_eq!((rig.all(), rig.state().lost), (all, None));
+                assert_eq!(rig.put("foo", "next"), 4);
+            },
+        );
+    }
+}
+
 #[test]
 fn replicated_or_async_stream_lowers_its_last_sequence_when_its_last_block_is_empty() {
     for mode in [PersistMode::Default, PersistMode::Async] {
