@@ -834,9 +834,7 @@ pub(crate) fn last_message_of_a_subject_is_updated_by_removals(make: Maker<'_>) 
     last("foo", Ok(2));
     last("f*", Err(StoreError::MessageNotFound));
     last("*", Ok(2));
-    // A filter that matches all subjects selects the message at the last sequence, which was
-    // removed.
-    last("", Err(StoreError::MessageNotFound));
+    last("", Ok(2));
     assert_eq!(bench.put("foo"), 4);
     bench.remove([4]);
     let found = bench.store.load_last(&SubjectFilter::new("foo")).expect("readable").expect("held");

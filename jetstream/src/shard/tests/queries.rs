@@ -396,3 +396,18 @@ fn a_message_get_or_direct_get_with_no_hdr_omits_the_headers() {
         }
     }
 }
+
+#[test]
+fn the_last_message_of_all_subjects_is_the_last_one_that_was_not_deleted() {
+    both(|server, storage| {
+        server.stream(json!({"name": "S", "subjects": ["s.*"], "storage": storage}));
+        server.publish_many("s.a", 3);
+        for last in [3, 2, 1] {
+            let found = server.api("STREAM.MSG.GET.S", json!({"last_by_subj": ">"}));
+            assert_eq!(found["message"]["seq"], last, "{found}");
+            server.delete_message("S", last);
+        }
+        let found = server.api("STREAM.MSG.GET.S", json!({"last_by_subj": ">"}));
+        assert_eq!(found["error"]["err_code"], 10037);
+    });
+}

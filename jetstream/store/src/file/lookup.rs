@@ -220,7 +220,9 @@ impl FileStore {
     ) -> StoreResult<Option<StoredMessage>> {
         self.check_open()?;
         let seq = match filter {
-            SubjectFilter::All => Some(self.totals.last.seq),
+            SubjectFilter::All if self.blocks.position_of(self.totals.last.seq).is_some() => {
+                Some(self.totals.last.seq)
+            }
             _ => self.last_matching(filter, u64::MAX)?,
         };
         let found = seq.and_then(|seq| Some((seq, self.blocks.position_of(seq)?)));

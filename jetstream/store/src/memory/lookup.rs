@@ -169,7 +169,7 @@ impl MemoryStore {
 
     pub(super) fn find_last(&self, filter: &SubjectFilter) -> Option<StoredMessage> {
         let sequence = match filter {
-            SubjectFilter::All => self.last,
+            SubjectFilter::All => return self.find_previous(filter, self.last).found(),
             filter => {
                 self.meter.walk(filter, &self.subjects).ok()?;
                 let mut last = None;

@@ -369,8 +369,7 @@ fn load_next_and_load_previous_agree_with_a_full_scan() {
             assert_eq!(previous.map(|m| m.sequence().get()), expected, "{which:?} {start}");
         }
         let last = rig.store().load_last(which).unwrap().map(|m| m.sequence().get());
-        let expected = matching.last().copied();
-        assert_eq!(last, if which.is_all() { expected.filter(|n| *n == 300) } else { expected });
+        assert_eq!(last, matching.last().copied(), "{which:?}");
     }
 }
 
