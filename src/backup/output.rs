@@ -1,6 +1,7 @@
 //! The command's output: a line for each result, warnings, and a progress bar on a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
+use jetstream_util::text::printable;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -79,10 +80,4 @@ impl Output {
         self.bar.finish_and_clear();
         let _ = writeln!(io::stderr(), "{}", printable(text));
     }
-}
-
-/// Replaces control characters, so that neither a tenant nor a repository can send escape sequences
-/// to the terminal.
-fn printable(text: impl Display) -> String {
-    text.to_string().replace(char::is_control, "\u{fffd}")
 }

@@ -278,7 +278,8 @@ impl Finding {
 }
 
 fn one_line(text: impl Display) -> String {
-    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    let printable =
+        |letter: char| if jetstream_util::text::is_unprintable(letter) { ' ' } else { letter };
     text.to_string().chars().take(MAX_TEXT_CHARS).map(printable).collect()
 }
 

@@ -3,6 +3,18 @@
 /// The units above the byte. Each unit is 1024 times the previous unit.
 const UNITS: [char; 6] = ['K', 'M', 'G', 'T', 'P', 'E'];
 
+/// Replaces the characters with which a name could control a terminal, or reorder the text around it.
+/// Every output for people passes users' text through this function.
+pub fn printable(text: impl std::fmt::Display) -> String {
+    text.to_string().replace(is_unprintable, "\u{fffd}")
+}
+
+/// Whether [`printable`] replaces a character: a control character, a line or paragraph separator, or
+/// a change of the text's direction.
+pub fn is_unprintable(letter: char) -> bool {
+    letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// A size in bytes as log lines show it: `512 B`, `8.00 MB`. Units are powers of 1024.
 pub fn friendly_bytes(bytes: i64) -> String {
     if bytes < 1024 {

@@ -13,25 +13,34 @@ use std::borrow::Cow;
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use jetstream_util::text::{is_unprintable, printable};
 use jiff::tz::TimeZone;
 
 /// The maximum number of bytes of a message or field that are logged. The limit leaves room for the
 /// longest subject in a client's default control line.
 pub(super) const MAX_TEXT_BYTES: usize = 8 << 10;
 
-/// Sanitises a text that may quote a peer: truncates it, and indents further lines so that they
-/// cannot be mistaken for the server's own log lines.
+/// Sanitises a text that may quote a peer: truncates it, makes it [`printable`], and indents further
+/// lines so that they cannot be mistaken for the server's own log lines.
 pub fn confined(text: &[u8]) -> Cow<'_, [u8]> {
     let body = text.strip_suffix(b"\n").unwrap_or(text);
-    if body.len() <= MAX_TEXT_BYTES && !body.contains(&b'\n') {
+    let is_plain = |text: &str| !text.contains(|it| it != '\t' && is_unprintable(it));
+    if body.len() <= MAX_TEXT_BYTES && str::from_utf8(body).is_ok_and(is_plain) {
         return Cow::Borrowed(text);
     }
     let (kept, cut) = body.split_at(body.len().min(MAX_TEXT_BYTES));
-    let mut shown = String::from_utf8_lossy(kept).replace('\n', "\n\t");
+    let mut shown = printable_lines(kept).replace('\n', "\n\t");
     if !cut.is_empty() {
         shown = format!("{shown}... ({} more bytes)", cut.len());
     }
     Cow::Owned(shown.into_bytes())
+}
+
+/// Like [`printable`], but keeps line feeds and tabs.
+pub(super) fn printable_lines(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text);
+    let line = |line: &str| line.split('\t').map(printable).collect::<Vec<_>>().join("\t");
+    text.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// How important a line is; also its three-letter label.
@@ -304,6 +313,19 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn a_name_cannot_control_the_terminal() {
+        for (text, shown) in [
+            (&b"stream 'a\x1b[2Jb'\n"[..], "stream 'a\u{fffd}[2Jb'"),
+            (b"a\rb\x07\x9b", "a\u{fffd}b\u{fffd}\u{fffd}"),
+            ("a\u{9b}1m\u{202e}b".as_bytes(), "a\u{fffd}1m\u{fffd}b"),
+            (b"one\n\ttwo", "one\n\t\ttwo"),
+            ("caf\u{e9}\t1".as_bytes(), "caf\u{e9}\t1"),
+        ] {
+            assert_eq!(String::from_utf8_lossy(&confined(text)), shown);
+        }
+    }
 
     /// 2024-02-29 23:59:58.000123456 UTC.
     fn leap_day() -> SystemTime {

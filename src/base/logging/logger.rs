@@ -385,10 +385,15 @@ impl Logger {
     }
 
     fn deliver(&self, level: Level, verbose: bool, about: &LineContext<'_>, message: &[u8]) {
-        // Truncate and sanitise the message, except for trace and fatal lines. Traces have a
-        // separate length limit, and a peer cannot cause a fatal line more than once.
-        let shown = (!matches!(level, Level::Trace | Level::Fatal)).then(|| confined(message));
-        let message = shown.as_deref().unwrap_or(message);
+        // Trace and fatal lines are not truncated. Traces have a separate length limit, and a peer
+        // cannot cause a fatal line more than once.
+        let shown = match level {
+            Level::Trace | Level::Fatal => {
+                super::line::printable_lines(message).into_bytes().into()
+            }
+            _ => confined(message),
+        };
+        let message = &*shown;
         if let Some(sink) = &self.custom {
             return sink(level, &String::from_utf8_lossy(message));
         }

@@ -1,9 +1,8 @@
 //! The result of a command, as tables and sentences or as one JSON object.
 
 use cluster::inspect::Findings;
-use jetstream_util::text::friendly_bytes;
+use jetstream_util::text::{friendly_bytes, printable};
 use serde_json::{Map, Value, json};
-use std::fmt::Display;
 use std::io::{self, Write};
 use tabwriter::TabWriter;
 
@@ -75,9 +74,4 @@ fn cell(column: &str, value: &Value) -> String {
         (Value::Null, _) => "-".to_owned(),
         _ => value.to_string(),
     }
-}
-
-/// Replaces control characters: tenants choose names, and must not control the terminal.
-pub(super) fn printable(text: impl Display) -> String {
-    text.to_string().replace(char::is_control, "\u{fffd}")
 }

@@ -2,11 +2,11 @@
 
 use super::Error;
 use super::arguments::StoreArguments;
-use super::report::printable;
 use crate::server::tpm;
 use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use jetstream_disk::STORE_DIR_NAME;
+use jetstream_util::text::printable;
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::options::Options;
 use nats_base::jwt::VerifiedClaims;
