@@ -147,7 +147,7 @@ func failures(results []result) string {
 }
 
 func versionOf(binary string) string {
-	output, err := exec.Command(binary, "--version").Output()
+	output, err := exec.Command(binary, "--version").CombinedOutput()
 	if err != nil {
 		return fmt.Sprintf("%s (--version: %v)", binary, err)
 	}

@@ -87,7 +87,7 @@ fn a_second_server_on_a_store_directory_is_refused() {
     } else {
         format!("is in use by process {}", first.pid())
     };
-    assert!(output.contains(&text), "{output}");
+    assert!(output.contains(&text) && output.contains("-sd DIRECTORY"), "{output}");
     // A crash leaves no lock behind.
     first.signal("KILL");
     first.wait_for_exit();

@@ -80,7 +80,9 @@ pub fn check_unused(dir: &Path) -> Result<(), StartError> {
 
 fn in_use(dir: &Path, process: Option<u32>) -> StartError {
     let by = process.map_or_else(|| "another server".to_owned(), |id| format!("process {id}"));
-    StartError(format!("store directory {dir:?} is in use by {by}"))
+    StartError(format!(
+        "store directory {dir:?} is in use by {by}; give this server another one with -sd DIRECTORY"
+    ))
 }
 
 /// The id of another server's process that uses the store directory, as far as `/proc` shows.

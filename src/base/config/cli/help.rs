@@ -1,13 +1,15 @@
 //! The texts `nats-server` prints about itself.
 
-use super::PROGRAM;
+use super::{Exit, PROGRAM};
 use crate::config::options::tls::{CipherSuite, Curve};
 use crate::info::{VERSION, own_version};
 
-/// The line printed by `-v`. Scripts take the version from its second word.
+/// What `-v` prints. Scripts compare standard output with the Go server's line, so this server's own
+/// version goes to standard error.
 #[must_use]
-pub fn version() -> String {
-    format!("{PROGRAM}: v{VERSION} (in Rust, {})\n", own_version())
+pub fn version() -> Exit {
+    let stderr = format!("{PROGRAM} in Rust, {}\n", own_version());
+    Exit { stderr, ..Exit::printing(format!("{PROGRAM}: v{VERSION}\n")) }
 }
 
 /// The text printed by `-h`, and after an error in the flags.

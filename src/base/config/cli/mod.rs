@@ -253,7 +253,7 @@ fn open_console(options: &mut Options, port: Port) -> Result<(), String> {
 /// The output of `--version`, `--help` and the like, if the command line asks for one.
 fn information(flags: &Flags, rest: &[String]) -> Result<Option<Exit>, String> {
     if flags.show_version {
-        return Ok(Some(Exit::printing(version())));
+        return Ok(Some(version()));
     }
     if flags.show_help {
         return Ok(Some(Exit::printing(USAGE)));
@@ -263,7 +263,7 @@ fn information(flags: &Flags, rest: &[String]) -> Result<Option<Exit>, String> {
     }
     let Some(word) = rest.first() else { return Ok(None) };
     match word.to_lowercase().as_str() {
-        "version" => Ok(Some(Exit::printing(version()))),
+        "version" => Ok(Some(version())),
         "help" => Ok(Some(Exit::printing(USAGE))),
         _ => Err(format!("unrecognized command: {}", quote(word))),
     }
@@ -462,8 +462,9 @@ mod tests {
 
     #[test]
     fn version_and_help_exit_with_0_and_an_unknown_flag_prints_the_usage_and_exits_with_1() {
-        let version = Action::Exit(Exit::printing(version()));
-        assert!(self::version().starts_with("nats-server: v2.15.3 (in Rust, 0."));
+        let version = Action::Exit(version());
+        assert_eq!(self::version().stdout, "nats-server: v2.15.3\n");
+        assert!(self::version().stderr.starts_with("nats-server in Rust, 0."));
         for line in [["-v"], ["--version"], ["version"], ["VERSION"]] {
             assert_eq!(run(&line), version);
         }
