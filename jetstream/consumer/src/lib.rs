@@ -193,7 +193,6 @@ pub use slow_read::SlowRead;
 
 pub use num_pending::{Count, CountResult};
 pub use replicated::ConsumerOp;
-pub use sourcing::OUTDATED_THRESHOLD;
 pub use subject_order::{Index, Indexing};
 pub use unserved::NO_RESPONDERS;
 pub use unserved::{Failure, OpenPull, UnservedRequest};

@@ -15,13 +15,10 @@ use super::Consumer;
 use super::inactivity::InactivityTimer;
 use super::mode::Mode;
 use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
+use jetstream_api::consumer::config::COPY_RETURN_TIMEOUT;
 use jetstream_store::epochs::EpochId;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
-
-/// How long a consumer of the outdated kind outlives its reader's subscription. This covers twice
-/// the reader's longest wait between requests.
-pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl Consumer {
     /// Records that the stream's epochs up to `newest` are being reported to the mirror or source.
@@ -54,8 +51,7 @@ impl Consumer {
     /// Returns the name of the durable consumer for which this direct consumer retains messages, if
     /// any.
     pub fn awaited_durable(&self) -> Option<&str> {
-        let (durable, _) = self.name().rsplit_once('-')?;
-        self.awaits_durable().then_some(durable)
+        self.config().copy_name().filter(|_| self.awaits_durable())
     }
 
     /// Whether this is a direct consumer whose reader has moved on to the `durable`.
@@ -93,9 +89,9 @@ pub(super) fn threshold_of_source(
 ) -> Option<Duration> {
     if !config.is_source_durable() {
         (retention != RetentionPolicy::Limits && config.is_source_direct())
-            .then_some(OUTDATED_THRESHOLD)
+            .then_some(COPY_RETURN_TIMEOUT)
     } else if retention == RetentionPolicy::Limits {
-        Some(OUTDATED_THRESHOLD)
+        Some(COPY_RETURN_TIMEOUT)
     } else {
         // A durable consumer on an interest or work-queue stream must never expire. Override any
         // threshold that a Go server or version 0.1 has copied from the stream to the consumer.

@@ -11,7 +11,7 @@ use crate::source_positions::SourcePosition;
 use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The most epochs in a list. Every reply to a mirror or source carries the list.
@@ -228,6 +228,14 @@ pub struct EpochRecord {
     /// field when it applies the purge.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub purged_ahead: Option<RangeInclusive<u64>>,
+    /// The last sequence that the stream had when it stopped being a mirror, or when this server took
+    /// it over from a Go server. Startup carries out no header of the messages up to this sequence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inherited_through: Option<u64>,
+    /// The mirrors and sources that read a replicated stream, by the name of their durable consumer.
+    /// A copy is listed from its first direct consumer on, because only the leader has that consumer.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub copies: BTreeSet<String>,
     /// The epochs of each source, by index name. The entry of a removed source is kept, because a
     /// later source with the same origin may need the entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -240,7 +240,8 @@ impl Stream {
             return Ok(());
         }
 
-        let ended = crate::timed::ended_schedules(&mut self.store, self.last_sequence)?;
+        let inherited = self.epochs.inherited_through();
+        let ended = crate::timed::ended_schedules(&mut self.store, inherited, self.last_sequence)?;
         // Remove the oldest schedule first, so that the search finds the rest after another crash.
         for filter in ended.into_iter().rev() {
             self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })?;
@@ -251,15 +252,28 @@ impl Stream {
     /// Completes the rollups of the last write, in case the server has crashed before it purged the
     /// replaced messages.
     pub fn finish_rollups(&mut self) {
+        let inherited = self.epochs.inherited_through();
         // Skip mirrors: a mirror may have stored a rollup while its configuration did not allow
         // rollups, and must not carry it out now.
         if rules::allows_rollup(&self.config)
             && self.config.mirror.is_none()
-            && let Err(error) = self.rollups.recover(&mut self.store, self.last_sequence)
+            && let Err(error) = self.rollups.recover(&mut self.store, inherited, self.last_sequence)
         {
             let label = self.context.label(&self.config);
             self.outbox
                 .warn(format!("Stream {label} cannot check for an interrupted rollup: {error}"));
+        }
+    }
+
+    /// Like [`Stream::finish_rollups`], at startup. A Go server that has stopped with an index file
+    /// has no unfinished rollup, but may have promoted a mirror without a record.
+    pub fn recover_rollups(&mut self) {
+        let had_rollup = self.rollups.has_waiting();
+        self.finish_rollups();
+        let is_taken_over = self.store.peek(|store| store.is_taken_over());
+        if is_taken_over && !had_rollup && self.rollups.has_waiting() {
+            self.rollups.clear_waiting();
+            self.inherit_messages();
         }
     }
 

@@ -52,12 +52,14 @@ impl DeferredPurges {
 
     /// Adds the purges that the last write has requested and a crash has prevented. The last write
     /// is the message with the sequence `last`, or the atomic batch that ends with that message.
+    /// The messages up to `inherited` have requested no purge here.
     pub(super) fn recover(
         &mut self,
         store: &mut StoreSlot,
+        inherited: StreamSequence,
         last: StreamSequence,
     ) -> StoreResult<()> {
-        for below in (1..=last.get()).rev().map(StreamSequence::new) {
+        for below in (inherited.next().get()..=last.get()).rev().map(StreamSequence::new) {
             let loaded = store.with(|store| store.load_unless_lost(below))?;
             let Some(message) = loaded else { break };
             let fields = PublishHeaders::parse(message.header());

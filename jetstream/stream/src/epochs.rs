@@ -80,6 +80,22 @@ impl Stream {
         }
     }
 
+    /// Makes a leader propose its record now, instead of only before its next message.
+    pub(super) fn propose_record(&mut self) {
+        if let Some(record) = self.epochs.planned_without_sources()
+            && let Some(leader) = self.replication.leader_mut()
+        {
+            leader.propose_epochs(record);
+        }
+    }
+
+    /// Records that this server has not published the messages that the stream has now; see
+    /// [`EpochRecord::inherited_through`].
+    pub(super) fn inherit_messages(&mut self) {
+        self.epochs.set_inherited(self.expected_last(), &self.config, &mut self.store);
+        self.propose_record();
+    }
+
     /// Whether an unreplicated stream has epochs that a crash could lose. If so, its next commit
     /// must be a sync.
     pub fn has_unsaved_epochs(&self) -> bool {

@@ -152,7 +152,7 @@ use outbox::Outbox;
 use prefetch::Prefetch;
 use replicated::{QueuedMessage, Replication};
 use republish::Republish;
-use retention::Interest;
+use retention::{Copies, Interest};
 use sourcing::Sourcing;
 use std::ops::Range;
 use std::sync::Arc;
@@ -176,6 +176,7 @@ pub struct Stream {
     last_sequence: StreamSequence,
     ids: MessageIds,
     interest: Interest,
+    copies: Copies,
     /// Tracks whether a work queue proposes or syncs new messages at a steady rate.
     flow: Flow,
     /// Not part of `replication`, because held confirmations must survive a scale-down to one
@@ -234,6 +235,7 @@ impl Stream {
             last_sequence: state.last_seq,
             ids: MessageIds::new(&config, &context),
             interest: Interest::default(),
+            copies: Copies::default(),
             flow: Flow::default(),
             confirmations: HeldConfirmations::new(&context.memory),
             transform: InputTransform::of(&config),
@@ -449,6 +451,7 @@ impl Stream {
             self.failure.deadline(),
             self.flow.deadline(),
             self.confirmations.deadline(),
+            self.copies.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -486,6 +489,9 @@ impl Stream {
         if due(self.ids.recent().next_deadline()) {
             self.ids.recent_mut().expire(now);
         }
+        if due(self.copies.deadline()) {
+            self.review_copies(now);
+        }
         if due(self.flow.deadline()) {
             self.flow.pause();
         }
@@ -514,6 +520,7 @@ impl Stream {
         self.sourcing.clock_stepped(step);
         self.failure.clock_stepped(step);
         self.flow.clock_stepped(step);
+        self.copies.clock_stepped(step);
         self.confirmations.clock_stepped(step);
     }
 

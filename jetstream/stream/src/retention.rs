@@ -7,9 +7,11 @@
 //! deferred, so that it shares the log entry or the sync of the next message. If no message
 //! arrives, a timer of the stream ends the deferral.
 
+mod copies;
 mod interest;
 
 use super::{QueueReaders, Stream};
+pub(super) use copies::Copies;
 pub(super) use interest::Interest;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::guarantees::ReadConsistency;
@@ -47,6 +49,7 @@ impl Stream {
     /// Whether this is an interest stream, and the subject matches no consumer's filter.
     pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
         self.interest.excludes(subject, &self.config, self.is_replicated())
+            && !self.copies.awaits_any()
     }
 
     /// Sets the filters of all the stream's consumers; an empty filter matches everything. An
@@ -80,6 +83,7 @@ impl Stream {
     /// offline or awaited.
     pub fn keeps_all(&self) -> bool {
         self.interest.keeps_all(&self.config, self.is_replicated())
+            || (self.config.retention == RetentionPolicy::Interest && self.copies.awaits_any())
     }
 
     /// Records that all filters were added since [`Stream::restart_interest`].

@@ -70,14 +70,16 @@ impl Stream {
 }
 
 /// Returns the subjects of the schedules that are still stored although a message up to `last` has
-/// ended them. The most recently ended schedule comes first.
+/// ended them. The messages up to `inherited` have ended no schedule here. The most recently ended
+/// schedule comes first.
 pub(super) fn ended_schedules(
     store: &mut StoreSlot,
+    inherited: StreamSequence,
     last: StreamSequence,
 ) -> StoreResult<Vec<SubjectFilter>> {
     let mut ended = Vec::new();
     let mut last_time = None;
-    for sequence in (1..=last.get()).rev().map(StreamSequence::new) {
+    for sequence in (inherited.next().get()..=last.get()).rev().map(StreamSequence::new) {
         let loaded = store.with(|store| store.load_unless_lost(sequence))?;
         let Some(message) = loaded else { break };
         let fields = PublishHeaders::parse(message.header());

@@ -34,6 +34,9 @@ impl Stream {
             self.fast.clear();
         }
 
+        if old.mirror.is_some() && self.config.mirror.is_none() {
+            self.inherit_messages();
+        }
         if self.leads() {
             if old.mirror.is_some() {
                 self.epochs.renew(&self.config, &self.random, self.last_sequence, now);

@@ -442,3 +442,85 @@ fn restarted_memory_mirror_or_source_copies_its_origins_remaining_messages_again
         }
     }
 }
+
+/// Returns a cluster whose stream `S` has limits retention, and the connected copy `T`.
+fn with_copy(origin: Value, copy: Value) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(origin);
+    cluster.add_stream(copy);
+    cluster.fill(0..1);
+    assert_eq!(cluster.content("T"), numbers(0..1));
+    cluster
+}
+
+/// The copy cannot request its durable consumer, so only the log tells the next leader of the copy.
+#[test]
+fn the_next_leader_keeps_messages_for_a_copy_after_a_change_to_interest() {
+    for (config, storage) in both(json!({})).into_iter().zip(["file", "memory"]) {
+        for changes_first in [true, false] {
+            let mut cluster = with_copy(json!({ "storage": storage }), config.clone());
+            cluster.drop_messages("CONSUMER.CREATE", None);
+            if changes_first {
+                cluster.edit("S", json!({ "retention": "interest" }));
+            }
+            cluster.step_down("S");
+            if !changes_first {
+                cluster.edit("S", json!({ "retention": "interest" }));
+            }
+            cluster.fill(1..5);
+            cluster.seconds(5);
+            assert_eq!(cluster.content("T"), numbers(0..1), "the copy is cut off");
+
+            cluster.drop_nothing();
+            cluster.seconds(20);
+            assert_eq!(cluster.content("T"), numbers(0..5), "{config} {changes_first}");
+            assert_eq!(cluster.content("S"), numbers(0..0), "{config} {changes_first}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn an_interest_stream_waits_five_minutes_for_a_copy_even_after_a_power_loss() {
+    let [config, _] = both(json!({}));
+    let mut cluster = with_copy(json!({}), config);
+    cluster.drop_messages("CONSUMER.CREATE", None);
+    cluster.edit("S", json!({ "retention": "interest" }));
+    cluster.restart_all(true);
+    cluster.fill(1..3);
+    cluster.seconds(240);
+    assert_eq!(cluster.content("S"), numbers(0..3));
+    cluster.seconds(70);
+    assert_eq!(cluster.content("S"), numbers(0..0));
+
+    cluster.step_down("S");
+    cluster.fill(3..4);
+    assert_eq!(cluster.content("S"), numbers(0..0), "the next leader does not wait again");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_deleted_copy_holds_no_messages_of_an_interest_stream() {
+    let [config, _] = both(json!({}));
+    let mut cluster = with_copy(json!({}), config);
+    cluster.api(0, "STREAM.DELETE.T", "");
+    cluster.seconds(30);
+    cluster.step_down("S");
+    cluster.edit("S", json!({ "retention": "interest" }));
+    cluster.fill(1..2);
+    cluster.seconds(2);
+    assert_eq!(cluster.content("S"), numbers(0..0));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_promoted_mirror_keeps_the_messages_before_a_copied_rollup_after_a_scale_down() {
+    let [config, _] = both(json!({}));
+    let mut cluster = with_copy(json!({ "allow_rollup_hdrs": true }), config);
+    cluster.send("s.a", "Nats-Rollup: all", "1");
+    assert_eq!(cluster.content("T"), numbers(0..2));
+    cluster.edit("T", json!({ "mirror": null, "subjects": ["t"], "allow_rollup_hdrs": true }));
+    cluster.edit("T", json!({ "num_replicas": 1 }));
+    cluster.seconds(10);
+    cluster.restart_all(false);
+    assert_eq!(cluster.content("T"), numbers(0..2));
+}

@@ -349,7 +349,7 @@ impl StreamEntry {
             if !entry.stream.is_replicated() {
                 FileStaging::new(cx.files, &entry.account, &dir, cx.now)
                     .recover(&mut entry.stream, cx.out);
-                entry.stream.finish_rollups();
+                entry.stream.recover_rollups();
             }
 
             let disk = cx.files.disk();

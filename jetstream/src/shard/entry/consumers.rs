@@ -384,6 +384,9 @@ impl StreamEntry {
             self.pump_consumer(id, cx);
         }
         self.set_consumer_offline(&name, None, cx);
+        if self.stream.copy_connected(&config, cx.now) {
+            self.pump_stream(cx);
+        }
         // For a stream that is still starting, these checks run when the startup ends.
         if !self.is_starting() {
             kept::consumer_added(self, &name, cx);
@@ -493,6 +496,9 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Option<Box<ConsumerEntry>> {
         let entry = self.consumers.remove(id)?;
+        if self.stream.copy_disconnected(entry.consumer.config(), cx.now) {
+            self.pump_stream(cx);
+        }
         cx.parents.remove(&id);
         work_counter::count(STEPS_OF_A_CONSUMER);
         cx.schedule.forget(Asset::Consumer(id));

@@ -15,8 +15,8 @@ use super::store_jobs::{Cost, Moment, StoreHandle};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{Level, ShardContext, StreamEntry};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
+use jetstream_api::consumer::config::COPY_RETURN_TIMEOUT;
 use jetstream_api::types::StreamSequence;
-use jetstream_consumer::OUTDATED_THRESHOLD;
 use jetstream_disk::{DiskJob, Durability, SharedDisk, SideFile};
 use jetstream_store::Store;
 use jetstream_store::limits::limit;
@@ -234,7 +234,7 @@ fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
 /// Makes the stream keep all messages until the absent mirrors and sources have created their
 /// durable consumers, but no longer than their direct consumers would have waited.
 fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
-    let until = entry.sync.kept.started_at.saturating_add(OUTDATED_THRESHOLD);
+    let until = entry.sync.kept.started_at.saturating_add(COPY_RETURN_TIMEOUT);
     let consumers = &entry.consumers;
     let absent = &mut entry.sync.kept.absent_sources;
     absent.retain(|name| cx.now < until && consumers.id_of(name).is_none());

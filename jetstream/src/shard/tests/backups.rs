@@ -533,3 +533,19 @@ fn a_consumer_reset_past_the_last_sequence_survives_a_restore_and_a_restart() {
     let mut other = other.restarted(&disk);
     assert_eq!(other.api("CONSUMER.INFO.S.c", "")["delivered"]["stream_seq"], 8);
 }
+
+/// A promoted mirror can have a rollup that it has never carried out.
+#[test]
+fn a_restart_does_not_carry_out_a_rollup_from_a_backup() {
+    let (state, rollup) = (state(2, 1, 2, ""), "NATS/1.0\r\nNats-Rollup: all\r\n\r\n");
+    let entries = [("state.json", 0, "", &*state), ("S", 1, "", "x"), ("S", 2, rollup, "y")];
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.restore(
+        "S",
+        r#"{"config":{"name":"S","allow_rollup_hdrs":true}}"#,
+        &backup(&entries, true),
+    );
+    let mut bench = bench.restarted(&disk);
+    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2);
+}

@@ -847,3 +847,54 @@ fn consumer_of_a_mirror_finds_new_messages_after_a_long_idle_period() {
     server.publish("foo.bar.baz", "OK");
     assert_eq!(server.take(inbox).len(), 1);
 }
+
+/// The mirror `M` has ten messages, and a rollup that it has copied but not carried out.
+fn with_copied_rollup() -> TestServer {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "S", "subjects": ["s"], "allow_rollup_hdrs": true}));
+    server.stream(json!({"name": "M", "mirror": {"name": "S"}}));
+    server.seconds(1);
+    server.publish_many("s", 10);
+    server.publish_with("s", &[("Nats-Rollup", "all")], "all");
+    server.seconds(1);
+    assert_eq!(server.messages("M"), 11);
+    server
+}
+
+#[test]
+fn a_restart_does_not_carry_out_a_rollup_that_a_promoted_mirror_has_copied() {
+    let promotion = json!({"mirror": null, "subjects": ["m"]});
+    let at_once = json!({"mirror": null, "subjects": ["m"], "allow_rollup_hdrs": true});
+    for first in [promotion, at_once] {
+        let mut server = with_copied_rollup();
+        server.change("M", &first);
+        server.change("M", &json!({"allow_rollup_hdrs": true}));
+        server.crash();
+        assert_eq!(server.messages("M"), 11, "{first}");
+        server.restart();
+        assert_eq!(server.messages("M"), 11, "{first}");
+
+        server.publish_with("m", &[("Nats-Rollup", "all")], "own");
+        assert_eq!(server.messages("M"), 1);
+    }
+}
+
+/// A mirror learns its origin's new epoch just after the source has connected, which makes the source
+/// reconnect.
+#[test]
+fn a_source_misses_nothing_of_a_mirror_that_keeps_messages_briefly() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "S", "subjects": ["s"]}));
+    server.stream(json!({"name": "M", "mirror": {"name": "S"}, "max_age": 500_000_000}));
+    server.stream(json!({"name": "T", "sources": [{"name": "M"}]}));
+    for round in 1..=8 {
+        server.restart();
+        server.millis(300);
+        for _ in 0..10 {
+            server.publish("s", "m");
+            server.millis(100);
+        }
+        server.seconds(3);
+        assert_eq!(server.messages("T"), round * 10);
+    }
+}

@@ -111,6 +111,13 @@ impl EpochFile {
         self.is_changed = true;
     }
 
+    /// Sets [`EpochRecord::inherited_through`].
+    pub(super) fn record_inherited(&mut self, sources: &mut SourceFile, last: u64) {
+        let mut record = self.record.clone().unwrap_or_default();
+        Arc::make_mut(&mut record).inherited_through = Some(last);
+        self.change(sources, record);
+    }
+
     /// Returns whether the record still needs a sync, or the sync that saves the record is still
     /// running.
     pub(super) fn is_unsaved(&self, syncs: &SyncOrder) -> bool {

@@ -429,6 +429,12 @@ impl Store for FileStore {
             }
         }
 
+        if self.config.mirror.is_some() && config.mirror.is_none() && self.totals.messages > 0 {
+            // The promotion must be recorded before the new configuration is durable.
+            self.epochs.record_inherited(&mut self.sources, self.totals.last.seq);
+            self.sync_now()?;
+        }
+
         self.add_sources(&config.sources)?;
         let old = std::mem::replace(&mut self.config, config);
         if let Err(error) = self.change_meta() {

@@ -39,6 +39,20 @@ struct Plan {
     unproposed: Option<BTreeSet<String>>,
 }
 
+impl Plan {
+    /// Returns the fields that every proposal carries.
+    fn without_sources(&self) -> EpochRecord {
+        let EpochRecord { own, restored_through, inherited_through, copies, .. } = &self.record;
+        EpochRecord {
+            own: own.clone(),
+            restored_through: *restored_through,
+            inherited_through: *inherited_through,
+            copies: copies.clone(),
+            ..EpochRecord::default()
+        }
+    }
+}
+
 impl EpochState {
     pub(crate) fn new(stored: Option<Arc<EpochRecord>>, is_clustered: bool) -> EpochState {
         let has_first_epoch = stored.is_none() && !is_clustered;
@@ -116,6 +130,7 @@ impl EpochState {
         self.change(None, config, store, |record| {
             record.own.begin(id, last.saturating_add(1));
             record.restored_through = record.restored_through.filter(|it| *it <= last);
+            record.inherited_through = record.inherited_through.map(|it| it.min(last));
         });
     }
 
@@ -124,14 +139,42 @@ impl EpochState {
     pub(super) fn take_unproposed(&mut self) -> Option<EpochRecord> {
         let plan = self.plan.as_mut()?;
         let names = plan.unproposed.take()?;
-        let EpochRecord { own, restored_through, sources, .. } = &plan.record;
-        let changed = names.iter().filter_map(|name| sources.get_key_value(name));
-        Some(EpochRecord {
-            own: own.clone(),
-            restored_through: *restored_through,
-            purged_ahead: None,
-            sources: changed.map(|(name, source)| (name.clone(), source.clone())).collect(),
-        })
+        let changed = names.iter().filter_map(|name| plan.record.sources.get_key_value(name));
+        let sources = changed.map(|(name, source)| (name.clone(), source.clone())).collect();
+        Some(EpochRecord { sources, ..plan.without_sources() })
+    }
+
+    /// Returns a leader's record for a proposal that no message follows. The changes stay due, and
+    /// are proposed again before the next message.
+    pub(super) fn planned_without_sources(&self) -> Option<EpochRecord> {
+        self.plan.as_deref().map(Plan::without_sources)
+    }
+
+    /// Returns the last of the messages that reached the store from an origin, a backup or a Go
+    /// server. This server has begun none of the removals that their headers ask for.
+    pub(crate) fn inherited_through(&self) -> StreamSequence {
+        let EpochRecord { inherited_through, restored_through, .. } = self.record();
+        StreamSequence::new((*inherited_through.max(restored_through)).unwrap_or(0))
+    }
+
+    /// Sets [`EpochRecord::inherited_through`].
+    pub(crate) fn set_inherited(
+        &mut self,
+        last: u64,
+        config: &StreamConfig,
+        store: &mut StoreSlot,
+    ) {
+        self.change(None, config, store, |record| record.inherited_through = Some(last));
+    }
+
+    /// Sets [`EpochRecord::copies`].
+    pub(crate) fn set_copies(
+        &mut self,
+        copies: BTreeSet<String>,
+        config: &StreamConfig,
+        store: &mut StoreSlot,
+    ) {
+        self.change(None, config, store, |record| record.copies = copies);
     }
 
     /// Records the epochs that a mirror has received from its origin.
@@ -185,9 +228,11 @@ impl EpochState {
     ) {
         let mut sources = self.recorded.sources.clone();
         sources.extend(changes.sources.clone());
-        let (own, restored_through) = (changes.own.clone(), changes.restored_through);
         let purged_ahead = self.recorded.purged_ahead.clone();
-        self.save(EpochRecord { own, restored_through, purged_ahead, sources }, config, store);
+        // Each replica also records a promotion itself, and may do so before its leader.
+        let inherited_through = changes.inherited_through.or(self.recorded.inherited_through);
+        let record = EpochRecord { purged_ahead, inherited_through, sources, ..changes.clone() };
+        self.save(record, config, store);
     }
 
     /// Removes all epochs from the record of the store.

@@ -224,6 +224,7 @@ impl Stream {
     /// Makes the replica an unreplicated stream.
     pub fn stand_alone(&mut self) {
         self.replication = Replication::default();
+        self.copies.stop_waiting();
         self.store.with(|store| store.set_replicated(false));
         self.take_over_timers();
     }
@@ -275,11 +276,13 @@ impl Stream {
 
             self.take_over_timers();
             self.start_epoch(now);
+            self.copies.await_listed(&self.epochs.record().copies, now);
             self.start_sourcing(now);
             let (fast, mut responder) = self.fast_and_responder();
             fast.resume(&mut responder);
         } else {
             self.epochs.follow_log();
+            self.copies.stop_waiting();
             self.sourcing.stop(&mut self.outbox);
             self.atomic.clear();
             self.fast.forget_pending();

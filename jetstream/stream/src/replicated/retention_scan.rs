@@ -119,6 +119,7 @@ impl Stream {
     /// Whether [`Stream::retention_scan_step`] has messages to examine now.
     pub fn has_review(&self) -> bool {
         self.replication.replica().is_some_and(|replica| replica.has_review(self.last_sequence))
+            && !self.keeps_all()
     }
 
     /// Returns the sequence at which [`Stream::retention_scan_step`] continues.

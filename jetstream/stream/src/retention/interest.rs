@@ -34,8 +34,7 @@ impl Interest {
     /// Whether this is an interest stream that must keep every message for a consumer that is
     /// offline or awaited.
     pub(super) fn keeps_all(&self, config: &StreamConfig, is_replicated: bool) -> bool {
-        // Wait for a mirror or source only while the stream is unreplicated. After a scale-up, the
-        // other replicas would not know that they must keep its messages.
+        // A replicated stream waits for the copies that its log lists instead.
         let awaits_source = self.awaits_source && !is_replicated;
         config.retention == RetentionPolicy::Interest
             && (self.has_offline_consumer || awaits_source)

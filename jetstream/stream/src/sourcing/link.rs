@@ -550,6 +550,16 @@ impl Link {
         self.retry(cx);
     }
 
+    /// Like [`Link::retry_from_position`], for an origin that asks for a new request although nothing
+    /// has failed. The request follows after `delay`, because the origin may not keep its messages
+    /// for the usual interval.
+    fn reconnect(&mut self, delay: Duration, cx: &mut LinkContext<'_>) {
+        self.retry_from_position(cx);
+        if self.backoff.allows_prompt(cx.now) {
+            self.phase = Phase::Waiting { until: cx.now.saturating_add(delay), probe: None };
+        }
+    }
+
     /// Schedules a request for another consumer, because the current consumer has been silent for
     /// too long. A direct consumer keeps its subscription as a [`SilentConsumer`].
     fn give_up_silent_consumer(&mut self, cx: &mut LinkContext<'_>) {

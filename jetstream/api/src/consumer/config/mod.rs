@@ -44,6 +44,10 @@ pub struct ConsumerLimits {
     pub account_max_consumers: i64,
 }
 
+/// How long an origin keeps messages for a mirror or source that must request another consumer. This
+/// covers twice the copy's longest wait between requests.
+pub const COPY_RETURN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
+
 impl ConsumerConfig {
     /// Whether this is a push consumer.
     pub fn is_push(&self) -> bool {
@@ -113,6 +117,16 @@ impl ConsumerConfig {
         self.sourcing
             && self.ack_policy == AckPolicy::FlowControl
             && self.durable_name.starts_with(SOURCE_PREFIX)
+    }
+
+    /// Returns the name of the durable consumer that the same mirror or source has or would have, if
+    /// this consumer belongs to a mirror or source.
+    pub fn copy_name(&self) -> Option<&str> {
+        if self.is_source_direct() {
+            self.name.rsplit_once('-').map(|(durable, _)| durable)
+        } else {
+            self.is_source_durable().then_some(&self.durable_name)
+        }
     }
 
     /// Returns whether none of a stream's `consumer_limits` apply. Any client can claim to be a

@@ -13,6 +13,9 @@ pub(in crate::sourcing) const MAX_BACKOFF: Duration = Duration::from_secs(120);
 /// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
 /// streams.
 pub(super) const JITTER: Duration = Duration::from_millis(100);
+/// The number of requests in a row that may follow a request at once. A copy at the end of a chain
+/// of mirrors can hear of several new epochs.
+const MAX_PROMPT: u8 = 4;
 
 /// The recent attempts of a link, which delay its next attempt.
 #[derive(Debug, Default)]
@@ -20,6 +23,8 @@ pub(super) struct Backoff {
     last_request: Option<Timestamp>,
     /// The number of consecutive attempts that have failed.
     failures: u32,
+    /// The number of consecutive requests that have come sooner than [`MIN_INTERVAL`] allows.
+    prompt: u8,
 }
 
 impl Backoff {
@@ -29,6 +34,12 @@ impl Backoff {
         let throttle = since.map_or(Duration::ZERO, |since| MIN_INTERVAL.saturating_sub(since));
         let backoff = BACKOFF.saturating_mul(self.failures).min(MAX_BACKOFF);
         now.saturating_add(throttle + backoff + JITTER + jitter)
+    }
+
+    /// Whether the origin may have a request repeated without the usual interval. Each such request
+    /// counts, so that a faulty origin cannot cause a loop.
+    pub(super) fn allows_prompt(&self, now: Timestamp) -> bool {
+        self.prompt < MAX_PROMPT || self.throttled_until().is_none_or(|until| until <= now)
     }
 
     pub(super) fn last_request(&self) -> Option<Timestamp> {
@@ -41,6 +52,8 @@ impl Backoff {
     }
 
     pub(super) fn record_request(&mut self, now: Timestamp) {
+        let is_prompt = self.throttled_until().is_some_and(|until| now < until);
+        self.prompt = if is_prompt { self.prompt.saturating_add(1) } else { 0 };
         self.last_request = Some(now);
     }
 
@@ -66,6 +79,21 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_few_requests_in_a_row_skip_the_interval() {
+        let now = Timestamp::from_seconds(1000);
+        let mut backoff = Backoff::default();
+        for _ in 0..=MAX_PROMPT {
+            assert!(backoff.allows_prompt(now));
+            backoff.record_request(now);
+        }
+        assert!(!backoff.allows_prompt(now));
+
+        let later = now.saturating_add(MIN_INTERVAL);
+        backoff.record_request(later);
+        assert!(backoff.allows_prompt(later));
+    }
 
     #[test]
     fn attempts_are_spaced_and_back_off() {

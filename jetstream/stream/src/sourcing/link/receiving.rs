@@ -7,6 +7,7 @@
 //!    stream then checks and stores the copy.
 //! 3. [`Link::finish_copy`] takes the position back if the copy was not stored.
 
+use super::backoff::JITTER;
 use super::consumer::{FlowControl, MAX_FLOW_REPLY_BYTES};
 use super::{Link, Phase, Role};
 use crate::apply::StorePosition;
@@ -25,6 +26,7 @@ use jetstream_api::stream::publish_headers::number;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::time::Timestamp;
 use parser::compat::quote::quote;
+use std::time::Duration;
 
 /// The metadata of the delivery that a link copies next.
 #[derive(Clone, Copy)]
@@ -104,7 +106,7 @@ impl Link {
     ) -> Option<NextMessage> {
         self.liveness.record_contact(cx.now);
         if delivery::is_of_new_epoch(message) {
-            self.retry_from_position(cx);
+            self.reconnect(Duration::ZERO, cx);
         } else if is_control(&message.header, &message.payload) {
             if message.reply.is_empty() {
                 self.heartbeat(&message.header, cx);
@@ -387,7 +389,11 @@ impl Link {
             if let Some(reply) = wanted {
                 self.answer_flow_control(reply, cx);
             }
-        } else if is_out_of_step || header == headers::ORIGIN_STEPS_DOWN.as_bytes() {
+        } else if header == headers::ORIGIN_STEPS_DOWN.as_bytes() {
+            // The successor needs a moment to take over.
+            let delay = JITTER + cx.random.duration(JITTER);
+            self.reconnect(delay, cx);
+        } else if is_out_of_step {
             self.retry_from_position(cx);
         } else if let Some(reply) = wanted.filter(|reply| is_flow_control_reply(reply)) {
             if is_newly_stalled {
