@@ -73,7 +73,8 @@ class Servers:
     def start(self):
         options = {"binary": self.binary, "cwd": self.root, "env": self.environment}
         self.processes = [ServerProcess(["-c", f"{n}.conf"], self.root / f"{n}.log", **options) for n in range(self.size)]
-        return eventually(lambda: Client(self.client))
+        # A single server answers every request, however late. A cluster drops requests during elections.
+        return eventually(lambda: Client(self.client, 60 if self.size == 1 else 8))
 
     def end(self, cleanly=False):
         for process in self.processes:
@@ -83,8 +84,8 @@ class Servers:
 
 
 class Client:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=3)
+    def __init__(self, port, timeout):
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=timeout)
         self.socket.sendall(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\n')
         self.requests = 0
 
@@ -125,7 +126,10 @@ class Client:
 
 
 def read(connection, count):
-    return b"".join(connection.recv(1) for _ in range(count))
+    data = b""
+    while len(data) < count and (chunk := connection.recv(count - len(data))):
+        data += chunk
+    return data
 
 
 def text(value):
