@@ -29,6 +29,7 @@ mod mqtt;
 mod next_request;
 mod operator;
 mod peers;
+mod recorded;
 mod reload;
 mod status_page;
 mod store_tool;

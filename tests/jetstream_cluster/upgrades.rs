@@ -1,9 +1,10 @@
 //! Starting on the store directories of earlier releases. `data/README.md` says what is in them.
 
 use crate::mqtt::connect;
+use crate::recorded::{expect_streams, read_expected};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use support::harness::{Client, Cluster, Layout, error_code, eventually};
 use support::mqtt_wire::Hello;
@@ -95,9 +96,36 @@ fn a_killed_cluster_of_version_0_3_recovers() {
     goes_on(unpack("0.3/cluster", Layout::of(3)));
 }
 
+#[test]
+fn a_store_closed_by_version_0_4_is_usable() {
+    is_unchanged_and_goes_on("0.4/stopped", Layout::of(1));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_version_0_4_store_recovers_from_a_power_loss_using_its_journal() {
+    is_unchanged_and_goes_on("0.4/power-loss", Layout::of(1));
+}
+
+#[test]
+#[ignore = "long"]
+fn an_encrypted_store_of_version_0_4_recovers_after_a_power_loss() {
+    let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
+    is_unchanged_and_goes_on("0.4/encrypted", layout);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_killed_cluster_of_version_0_4_recovers() {
+    is_unchanged_and_goes_on("0.4/cluster", Layout::of(3));
+}
+
+pub fn data_file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream_cluster/data").join(name)
+}
+
 /// Returns servers that have the directories of an archive, and do not run yet.
-fn unpack(name: &str, layout: Layout) -> Cluster {
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream_cluster/data");
+pub fn unpack(name: &str, layout: Layout) -> Cluster {
     let extra = "mqtt { listen: \"127.0.0.1:-1\" }".to_owned();
     let mut cluster = Cluster::plan(Layout { extra, ..layout });
     let is_clustered = cluster.nodes.len() > 1;
@@ -105,18 +133,26 @@ fn unpack(name: &str, layout: Layout) -> Cluster {
         node.is_clustered = is_clustered;
         node.program = None;
         let mut tar = Command::new("tar");
-        tar.arg("-xzf").arg(data.join(format!("{name}.tar.gz")));
+        tar.arg("-xzf").arg(data_file(&format!("{name}.tar.gz")));
         tar.arg("--strip-components=1").arg(&node.name).current_dir(node.store.path());
         assert!(tar.status().expect("tar runs").success());
     }
     cluster
 }
 
-fn start(cluster: &mut Cluster) {
+pub fn start(cluster: &mut Cluster) {
     cluster.start_all();
     for n in cluster.running() {
         cluster.wait_for_monitor(n, "/healthz", json!({ "status": "ok" }));
     }
+}
+
+/// Like [`goes_on`], for an archive with the results of its release.
+fn is_unchanged_and_goes_on(name: &str, layout: Layout) {
+    let mut cluster = unpack(name, layout);
+    start(&mut cluster);
+    expect_streams(&cluster, &read_expected(name)["streams"]);
+    goes_on(cluster);
 }
 
 fn goes_on(mut cluster: Cluster) {
