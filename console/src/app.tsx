@@ -1,17 +1,21 @@
 // The shell: the logins, the navigation, and the view that the address names.
 import type { ComponentChildren } from "preact";
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { Session, needsLogin } from "./nats/session";
+import { needsLogin } from "./nats/connect";
+import { asError } from "./nats/errors";
+import { Session } from "./nats/session";
 import { visible } from "./text/format";
 import { isSupported } from "./text/json";
 import { Dialog } from "./ui/change";
 import { type Shell, ShellContext, useSession } from "./ui/context";
 import { Badge, Empty, NavLink, Notice, type Parent } from "./ui/layout";
 import { address, go, parameter, route } from "./ui/route";
+import { SubscriptionLink } from "./views/core/subscribe";
 import { LoginForm } from "./views/login";
 import { areasOf, currentView } from "./views";
 
-const ANNOUNCE_MS = 5000;
+/** An announcement stays long enough to be read. */
+const announceMs = (text: string) => 5000 + 60 * text.length;
 const STATES = {
   connected: { label: "Connected", tone: "good" },
   reconnecting: { label: "Reconnecting", tone: "warn" },
@@ -22,6 +26,7 @@ export function App() {
   const [sessions, setSessions] = useState<Session[]>([]);
   const [current, setCurrent] = useState<Session | undefined>(undefined);
   const [isStarting, setStarting] = useState(true);
+  const [failure, setFailure] = useState<Error | undefined>(undefined);
   const [, redraw] = useState({});
 
   function choose(session?: Session) {
@@ -31,6 +36,7 @@ export function App() {
   }
 
   function add(session: Session) {
+    setFailure(undefined);
     session.onChange = () => redraw({});
     setSessions((all) => [...all.filter((it) => it.state !== "closed"), session]);
     choose(session);
@@ -46,8 +52,9 @@ export function App() {
   useLayoutEffect(() => {
     addEventListener("hashchange", () => redraw({}));
     const enter = async () => (await needsLogin()) || add(await Session.open({ name: "anonymous" }));
-    // After a failure the form appears, and its own attempt says why.
-    void Promise.allSettled([enter()]).then(() => setStarting(false));
+    void enter()
+      .catch((error) => setFailure(asError(error)))
+      .finally(() => setStarting(false));
   }, []);
 
   if (!isSupported)
@@ -64,7 +71,7 @@ export function App() {
           <Empty>Connecting…</Empty>
         ) : (
           <section>
-            <LoginForm onLogin={add} />
+            <LoginForm onLogin={add} failure={failure} />
           </section>
         )}
       </main>
@@ -111,9 +118,19 @@ function Frame({ session, onLogin, onLogOut, children }: FrameProps) {
   );
 
   useEffect(() => {
-    const timer = setTimeout(() => news.text && setNews({ text: "" }), ANNOUNCE_MS);
+    const timer = setTimeout(() => news.text && setNews({ text: "" }), announceMs(news.text));
     return () => clearTimeout(timer);
   }, [news]);
+  useLayoutEffect(() => {
+    // Whatever the user does asks the server again, because a missing permission may have been granted.
+    const listening = new AbortController();
+    for (const type of ["click", "submit", "hashchange"])
+      addEventListener(type, () => session.requests.forgetRefusals(), {
+        capture: true,
+        signal: listening.signal,
+      });
+    return () => listening.abort();
+  }, []);
   useLayoutEffect(shell.closeDialog, [location.hash]);
   useLayoutEffect(() => {
     scrollTo(0, 0);
@@ -130,6 +147,7 @@ function Frame({ session, onLogin, onLogOut, children }: FrameProps) {
           <span role="status">
             <Badge {...STATES[session.state]} />
           </span>
+          <SubscriptionLink />
           <div class="actions">
             {children}
             <button onClick={logIn}>Add login</button>
@@ -203,7 +221,8 @@ function Boundary({ children }: Parent) {
   if (!error) return <>{children}</>;
   return (
     <Notice tone="bad">
-      This cannot be shown: {String(error)} <button onClick={reset}>Try again</button>
+      This cannot be shown, probably because a reply has an unexpected form ({asError(error).message}).{" "}
+      <button onClick={reset}>Try again</button>
     </Notice>
   );
 }

@@ -1,7 +1,7 @@
 // Streams and consumers as the JetStream API describes them. Configurations have more fields than are
 // named here, and keep them.
 import type { Int } from "../text/json";
-import { Refusal, asError } from "./errors";
+import { Refusal, asError, isMissing } from "./errors";
 import type { Session } from "./session";
 import { matches, pattern, token } from "./subjects";
 
@@ -131,6 +131,37 @@ export function saveConsumer(
     action,
   });
 }
+
+/**
+ * Creates a stream or consumer, and says what has happened. The API reports success also if one with the same
+ * configuration exists, so this calls `find` first.
+ */
+export async function createNew(
+  name: string,
+  find: () => Promise<unknown>,
+  create: () => Promise<unknown>,
+): Promise<string> {
+  const exists = await find().then(
+    () => true,
+    (error) => {
+      if (isMissing(error)) return false;
+      if (error instanceof Refusal) return undefined;
+      throw error;
+    },
+  );
+  if (exists) throw new Error(`${name} exists already, so nothing was created.`);
+  await create();
+  return exists === false
+    ? `Created ${name}.`
+    : `${name} exists now. This login may not check whether it existed before.`;
+}
+
+export const createStream = (session: Session, config: Config, name = config.name) =>
+  createNew(
+    name,
+    () => streamInfo(session, config.name),
+    () => session.api("STREAM.CREATE", [config.name], config),
+  );
 
 export const PAGE_SIZE = 50;
 

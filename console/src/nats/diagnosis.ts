@@ -27,32 +27,31 @@ export interface Problem {
 
 export const toneOf = (problem: Problem): Tone => (problem.severity === "critical" ? "bad" : "warn");
 
-/** The servers' diagnosis of a consumer, if they have one. `problems` has the worst first. */
-export function diagnosisOf(info: ConsumerInfo, problems: Problem[] = []): Verdict | undefined {
-  const problem = problems.find(
-    (it) => it.stream === info.stream_name && (it.consumer === info.name || it.kind === "stream_unavailable"),
-  );
-  return (
-    problem && { label: problem.title, tone: toneOf(problem), why: problem.cause, advice: problem.action }
-  );
-}
-
 /** A worker that fetches in batches has no pull waiting between them. After this long, it counts as gone. */
 const IDLE_MS = 10_000;
 
 /** The count of redelivered messages includes the exhausted messages, unless `max_deliver` is 1. */
 export const showsExhausted = (info: ConsumerInfo) => info.num_redelivered > info.num_ack_pending;
 
-/** Describes a consumer for which the servers list no problem. */
-export function describe(info: ConsumerInfo, hasExhausted: boolean): Verdict {
+/** All that is known of a consumer: the servers' problems with the worst first, and then the console's description. */
+export function diagnose(info: ConsumerInfo, problems: Problem[], hasExhausted: boolean): Verdict[] {
+  const verdicts = problems
+    .filter(
+      (it) =>
+        it.stream === info.stream_name && (it.consumer === info.name || it.kind === "stream_unavailable"),
+    )
+    .map((it): Verdict => ({ label: it.title, tone: toneOf(it), why: it.cause, advice: it.action }));
+
+  // The servers explain a problem better than the figures do, but they do not list a pause.
   const flow = describeFlow(info);
-  if (!hasExhausted) return flow;
-  const failed = "The consumer has given up messages that reached its delivery limit.";
-  if (info.paused) return { ...flow, why: `${flow.why} ${failed}` };
-  return {
-    ...plain("Failed messages", `${failed} ${flow.why}`),
-    advice: "The messages are listed under “Unacknowledged”.",
-  };
+  const isTold = verdicts.length > 0 || (hasExhausted && flow.tone === "good");
+  if (info.paused || !isTold) verdicts.push(flow);
+  if (hasExhausted)
+    verdicts.push({
+      ...plain("Failed messages", "The consumer has given up messages that reached its delivery limit."),
+      advice: "The messages are listed under “Unacknowledged”.",
+    });
+  return verdicts;
 }
 
 const plain = (label: string, why: string): Verdict => ({ label, tone: "plain", why });
@@ -153,6 +152,13 @@ export function fate(info: ConsumerInfo, message: Stored, unacked?: Unacked | nu
       label: "Before its start",
       tone: "warn",
       why: "The consumer was set to start with later messages. To have this message processed, publish it again.",
+    };
+  // A reset starts the count of deliveries anew.
+  if (info.delivered.consumer_seq == 0)
+    return {
+      label: "Before its start",
+      tone: "warn",
+      why: "The consumer was started or reset after this message. Nothing records whether it was processed before a reset.",
     };
   if (config.ack_policy === "none")
     return {

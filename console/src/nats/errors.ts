@@ -16,6 +16,11 @@ export class Refusal extends Error {
 
 export class NoReply extends Error {}
 
+export class ConnectionLost extends Error {}
+
+/** Whether the server may have carried out the request that failed with this error. */
+export const isUncertain = (error: unknown) => error instanceof NoReply || error instanceof ConnectionLost;
+
 export class NoResponders extends Error {
   constructor(subject: string) {
     const advice = subject.startsWith("$JS.API.") ? " JetStream may be off: start the server with -js." : "";
@@ -25,6 +30,7 @@ export class NoResponders extends Error {
 
 /** The values of `err_code` that the console acts on. */
 export const NO_MESSAGE = 10037;
+export const WRONG_STREAM = 10060;
 export const WRONG_SEQUENCE = [10071, 10164];
 
 /** The `error` of a JSON reply. */
@@ -37,6 +43,9 @@ export class ApiError extends Error {
     super(`The server says: ${description}`);
   }
 }
+
+export const hasCode = (error: unknown, ...codes: number[]) =>
+  error instanceof ApiError && codes.includes(error.code);
 
 export const isMissing = (error: unknown) => error instanceof ApiError && error.status === 404;
 

@@ -15,6 +15,8 @@ export interface Message extends Draft {
   time: string;
   /** The length of the payload, of which `data` may be only the beginning. */
   size: number;
+  /** Where the sender of a request expects the reply. Streams do not store it. */
+  reply?: string;
 }
 
 export interface Stored extends Message {
@@ -25,6 +27,10 @@ export const header = (message: Draft, name: string) => message.headers.find(([i
 
 /** The application's headers. Those that begin with `Nats-` were instructions for a server. */
 export const ownHeaders = (message: Draft) => message.headers.filter(([name]) => !/^nats-/i.test(name));
+
+/** The headers that a new version of a message keeps: the application's headers, and the time to live. */
+export const lastingHeaders = (message: Draft) =>
+  message.headers.filter(([name]) => name === "Nats-TTL" || !/^nats-/i.test(name));
 
 export const writeHeaders = (headers: Headers) => headers.map((pair) => pair.join(": ")).join("\n");
 
@@ -40,7 +46,13 @@ export function readHeaders(lines: string[]): Headers {
 export function toWire(headers: Headers): MsgHdrs | undefined {
   if (headers.length === 0) return undefined;
   const wire = emptyHeaders();
-  for (const [name, value] of headers) wire.append(name, value);
+  for (const [name, value] of headers) {
+    if (!/^[!-9;-~]+$/.test(name) || /[\r\n]/.test(value))
+      throw new Error(
+        `“${name}” is not a valid header: write “Name: value” on one line, with a name in ASCII and without spaces.`,
+      );
+    wire.append(name, value);
+  }
   return wire;
 }
 
@@ -52,6 +64,7 @@ export interface Received extends Message {
 export function fromWire(msg: Msg): Received {
   const message = {
     subject: msg.subject,
+    reply: msg.reply || undefined,
     data: msg.data,
     size: msg.data.length,
     time: new Date().toISOString(),

@@ -3,7 +3,7 @@
 import { nuid } from "@nats-io/nats-core";
 import { sha256 } from "js-sha256";
 import { decode, encode, toBase64Url } from "../text/bytes";
-import { ApiError, Refusal } from "./errors";
+import { ApiError, Refusal, WRONG_SEQUENCE, asError, hasCode } from "./errors";
 import type { Stored } from "./message";
 import { Reader } from "./reader";
 import { type Session, jsonDraft } from "./session";
@@ -17,9 +17,18 @@ export interface ObjectInfo {
   nuid: string;
   size: number;
   chunks: number;
+  description?: string;
+  headers?: Record<string, string[]>;
+  metadata?: Record<string, string>;
   digest?: string;
   deleted?: boolean;
   options?: { max_chunk_size?: number; link?: { bucket: string; name?: string } };
+}
+
+/** An object as the user has seen it, if there is one, and the revision that a change must expect. */
+export interface Found {
+  info?: ObjectInfo;
+  revision: bigint;
 }
 
 export interface Transfer {
@@ -40,6 +49,11 @@ export function objectOf(message: Stored): ObjectInfo | undefined {
 const digestOf = (hash: ReturnType<typeof sha256.create>) =>
   `SHA-256=${toBase64Url(new Uint8Array(hash.arrayBuffer()))}`;
 
+const explain = (error: unknown) =>
+  hasCode(error, ...WRONG_SEQUENCE)
+    ? new Error("Someone has replaced or deleted this object meanwhile, so nothing was changed.")
+    : error;
+
 export class ObjectStore {
   readonly stream: string;
 
@@ -50,19 +64,21 @@ export class ObjectStore {
     this.stream = `OBJ_${bucket}`;
   }
 
-  /** The object of that name, if there is one, and the revision that a change must expect. */
-  async find(name: string) {
+  async find(name: string): Promise<Found> {
     const record = await new Reader(this.session, this.stream, this.#recordSubject(name)).last();
     const info = record && objectOf(record);
     return { info: info?.deleted ? undefined : info, revision: record?.sequence ?? 0n };
   }
 
-  /** Stores a file in place of what `find` has found. */
-  async put(file: File, old: { info?: ObjectInfo; revision: bigint }, { signal, progress }: Transfer) {
+  /** Stores a file in place of what `find` has found. Returns the reason if the old chunks remain. */
+  async put(file: File, old: Found, { signal, progress }: Transfer): Promise<string | undefined> {
     const chunkBytes = Math.min(CHUNK_BYTES, this.session.connection.info?.max_payload ?? CHUNK_BYTES);
     const info = {
       name: file.name,
       bucket: this.bucket,
+      description: old.info?.description,
+      headers: old.info?.headers,
+      metadata: old.info?.metadata,
       nuid: nuid.next(),
       size: file.size,
       chunks: Math.ceil(file.size / chunkBytes),
@@ -79,7 +95,7 @@ export class ObjectStore {
       }
     } catch (error) {
       // The first failure is the one to report.
-      await Promise.allSettled([this.#purge(info)]);
+      await this.#discard(info);
       throw error;
     }
 
@@ -87,11 +103,10 @@ export class ObjectStore {
       await this.#record({ ...info, digest: digestOf(hash) }, old.revision);
     } catch (error) {
       // After a timeout the record may be stored, and then needs its chunks.
-      if (error instanceof ApiError || error instanceof Refusal)
-        await Promise.allSettled([this.#purge(info)]);
-      throw error;
+      if (error instanceof ApiError || error instanceof Refusal) await this.#discard(info);
+      throw explain(error);
     }
-    if (old.info) await this.#purge(old.info);
+    return old.info && this.#discard(old.info);
   }
 
   /** Reads an object, and checks its digest. */
@@ -116,11 +131,14 @@ export class ObjectStore {
     return parts;
   }
 
-  async delete(name: string) {
-    const { info, revision } = await this.find(name);
-    if (!info) throw new Error("The object is already deleted.");
-    await this.#record({ ...info, name, deleted: true, size: 0, chunks: 0, digest: undefined }, revision);
-    await this.#purge(info);
+  /** Deletes an object that still has this revision. Returns the reason if its chunks remain. */
+  async delete(info: ObjectInfo, revision: bigint): Promise<string | undefined> {
+    try {
+      await this.#record({ ...info, deleted: true, size: 0, chunks: 0, digest: undefined }, revision);
+    } catch (error) {
+      throw explain(error);
+    }
+    return this.#discard(info);
   }
 
   #record(info: ObjectInfo, revision: bigint) {
@@ -134,9 +152,15 @@ export class ObjectStore {
     });
   }
 
-  async #purge(info: ObjectInfo) {
-    if (info.chunks > 0)
-      await this.session.api("STREAM.PURGE", [this.stream], { filter: this.#chunkSubject(info) });
+  /** Removes the chunks of an object, or returns why that has failed. */
+  async #discard(info: ObjectInfo): Promise<string | undefined> {
+    try {
+      if (info.chunks > 0)
+        await this.session.api("STREAM.PURGE", [this.stream], { filter: this.#chunkSubject(info) });
+      return undefined;
+    } catch (error) {
+      return asError(error).message;
+    }
   }
 
   #recordSubject(name: string) {

@@ -55,8 +55,22 @@ export class Reader {
     return this.#get({ start_time: time, next_by_subj: this.filter });
   }
 
-  last() {
-    return this.#get({ last_by_subj: this.filter });
+  /** The newest message. It may be missed if it is below `floor`. */
+  async last(floor = 1n): Promise<Stored | undefined> {
+    const last = await this.#get({ last_by_subj: this.filter });
+    if (last || !/[*>]/.test(this.filter)) return last;
+
+    // For ">", a Go server finds nothing once the stream's newest message is deleted. So this probes
+    // forward in growing steps until it is past the end, and then bisects.
+    let known = await this.next(floor);
+    let end: bigint | undefined;
+    for (let step = 1n; known && (!end || known.sequence + 1n < end); step *= PARTS) {
+      const probe: bigint = end ? (known.sequence + end) / 2n : known.sequence + step;
+      const later = await this.next(probe);
+      if (later) known = later;
+      else end = probe;
+    }
+    return known;
   }
 
   async at(sequence: bigint) {
@@ -79,7 +93,7 @@ export class Reader {
    * ever larger ranges, and divides those that do not fit one batch.
    */
   async *backward(from?: bigint, floor = 1n): AsyncGenerator<Stored> {
-    const [first, last] = await Promise.all([this.next(floor), this.last()]);
+    const [first, last] = await Promise.all([this.next(floor), this.last(floor)]);
     if (!first || !last) return;
     let high = min(from ?? last.sequence, last.sequence);
     for (let span = FIRST_BATCH; high >= first.sequence; span *= PARTS) {

@@ -1,7 +1,8 @@
 // Requests on one connection. Unlike those of the client library, they all fail at once, and with the
 // name of the permission, when the server refuses them: also those with many replies, and publishes.
-import { type NatsConnection, createInbox } from "@nats-io/nats-core";
-import { NoReply, NoResponders, Refusal } from "./errors";
+import { InvalidArgumentError, type NatsConnection, createInbox } from "@nats-io/nats-core";
+import { ConnectionLost, NoReply, NoResponders, Refusal } from "./errors";
+import { size } from "../text/format";
 import { type Draft, type Received, fromWire, toWire } from "./message";
 import { sendable } from "./subjects";
 
@@ -24,39 +25,36 @@ export interface Options {
   quietMs?: number;
   /** The header that names the inbox, in place of a reply subject. */
   replyHeader?: string;
+  /** Tells the expected reply from those of other subscribers, which are ignored. */
+  accept?(reply: Received): boolean;
 }
 
 export class Requests {
   readonly inbox: string;
   /** By reply subject. Each leaves at its timeout, if not before. */
   #pending = new Map<string, Pending>();
-  /** Subjects that were refused lately. The server logs each attempt, so they are not tried again. */
+  /** Subjects that were refused lately. The server logs each attempt, so only the user tries them again. */
   #refused = new Set<string>();
   #sent = 0;
   #inboxRefusal?: Refusal;
+  /** Settles when the server has accepted or refused the subscription to the inbox. */
+  #subscribed: Promise<unknown>;
   #outage?: Error;
 
   constructor(
     private connection: NatsConnection,
-    inboxPrefix: string,
+    private inboxPrefix: string,
   ) {
     this.inbox = createInbox(inboxPrefix);
-    connection.subscribe(`${this.inbox}.*`, {
-      callback: (error, msg) => {
-        if (!error) return this.#pending.get(msg.subject)?.take(fromWire(msg));
-        const advice =
-          ", where replies arrive. If the user has its own inbox prefix, log in again and enter the prefix under “Advanced”.";
-        this.#inboxRefusal = Refusal.of("subscribe", `${inboxPrefix}.>`, advice);
-        for (const pending of this.#pending.values()) pending.fail(this.#inboxRefusal);
-      },
-    });
+    this.#subscribed = this.#subscribe();
   }
 
   /** Sends a request, and returns at least one reply. */
   async send(
     draft: Draft,
-    { timeoutMs = TIMEOUT_MS, many, quietMs = QUIET_MS, replyHeader }: Options = {},
+    { timeoutMs = TIMEOUT_MS, many, quietMs = QUIET_MS, replyHeader, accept }: Options = {},
   ): Promise<[Received, ...Received[]]> {
+    await this.#subscribed;
     if (this.#inboxRefusal) throw this.#inboxRefusal;
     const { subject } = draft;
     const reply = this.#nextReply();
@@ -69,6 +67,7 @@ export class Requests {
     let quiet: number | undefined;
     const take = (message: Received) => {
       if (message.status === 503 && message.size === 0) return reject(new NoResponders(subject));
+      if (accept && !accept(message)) return;
       replies.push(message);
       clearTimeout(quiet);
       if (many && replies.length < MAX_REPLIES) quiet = setTimeout(resolve, quietMs);
@@ -95,7 +94,10 @@ export class Requests {
     this.#pending.set(key, { subject: draft.subject, take() {}, fail: reject });
     // A refusal comes with the first round trip. `refused` starts one of its own, which ends before the third.
     const roundTrip = () => this.connection.flush();
-    roundTrip().then(roundTrip).then(roundTrip).then(resolve, reject);
+    roundTrip()
+      .then(roundTrip)
+      .then(roundTrip)
+      .then(resolve, () => reject(connectionLost()));
     return promise.finally(() => this.#pending.delete(key));
   }
 
@@ -117,16 +119,31 @@ export class Requests {
     this.connection.flush().then(fail, fail);
   }
 
+  /** Lets the server decide again, because the login may have new permissions. */
   forgetRefusals() {
     this.#refused.clear();
+    if (this.#inboxRefusal && !this.#outage) this.#subscribed = this.#subscribe();
   }
 
   /** While the connection is down, requests fail: a change must not be sent minutes after the click. */
   setOnline(isOnline: boolean) {
     this.#outage = isOnline ? undefined : new Error("There is no connection to the server.");
     if (isOnline) return;
-    const lost = new Error("The connection was lost before the server replied.");
-    for (const pending of this.#pending.values()) pending.fail(lost);
+    for (const pending of this.#pending.values()) pending.fail(connectionLost());
+  }
+
+  #subscribe(): Promise<unknown> {
+    this.#inboxRefusal = undefined;
+    this.connection.subscribe(`${this.inbox}.*`, {
+      callback: (error, msg) => {
+        if (!error) return this.#pending.get(msg.subject)?.take(fromWire(msg));
+        const advice =
+          ", where replies arrive. If the user has its own inbox prefix, log in again and enter the prefix under “Advanced”.";
+        this.#inboxRefusal = Refusal.of("subscribe", `${this.inboxPrefix}.>`, advice);
+        for (const pending of this.#pending.values()) pending.fail(this.#inboxRefusal);
+      },
+    });
+    return Promise.allSettled([this.connection.flush()]);
   }
 
   #nextReply() {
@@ -137,9 +154,20 @@ export class Requests {
   #write({ subject, headers, data }: Draft, reply?: string) {
     if (this.#outage) throw this.#outage;
     if (this.#refused.has(subject)) throw Refusal.of("publish", subject);
-    this.connection.publish(sendable(subject), data, { reply, headers: toWire(headers) });
+    const options = { reply, headers: toWire(headers) };
+    try {
+      this.connection.publish(sendable(subject), data, options);
+    } catch (error) {
+      if (!(error instanceof InvalidArgumentError && error.message.includes("max_payload"))) throw error;
+      const limit = size(this.connection.info?.max_payload ?? 0);
+      throw new Error(`The message is too large: the server accepts ${limit}, including headers.`, {
+        cause: error,
+      });
+    }
   }
 }
+
+const connectionLost = () => new ConnectionLost("The connection was lost before the server replied.");
 
 /** Undoes the escapes with which the server quotes a subject. */
 function unquote(text: string): string {

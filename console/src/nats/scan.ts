@@ -1,6 +1,5 @@
 // One bounded piece of a walk through a stream: a page, or a step of a search.
-import { decode } from "../text/bytes";
-import { type Stored, abridged, writeHeaders } from "./message";
+import { type Stored, abridged } from "./message";
 
 const MAX_MS = 5000;
 /** A scan that shows its progress, and that the user can stop, may take longer. */
@@ -47,11 +46,4 @@ export async function scan(
     if (await test(message)) found.push(abridged(message));
   }
   return { found, examined };
-}
-
-/** Whether the subject, the headers or the payload contain a text, in any case. */
-export function contains(message: Stored, text: string): boolean {
-  if (!text) return true;
-  const parts = [message.subject, writeHeaders(message.headers), decode(message.data)];
-  return parts.some((part) => part.toLowerCase().includes(text.toLowerCase()));
 }

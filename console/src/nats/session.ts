@@ -1,13 +1,12 @@
 // One login: a connection to the server that the page came from. Its secret lives only in here.
-import { type Authenticator, AuthorizationError, type NatsConnection, wsconnect } from "@nats-io/nats-core";
+import type { Authenticator, NatsConnection } from "@nats-io/nats-core";
 import { decode, encode } from "../text/bytes";
 import { type Int, parse, stringify } from "../text/json";
-import { ApiError, Refusal, asError } from "./errors";
+import { connect } from "./connect";
+import { ApiError, Refusal } from "./errors";
 import type { Draft } from "./message";
 import { Requests } from "./requests";
 import { literal, token } from "./subjects";
-
-const ADDRESS = location.origin.replace(/^http/, "ws") + location.pathname;
 
 export interface Login {
   name: string;
@@ -21,6 +20,14 @@ export interface FromServer<T> {
   data: T;
 }
 
+/** A stream's acknowledgement of a publish. */
+export interface Ack {
+  stream: string;
+  seq: Int;
+  /** The stream has stored nothing, because the message `seq` had the same `Nats-Msg-Id`. */
+  duplicate?: boolean;
+}
+
 export class Session {
   readonly requests: Requests;
   readonly isSystem: boolean;
@@ -32,30 +39,8 @@ export class Session {
   onChange = () => {};
 
   static async open({ name, authenticator, inboxPrefix }: Login): Promise<Session> {
-    const prefix = literal(inboxPrefix || "_INBOX");
-    try {
-      const connection = await wsconnect({
-        name: "NATS console",
-        authenticator,
-        servers: ADDRESS,
-        // The content policy allows no other server.
-        ignoreClusterUpdates: true,
-        maxReconnectAttempts: -1,
-        reconnectTimeWait: 1000,
-        pingInterval: 10_000,
-      });
-      // The INFO that names the account follows the first PONG.
-      await connection.flush();
-      return new Session(connection, name, prefix);
-    } catch (error) {
-      if (error instanceof AuthorizationError)
-        throw new Error(
-          "The server refused this login. Check the credentials, and that the user may connect over WebSocket.",
-        );
-      throw new Error(
-        `Cannot log in: ${asError(error).message || "the server is down, or does not allow this page's origin"}.`,
-      );
-    }
+    const prefix = literal(inboxPrefix?.trim() || "_INBOX");
+    return new Session(await connect(authenticator), name, prefix);
   }
 
   private constructor(
@@ -95,12 +80,10 @@ export class Session {
   }
 
   /** Publishes to a stream, and returns its acknowledgement. */
-  async store(draft: Draft) {
+  async store(draft: Draft): Promise<Ack> {
     literal(draft.subject);
-    const [reply] = await this.requests.send(draft);
-    const ack = readReply<{ stream: string; seq: Int }>(reply);
-    if (!ack.stream) throw new Error(`The reply on ${draft.subject} did not come from a stream.`);
-    return ack;
+    const [reply] = await this.requests.send(draft, { accept: isAck });
+    return readReply(reply);
   }
 
   async #watch() {
@@ -125,26 +108,32 @@ export const jsonDraft = (subject: string, body?: object): Draft => ({
   data: encode(body ? stringify(body) : ""),
 });
 
+interface Failure {
+  error?: { code: number; err_code?: number; description: string };
+}
+
+/** The JSON object in a reply, if it has one. Any client may answer a request. */
+function bodyOf<T>(reply: Draft, exact?: RegExp): (T & Failure) | undefined {
+  try {
+    const body = parse<T & Failure>(decode(reply.data), exact);
+    return body instanceof Object ? body : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+function isAck(reply: Draft): boolean {
+  const body = bodyOf<Partial<Ack>>(reply);
+  return Boolean(body?.stream || body?.error?.description);
+}
+
 /** Parses a JSON reply, and throws its error if it has one. */
 export function readReply<T>(reply: Draft, exact?: RegExp): T {
-  const body = parse<T & { error?: { code: number; err_code?: number; description: string } }>(
-    decode(reply.data),
-    exact,
-  );
+  const body = bodyOf<T>(reply, exact);
+  if (!body) throw new Error("The reply is not JSON. A client may have answered in place of the server.");
   if (!body.error) return body;
   const { code, err_code, description } = body.error;
   throw code === 403
     ? new Refusal(`The server refuses: ${description}`)
     : new ApiError(description, code, err_code);
-}
-
-/** Reads the server's greeting. Trying without a login would put an error into its log. */
-export function needsLogin(): Promise<boolean> {
-  const socket = new WebSocket(ADDRESS);
-  socket.binaryType = "arraybuffer";
-  return new Promise<boolean>((resolve) => {
-    socket.onmessage = ({ data }) => resolve(decode(new Uint8Array(data)).includes('"auth_required":true'));
-    socket.onclose = () => resolve(true);
-    setTimeout(resolve, 5000, true);
-  }).finally(() => socket.close());
 }

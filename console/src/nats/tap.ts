@@ -16,24 +16,39 @@ export class Tap {
   /** For how long it has not listened, because the allowance was spent or the connection was down. */
   skippedMs = 0;
   error?: Error;
+  isStopped = false;
+  /** Called once a second, and when the tap stops. */
+  onChange = () => {};
   #subscription: Subscription;
+  #timer: number;
   #deafSince?: number;
 
   constructor(
     private session: Session,
-    private subject: string,
+    readonly subject: string,
   ) {
     this.#subscription = this.#subscribe();
+    this.#timer = setInterval(() => {
+      if (this.error || session.state === "closed") return this.stop();
+      this.#renew();
+      this.onChange();
+    }, 1000);
   }
 
-  /** Renews the allowance. The owner calls this once a second. */
-  renew() {
-    if (this.error) return;
+  stop() {
+    this.isStopped = true;
+    clearInterval(this.#timer);
+    this.#unsubscribe();
+    this.onChange();
+  }
+
+  /** Renews the allowance. */
+  #renew() {
     const now = performance.now();
     this.skippedMs += now - (this.#deafSince ?? now);
     if (this.session.state !== "connected") {
       // The client library would subscribe again without the allowance.
-      this.close();
+      this.#unsubscribe();
       this.#deafSince = now;
       return;
     }
@@ -56,7 +71,7 @@ export class Tap {
     this.session.connection.flush().then(() => subscription.getReceived() >= old && giveUp(), giveUp);
   }
 
-  close() {
+  #unsubscribe() {
     if (!this.#subscription.isClosed()) this.#subscription.unsubscribe();
   }
 

@@ -17,8 +17,31 @@ export function asText(data: Uint8Array): string | undefined {
   }
 }
 
-/** Returns the bytes as text if a text area would give them back unchanged: it drops carriage returns. */
-export const asEditable = (data: Uint8Array) => (data.includes(13) ? undefined : asText(data));
+/** Text for a text area, which would drop carriage returns, and the way back to bytes. */
+export interface Editable {
+  text: string;
+  toBytes(text: string): Uint8Array;
+  hint?: string;
+}
+
+/** Prepares bytes for editing, unless they are binary. Unchanged text gives the same bytes back. */
+export function asEditable(data: Uint8Array): Editable | undefined {
+  const text = asText(data);
+  if (text === undefined) return undefined;
+  if (!text.includes("\r")) return { text, toBytes: encode };
+  if (!/\r(?!\n)|(?<!\r)\n/.test(text))
+    return {
+      text: text.replaceAll("\r\n", "\n"),
+      toBytes: (edited) => encode(edited.replaceAll("\n", "\r\n")),
+      hint: "Lines end with CRLF.",
+    };
+  if (text.includes("␍")) return undefined;
+  return {
+    text: text.replaceAll("\r", "␍"),
+    toBytes: (edited) => encode(edited.replaceAll("␍", "\r")),
+    hint: "␍ stands for a carriage return.",
+  };
+}
 
 export function fromBase64(text: string): Uint8Array {
   const binary = atob(text);

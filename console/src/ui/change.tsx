@@ -1,5 +1,6 @@
 // Every change goes through `Change`, which shows its command, and asks for a name if it destroys something.
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
+import { asError, isUncertain } from "../nats/errors";
 import type { Session } from "../nats/session";
 import { visible } from "../text/format";
 import { useShell } from "./context";
@@ -45,21 +46,36 @@ export function Dialog({ title, children }: Parent & { title: string }) {
   );
 }
 
-interface Props extends Parent {
+interface Props<Result> extends Parent {
   verb: string;
   /** The `nats` command that does the same. */
   command: string;
   /** What the user must type first. */
   confirm?: string;
   disabled?: boolean;
-  /** Makes the change. `signal` tells that the dialog was closed. */
-  run(session: Session, signal: AbortSignal): Promise<unknown>;
-  /** What to announce afterwards, and where to go. */
-  done: string;
+  /** Makes the change, or throws why nothing has changed. `signal` tells that the dialog was closed. */
+  run(session: Session, signal: AbortSignal): Promise<Result>;
+  /** What to announce afterwards. It is a function if the server can succeed in more than one way. */
+  done: string | ((result: Result) => string);
+  /** Where to go afterwards. */
   next?: string;
 }
 
-export function Change({ verb, command, confirm, disabled, run, done, next, children }: Props) {
+function explain(error: unknown): string {
+  const advice = isUncertain(error) ? " The change may have been made: check before you repeat it." : "";
+  return asError(error).message + advice;
+}
+
+export function Change<Result>({
+  verb,
+  command,
+  confirm,
+  disabled,
+  run,
+  done,
+  next,
+  children,
+}: Props<Result>) {
   const shell = useShell();
   const task = useTask();
   const [typed, setTyped] = useState("");
@@ -70,14 +86,16 @@ export function Change({ verb, command, confirm, disabled, run, done, next, chil
 
   async function apply() {
     try {
-      await run(shell.session, closed.signal);
+      const result = await run(shell.session, closed.signal);
+      shell.announce(typeof done === "string" ? done : done(result));
     } catch (error) {
       if (closed.signal.aborted)
-        shell.announce(error === closed.signal.reason ? "Cancelled." : `${verb} failed. ${error}`);
+        shell.announce(error === closed.signal.reason ? "Cancelled." : `${verb}: ${explain(error)}`);
       throw error;
+    } finally {
+      // A failure may follow a partial change, or mean that the view is out of date.
+      shell.refresh();
     }
-    shell.announce(done);
-    shell.refresh();
     if (closed.signal.aborted) return;
     shell.closeDialog();
     if (next) go(next);
@@ -91,7 +109,7 @@ export function Change({ verb, command, confirm, disabled, run, done, next, chil
         {isDestructive && (
           <Input label={`Type ${visible(confirm)} to confirm`} value={typed} set={setTyped} />
         )}
-        {task.error && <Notice tone="bad">{task.error.message}</Notice>}
+        {task.error && <Notice tone="bad">{visible(explain(task.error))}</Notice>}
         <div class="actions">
           <button type="button" onClick={shell.closeDialog}>
             Cancel

@@ -25,7 +25,7 @@ export function useEditor(original: Config, settings: Setting[], isNew: boolean)
     config = parsed;
     for (const [setting, text] of typed) config = setting.write(config, text);
   } catch (thrown) {
-    error = asError(thrown).message;
+    error = (thrown instanceof SyntaxError ? "This is not valid JSON: " : "") + asError(thrown).message;
   }
 
   function switchTo(next: typeof mode) {

@@ -110,7 +110,8 @@ export function Filters({
   const [typed, setTyped] = useState<Record<string, string>>({});
   useLayoutEffect(() => setTyped({}), [location.hash]);
   function submit() {
-    const href = changed({ ...typed, offset: undefined, cursor: undefined });
+    const trimmed = Object.fromEntries(Object.entries(typed).map(([name, value]) => [name, value.trim()]));
+    const href = changed({ ...trimmed, offset: undefined, cursor: undefined });
     if (href === location.hash) refresh();
     else go(href);
   }

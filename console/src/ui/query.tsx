@@ -92,13 +92,7 @@ export function Loaded<T>({
             {result && <b>Stale since {localTime(result.time)}. </b>}
             {error.message}
           </span>
-          <button
-            type="button"
-            onClick={() => {
-              session.requests.forgetRefusals();
-              refresh();
-            }}
-          >
+          <button type="button" onClick={refresh}>
             Try again
           </button>
         </div>

@@ -16,14 +16,19 @@ export interface Setting extends Look {
   write(config: Config, typed: string): Config;
 }
 
-export const words = (typed: string) => typed.split(/,?\s+/).filter(Boolean);
+/** Splits a list of subjects at spaces and commas. A subject among the `present` ones keeps its commas. */
+export const subjectsIn = (typed: string, present: unknown[]): string[] =>
+  typed
+    .split(/,?\s+/)
+    .flatMap((word) => (present.includes(word) ? word : word.split(",")))
+    .filter(Boolean);
 
 export function text(field: string, label: string, look: Look = {}): Setting {
   return {
     label,
     ...look,
     read: (config) => String(config[field] ?? ""),
-    write: (config, typed) => ({ ...config, [field]: typed }),
+    write: (config, typed) => ({ ...config, [field]: typed.trim() }),
   };
 }
 
@@ -45,8 +50,8 @@ export function metadata(key: string, label: string, look: Look): Setting {
     ...look,
     read: (config) => config.metadata?.[key] ?? "",
     write(config, typed) {
-      const metadata = { ...config.metadata, [key]: typed };
-      if (!typed) delete metadata[key];
+      const metadata = { ...config.metadata, [key]: typed.trim() };
+      if (!typed.trim()) delete metadata[key];
       return { ...config, metadata };
     },
   };

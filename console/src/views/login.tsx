@@ -1,4 +1,9 @@
-import { credsAuthenticator, tokenAuthenticator, usernamePasswordAuthenticator } from "@nats-io/nats-core";
+import {
+  type Authenticator,
+  credsAuthenticator,
+  tokenAuthenticator,
+  usernamePasswordAuthenticator,
+} from "@nats-io/nats-core";
 import { useState } from "preact/hooks";
 import { type Login, Session } from "../nats/session";
 import { FileInput, Form, Input, Switch, useTask } from "../ui/form";
@@ -6,13 +11,26 @@ import { Notice } from "../ui/layout";
 
 const METHODS = ["Password", "Token", "Creds file", "None"] as const;
 
-export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
-  const [method, setMethod] = useState<(typeof METHODS)[number]>("Password");
+async function readCreds(file: File): Promise<Authenticator> {
+  const authenticator = credsAuthenticator(new Uint8Array(await file.arrayBuffer()));
+  try {
+    // The client library reads the file only when it signs.
+    authenticator("nonce");
+  } catch (error) {
+    throw new Error(`${file.name} is not a creds file: it needs a user's JWT and seed.`, { cause: error });
+  }
+  return authenticator;
+}
+
+/** `failure` is that of the attempt to enter without a login. */
+export function LoginForm({ onLogin, failure }: { onLogin(session: Session): void; failure?: Error }) {
+  const [method, setMethod] = useState<(typeof METHODS)[number]>(failure ? "None" : "Password");
   const [user, setUser] = useState("");
   const [secret, setSecret] = useState("");
   const [file, setFile] = useState<File | undefined>(undefined);
   const [inboxPrefix, setInboxPrefix] = useState("");
   const task = useTask();
+  const error = task.isBusy ? undefined : (task.error ?? failure);
 
   async function login(): Promise<Login> {
     if (method === "Password")
@@ -22,7 +40,7 @@ export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
     if (!file) throw new Error("Choose a creds file.");
     return {
       name: file.name.replace(/\.creds$/, ""),
-      authenticator: credsAuthenticator(new Uint8Array(await file.arrayBuffer())),
+      authenticator: await readCreds(file),
     };
   }
 
@@ -75,7 +93,7 @@ export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
       {!isSecureContext && (
         <Notice tone="warn">This page has no TLS: others on the network can read and change it.</Notice>
       )}
-      {task.error && <Notice tone="bad">{task.error.message}</Notice>}
+      {error && <Notice tone="bad">{error.message}</Notice>}
       <button class="primary">{task.isBusy ? "Logging in…" : "Log in"}</button>
       <small>
         Log in as any NATS user, with that user's permissions. The login stays in this tab's memory, and a

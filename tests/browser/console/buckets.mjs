@@ -107,9 +107,7 @@ export default {
     const before = (await state()).messages;
     await user.click("Refresh");
     await user.click("Delete", "bad");
-    await user.fill({ "Type bad to confirm": "bad" });
-    await user.click("Delete");
-    await user.sees(/“>” is not a valid name/);
+    assert.match(await user.submit("Delete", "bad"), /“>” is not a valid name/);
     assert.equal((await state()).messages, before);
   },
 };

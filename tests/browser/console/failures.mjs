@@ -78,7 +78,7 @@ export default {
     await restart();
     assert.deepEqual(await mailer.work(2, "+ACK"), ["mail 2", "mail 6"]);
 
-    // The consumer stops reading the subject while the dialog is open, and the interest stream drops the copy.
+    // The consumer stops reading the subject while the dialog is open, so the interest stream would drop the copy.
     await user.click("Replay all");
     await user.sees(/get 4 messages again/);
     await app.consumer("MAIL", "sender", { ...declared[1], filter_subject: "mail.other" });
@@ -86,8 +86,7 @@ export default {
     await user.sees(/may not get the copy, so its dead letter stays/);
     await user.inspect("replay-all");
     await user.click("Cancel");
-    // A leader that has just fenced the update stores the copy first, and removes the copy at its next check.
-    await eventually(async () => assert.equal((await app.api("STREAM.INFO.MAIL")).state.messages, 0));
+    assert.equal((await app.api("STREAM.INFO.MAIL")).state.messages, 0);
     await restart();
 
     await user.click("Replay all");

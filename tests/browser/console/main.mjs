@@ -1,10 +1,15 @@
 // The checks of the console. Arguments choose among them, by parts of their names.
 import assert from "node:assert/strict";
 import puppeteer from "puppeteer-core";
+import bucketChanges from "./bucket-changes.mjs";
 import buckets from "./buckets.mjs";
 import consumers from "./consumers.mjs";
 import core from "./core.mjs";
+import drafts from "./drafts.mjs";
+import failedWork from "./failed-work.mjs";
 import failures from "./failures.mjs";
+import outcomes from "./outcomes.mjs";
+import refusals from "./refusals.mjs";
 import safety from "./safety.mjs";
 import scale from "./scale.mjs";
 import { dir } from "./servers.mjs";
@@ -28,16 +33,24 @@ const user = new User(await browser.newPage());
 let passed = 0;
 let failed = 0;
 
-for (const [name, check] of Object.entries({
+// These checks put their streams in `place`, and need none of this server's extensions there.
+const portable = { ...outcomes, ...bucketChanges };
+const all = {
   ...consumers,
   ...failures,
+  ...failedWork,
   ...streams,
   ...buckets,
+  ...portable,
   ...core,
+  ...drafts,
+  ...refusals,
   ...safety,
   ...system,
   ...(process.env.CONSOLE_SCALE && scale),
-})) {
+};
+
+for (const [name, check] of Object.entries(process.env.CONSOLE_GO_BIN ? portable : all)) {
   if (wanted.length > 0 && !wanted.some((part) => name.includes(part))) continue;
   const began = Date.now();
   try {

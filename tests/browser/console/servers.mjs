@@ -21,17 +21,24 @@ export function file(name, contents) {
 }
 
 export class Server {
+  /** The program to run in place of NATS_SERVER_BIN. */
+  program;
+
   constructor(name, config, ...flags) {
     const common = `server_name: ${name}, listen: "127.0.0.1:-1", jetstream { store_dir: "${dir}/${name}" }`;
     this.flags = ["-c", file(`${name}.conf`, `${common}\n${config}\n`), ...flags];
   }
 
   async start() {
+    // The launcher takes the program from the environment.
+    const usual = process.env.NATS_SERVER_BIN;
+    process.env.NATS_SERVER_BIN = this.program ?? usual;
     this.process = new ServerProcess(this.flags);
+    process.env.NATS_SERVER_BIN = usual;
     await this.process.waitForLog("Server is ready");
     this.port = this.process.port("client connections");
     this.websocket = this.process.port("websocket clients");
-    if (process.env.CONSOLE_DEV)
+    if (process.env.CONSOLE_DEV && this.websocket)
       this.url ??= await (await import(process.env.CONSOLE_DEV)).serve(this.websocket);
     this.url ??= this.process.log.match(/The console is at (\S+)/)?.[1];
     return this;
@@ -70,6 +77,12 @@ export class Server {
       });
     client.next = (stream, name) =>
       request(`$JS.API.CONSUMER.MSG.NEXT.${stream}.${name}`, "", { noMux: true });
+    /** Answers the next message of a consumer, and returns its payload. */
+    client.answer = async (stream, name, text) => {
+      const message = await client.next(stream, name);
+      await request(message.reply, text);
+      return message.string();
+    };
     return client;
   }
 

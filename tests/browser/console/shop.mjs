@@ -1,5 +1,6 @@
 // A cluster of three with a shop in it, whose order 1042 was not billed.
 import { headers } from "@nats-io/nats-core";
+import assert from "node:assert/strict";
 import { generateKeyPairSync, sign } from "node:crypto";
 import { reservePorts } from "../support.mjs";
 import { Server, eventually, file } from "./servers.mjs";
@@ -23,7 +24,6 @@ export const accessToken = () =>
 
 const ACCOUNTS = `
   system_account: SYS
-  read_permissions: true
   accounts {
     SYS { users: [{ user: admin, password: secret }] }
     AUDIT {
@@ -34,8 +34,13 @@ const ACCOUNTS = `
     SHOP {
       jetstream { max_file: 64MB, max_mem: 64MB, max_streams: 25 }
       exports: [{ stream: "orders.>" }]
+      mappings: { "legacy.orders": "retired.orders" }
       users: [
         { user: ann, password: secret }
+        { user: till, password: secret }
+        { user: clerk, password: secret, permissions { publish { deny: [
+          "$JS.API.STREAM.PURGE.>", "$JS.API.CONSUMER.UNACKED.>", "$JS.API.STREAM.INFO.UNSEEN"
+        ] } } }
         { user: intern, password: secret, permissions {
           publish: ["$JS.API.STREAM.INFO.ORDERS", "$JS.API.DIRECT.GET.ORDERS", "$JS.API.DIRECT.GET.ORDERS.>"]
           subscribe: ["_intern.>", "orders.eu"]
@@ -52,6 +57,7 @@ export async function startShop() {
   const ports = await reservePorts(6);
   const routes = JSON.stringify(ports.slice(0, 3).map((port) => `nats://127.0.0.1:${port}`));
   const config = (n) => `${ACCOUNTS}
+    read_permissions: true
     server_tags: [n${n}]
     authorization { timeout: 60, oidc { issuer: "${ISSUER}", audience: nats, jwks_file: "${keys}", rules: [{ account: SHOP }] } }
     cluster { name: eu-west, listen: "127.0.0.1:${ports[n]}", routes: ${routes} }
@@ -97,5 +103,18 @@ export async function startShop() {
   await app.next("ORDERS", "shipping-eu");
   // Only now do the two become overdue, so the second was no redelivery of the first.
   await app.consumer("ORDERS", "shipping-eu", { ...shipping.config, ack_wait: 2e9 });
-  return { servers, app };
+  const place = process.env.CONSOLE_GO_BIN ? await addGoServer(app, routes) : { num_replicas: 3 };
+  return { servers, app, place };
+}
+
+/** Adds a Go server to the cluster. Returns the part of a stream's configuration that puts the stream there. */
+async function addGoServer(app, routes) {
+  const config = `${ACCOUNTS}
+    server_tags: [go]
+    cluster { name: eu-west, listen: "127.0.0.1:-1", routes: ${routes} }`;
+  await Object.assign(new Server("go", config), { program: process.env.CONSOLE_GO_BIN }).start();
+  const place = { placement: { tags: ["go"] } };
+  assert.equal((await eventually(() => app.stream("PROBE", place))).cluster.leader, "go");
+  await app.api("STREAM.DELETE.PROBE");
+  return place;
 }

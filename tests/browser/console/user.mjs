@@ -142,8 +142,8 @@ export class User {
     return this.read(".command pre");
   }
 
-  /** Completes a change, which must show a command, and with `name` must not go on without that. */
-  async submit(verb, name) {
+  /** Starts a change, which must show a command, and with `name` must not go on without that. */
+  async attempt(verb, name) {
     await this.sees(/nats \w+/, "dialog .command");
     if (name) {
       await this.fill({ [`Type ${name} to confirm`]: `${name}x` });
@@ -151,7 +151,21 @@ export class User {
       await this.fill({ [`Type ${name} to confirm`]: name });
     }
     await this.click(verb);
+  }
+
+  /** Completes a change, and returns what the console announces. */
+  async submit(verb, name) {
+    // The announcement may be gone by the time a slow machine reads the page.
+    const news = await this.page.evaluateHandle(() => {
+      const toast = document.querySelector(".toast");
+      const news = { text: toast.textContent };
+      const changes = { subtree: true, childList: true, characterData: true };
+      new MutationObserver(() => (news.text = toast.textContent || news.text)).observe(toast, changes);
+      return news;
+    });
+    await this.attempt(verb, name);
     await this.sees(/^$/, "dialog");
+    return (await news.jsonValue()).text;
   }
 
   /** Checks the view with axe, in light and dark by turns, and at a phone's width. */

@@ -1,79 +1,151 @@
 // Changes of a key. Each expects the revision that the user has seen, and so overwrites nobody else's.
-import { useState } from "preact/hooks";
-import { ApiError, WRONG_SEQUENCE } from "../../nats/errors";
-import type { Headers, Stored } from "../../nats/message";
+import { useMemo, useState } from "preact/hooks";
+import { WRONG_SEQUENCE, hasCode } from "../../nats/errors";
+import { type Draft, type Headers, type Stored, header, lastingHeaders } from "../../nats/message";
+import { Reader } from "../../nats/reader";
 import type { Session } from "../../nats/session";
 import { token } from "../../nats/subjects";
-import { asEditable, encode } from "../../text/bytes";
-import { nats } from "../../text/command";
+import { asEditable, asText, encode } from "../../text/bytes";
+import { nats, withMessage } from "../../text/command";
+import { visible } from "../../text/format";
 import { Change } from "../../ui/change";
 import { Input } from "../../ui/form";
-import { Notice } from "../../ui/layout";
+import { Empty, Notice } from "../../ui/layout";
+import { Payload } from "../../ui/payload";
+import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { address } from "../../ui/route";
 
-interface Props {
+/** A key, with its latest entry if it has one. */
+interface Key {
   bucket: string;
-  name?: string;
+  name: string;
   entry?: Stored;
 }
 
-async function write(
-  session: Session,
-  { bucket, name = "", entry }: Props,
-  value: string,
-  headers: Headers = [],
-) {
-  if (!entry && !/^[\w/=.-]+$/.test(name))
-    throw new Error("A key may have letters, digits and the characters _ - / = and dots.");
-  try {
-    await session.store({
-      subject: `$KV.${token(bucket)}.${name}`,
-      data: encode(value),
-      headers: [...headers, ["Nats-Expected-Last-Subject-Sequence", String(entry?.sequence ?? 0)]],
-    });
-  } catch (error) {
-    if (!(error instanceof ApiError && WRONG_SEQUENCE.includes(error.code))) throw error;
-    throw new Error(
-      entry
-        ? `Someone has changed this key since revision ${entry.sequence}. Nothing was saved: close this dialog to see the new value.`
-        : "This key has a history already. Open the key to edit its value.",
-    );
-  }
+interface Value {
+  data: Uint8Array;
+  headers: Headers;
 }
 
-export function PutKey({ bucket, name: given, entry }: Props) {
-  const text = entry ? asEditable(entry.data) : "";
-  const [name, setName] = useState(given ?? "");
-  const [value, setValue] = useState(text ?? "");
-  const command = entry
-    ? nats("kv update", [bucket, name, value, entry.sequence])
-    : nats("kv create", [bucket, name, value]);
+export const isRemoval = (entry: Stored) =>
+  Boolean(header(entry, "KV-Operation") ?? header(entry, "Nats-Marker-Reason"));
+
+const draftOf = ({ bucket, name, entry }: Key, { data, headers }: Value): Draft => ({
+  subject: `$KV.${bucket}.${name}`,
+  data,
+  headers: [...headers, ["Nats-Expected-Last-Subject-Sequence", String(entry?.sequence ?? 0)]],
+});
+
+async function write(session: Session, key: Key, value: Value): Promise<void> {
+  const { bucket, name, entry } = key;
+  token(bucket);
+  if (!entry && !/^[\w/=.-]+$/.test(name))
+    throw new Error("A key may have letters, digits and the characters _ - / = and dots.");
+  const draft = draftOf(key, value);
+  try {
+    await session.store(draft);
+    return;
+  } catch (error) {
+    if (!hasCode(error, ...WRONG_SEQUENCE)) throw error;
+  }
+
+  if (entry)
+    throw new Error(
+      `Someone has changed this key since revision ${entry.sequence}. Nothing was saved: close this dialog to see the new value.`,
+    );
+  // The name of a deleted key is free, although its history remains.
+  const last = await new Reader(session, `KV_${bucket}`, draft.subject).last();
+  if (!last || !isRemoval(last)) throw new Error("This key exists already. Open the key to edit its value.");
+  await write(session, { ...key, entry: last }, value);
+}
+
+/** The `kv` commands take neither headers nor binary values. */
+function commandOf(key: Key, value: Value): string {
+  const { bucket, name, entry } = key;
+  const text = asText(value.data);
+  if (text === undefined || value.headers.length > 0)
+    return withMessage("pub", draftOf(key, value), "--jetstream");
+  return entry
+    ? nats("kv update", [bucket, name, text, entry.sequence])
+    : nats("kv create", [bucket, name, text]);
+}
+
+/** The headers of a removal belong to the marker, not to the key. */
+const headersOf = (entry?: Stored) => (entry && !isRemoval(entry) ? lastingHeaders(entry) : []);
+
+function Lifetime({ value }: { value: Value }) {
+  const ttl = value.headers.find(([name]) => name === "Nats-TTL")?.[1];
+  return ttl ? <p>The key keeps its TTL of {visible(ttl)}, which starts again now.</p> : null;
+}
+
+export function PutKey({ bucket, name: given, entry }: Omit<Key, "name"> & { name?: string }) {
+  const editable = useMemo(() => asEditable(entry?.data ?? encode("")), []);
+  const [typed, setTyped] = useState("");
+  const [text, setText] = useState(editable?.text ?? "");
+  const key = { bucket, name: given ?? typed.trim(), entry };
+  const value = { data: (editable?.toBytes ?? encode)(text), headers: headersOf(entry) };
   return (
     <Change
       verb="Save"
-      confirm={text === undefined ? name : undefined}
-      command={command}
-      run={(session) => write(session, { bucket, name, entry }, value)}
-      done={`Saved ${name}.`}
-      next={address("key", { bucket, key: name })}
+      confirm={editable ? undefined : key.name}
+      command={commandOf(key, value)}
+      run={(session) => write(session, key, value)}
+      done={`Saved ${key.name}.`}
+      next={address("key", { bucket, key: key.name })}
     >
-      {!given && <Input label="Key" value={name} set={setName} required />}
-      {text === undefined && (
+      {!given && <Input label="Key" value={typed} set={setTyped} required />}
+      {!editable && (
         <Notice tone="warn">The current value is not plain text. Your input replaces the whole value.</Notice>
       )}
-      <Input label="Value" value={value} set={setValue} rows={8} />
+      <Input label="Value" value={text} set={setText} rows={8} hint={editable?.hint} />
+      <Lifetime value={value} />
     </Change>
   );
 }
 
-export function DeleteKey(props: Required<Props>) {
-  const { bucket, name } = props;
+/** Makes an earlier revision the key's value again. */
+export function RestoreKey({ revision, ...key }: Required<Key> & { revision: bigint }) {
+  // A list has only the beginning of a large value.
+  const query = useQuery(
+    (session) => new Reader(session, `KV_${key.bucket}`, key.entry.subject).at(revision),
+    [],
+    ONCE,
+  );
+  function form(old: Stored) {
+    const headers = headersOf(old);
+    if (!header(old, "Nats-TTL"))
+      headers.push(...headersOf(key.entry).filter(([name]) => name === "Nats-TTL"));
+    const value = { data: old.data, headers };
+    return (
+      <Change
+        verb="Restore"
+        command={commandOf(key, value)}
+        run={(session) => write(session, key, value)}
+        done={`Restored revision ${revision} of ${key.name}.`}
+      >
+        <p>
+          This value replaces revision {String(key.entry.sequence)}, unless someone changes the key first.
+        </p>
+        <Payload title={`Value at revision ${revision}`} message={old} />
+        <Lifetime value={value} />
+      </Change>
+    );
+  }
+  return (
+    <Loaded query={query}>
+      {(old) => (old ? form(old) : <Empty>The bucket no longer has this revision.</Empty>)}
+    </Loaded>
+  );
+}
+
+export function DeleteKey(key: Required<Key>) {
+  const { bucket, name } = key;
   return (
     <Change
       verb="Delete"
       confirm={name}
       command={nats("kv del", [bucket, name])}
-      run={(session) => write(session, props, "", [["KV-Operation", "DEL"]])}
+      run={(session) => write(session, key, { data: encode(""), headers: [["KV-Operation", "DEL"]] })}
       done={`Deleted ${name}.`}
     >
       <p>Earlier values stay as far as the bucket keeps history.</p>

@@ -1,7 +1,9 @@
 import { streamInfo } from "../../nats/assets";
-import { type Stored, header } from "../../nats/message";
+import type { Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
+import type { Fields } from "../../nats/search";
 import { literal } from "../../nats/subjects";
+import { decode } from "../../text/bytes";
 import { localTime, size, visible } from "../../text/format";
 import { Action } from "../../ui/change";
 import { useSession } from "../../ui/context";
@@ -15,10 +17,10 @@ import { MessageLink, SUBJECT_FILTER } from "../messages/list";
 import { Pages } from "../messages/pages";
 import { Follow } from "../messages/tail";
 import { OpenByName } from "../streams/list";
-import { DeleteKey, PutKey } from "./key-changes";
+import { DeleteKey, PutKey, RestoreKey, isRemoval } from "./key-changes";
 
-const isRemoval = (entry: Stored) =>
-  Boolean(header(entry, "KV-Operation") ?? header(entry, "Nats-Marker-Reason"));
+const keyOf = (entry: Stored) => entry.subject.split(".").slice(2).join(".");
+const keyFields: Fields = (entry) => ({ Key: keyOf(entry), Value: decode(entry.data) });
 
 const revisionColumns = (stream: string): Column<Stored>[] => [
   ["Revision", (it) => <MessageLink stream={stream} message={it} />],
@@ -42,10 +44,7 @@ export function Bucket() {
   const filter = prefix + (parameter("subject") || ">");
   const href = (key: string) => address("key", { bucket, key });
   const link = (key: string) => <a href={href(key)}>{visible(key)}</a>;
-  const columns: Column<Stored>[] = [
-    ["Key", (it) => link(it.subject.split(".").slice(2).join("."))],
-    ...revisionColumns(stream),
-  ];
+  const columns: Column<Stored>[] = [["Key", (it) => link(keyOf(it))], ...revisionColumns(stream)];
   const isLatest = async (entry: Stored) =>
     (await new Reader(session, stream, entry.subject).last())?.sequence === entry.sequence;
   return (
@@ -78,6 +77,7 @@ export function Bucket() {
                 stream={stream}
                 filter={filter}
                 test={isLatest}
+                fields={keyFields}
                 columns={columns}
                 empty={parameter("subject") ? "There is no such key." : "No keys yet."}
               />
@@ -98,6 +98,18 @@ export function Key() {
   const subject = prefix + name;
   const query = useQuery((session) => new Reader(session, stream, prefix + literal(name)).last(), [subject]);
   const entry = query.result?.value;
+  const restore: Column<Stored> = [
+    "Action",
+    (it) =>
+      entry &&
+      it.sequence < entry.sequence &&
+      !isRemoval(it) && (
+        <Action label="Restore" title={`Restore ${name}`}>
+          <RestoreKey bucket={bucket} name={name} entry={entry} revision={it.sequence} />
+        </Action>
+      ),
+    "number",
+  ];
   return (
     <>
       <Title
@@ -133,7 +145,7 @@ export function Key() {
                 version={entry?.sequence}
                 stream={stream}
                 filter={subject}
-                columns={revisionColumns(stream)}
+                columns={isMirror ? revisionColumns(stream) : [...revisionColumns(stream), restore]}
                 empty="No revisions."
               />
             </Card>

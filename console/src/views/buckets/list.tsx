@@ -1,6 +1,6 @@
 // Key-value buckets (ADR-8) and object stores (ADR-20), which are streams with a prefix in their names.
 import { useState } from "preact/hooks";
-import { listStreams } from "../../nats/assets";
+import { createStream, listStreams } from "../../nats/assets";
 import type { Session } from "../../nats/session";
 import { nats } from "../../text/command";
 import { PLAIN, ago, count, readQuantity, size } from "../../text/format";
@@ -90,7 +90,8 @@ function List({ kind }: Props) {
 }
 
 function Create({ kind }: Props) {
-  const [bucket, setBucket] = useState("");
+  const [typed, setTyped] = useState("");
+  const bucket = typed.trim();
   const [history, setHistory] = useState("5");
   const [replicas, setReplicas] = useState("1");
 
@@ -104,14 +105,15 @@ function Create({ kind }: Props) {
       kind === "kv"
         ? { subjects: [`$KV.${bucket}.>`], max_msgs_per_subject: revisions, deny_delete: true }
         : { subjects: [`$O.${bucket}.C.>`, `$O.${bucket}.M.>`] };
-    return session.api("STREAM.CREATE", [name], {
+    const config = {
       name,
       ...own,
       num_replicas: readQuantity(replicas, PLAIN),
       discard: "new",
       allow_rollup_hdrs: true,
       allow_direct: true,
-    });
+    };
+    return createStream(session, config, bucket);
   }
 
   return (
@@ -124,11 +126,11 @@ function Create({ kind }: Props) {
         `--replicas=${replicas}`,
       )}
       run={run}
-      done={`Created ${bucket}.`}
+      done={(outcome) => outcome}
       next={address(KINDS[kind].view, { bucket })}
     >
       <div class="fields">
-        <Input label="Name" value={bucket} set={setBucket} required />
+        <Input label="Name" value={typed} set={setTyped} required />
         <Input label="Replicas" value={replicas} set={setReplicas} required />
         {kind === "kv" && (
           <Input label="Revisions to keep of each key" value={history} set={setHistory} required />

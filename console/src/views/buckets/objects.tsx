@@ -1,16 +1,38 @@
 import { useState } from "preact/hooks";
-import type { Stored } from "../../nats/message";
+import { type Headers, type Stored, writeHeaders } from "../../nats/message";
 import { type ObjectInfo, ObjectStore, objectOf } from "../../nats/objects";
+import type { Fields } from "../../nats/search";
 import { nats } from "../../text/command";
 import { localTime, size } from "../../text/format";
 import { Action, Change, Command } from "../../ui/change";
 import { useSession } from "../../ui/context";
 import { FileInput, Filters } from "../../ui/form";
-import { Card, Link, Notice, Title } from "../../ui/layout";
+import { Card, Link, Notice, Tabs, Title } from "../../ui/layout";
 import { save } from "../../ui/payload";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { parameter } from "../../ui/route";
 import { Pages } from "../messages/pages";
+import { UnusedChunks } from "./unused-chunks";
+
+/** The pairs of an object's headers or metadata, which any publisher may have written in any shape. */
+const pairsOf = (map?: Record<string, string | string[]>): Headers =>
+  Object.entries(map ?? {}).flatMap(([name, values]) =>
+    [values].flat().map((it): Headers[0] => [name, String(it)]),
+  );
+
+const objectFields: Fields = (record) => {
+  const info = objectOf(record);
+  return {
+    Name: info?.name,
+    Description: String(info?.description ?? ""),
+    Headers: writeHeaders(pairsOf(info?.headers)),
+    Metadata: writeHeaders(pairsOf(info?.metadata)),
+  };
+};
+
+/** Announces a change of an object, which has succeeded even if its old chunks could not be removed. */
+const announcing = (done: string) => (obstacle?: string) =>
+  obstacle ? `${done} The old content still takes space, under “Unused chunks”. ${obstacle}` : done;
 
 export function Objects() {
   const bucket = parameter("bucket");
@@ -42,8 +64,8 @@ export function Objects() {
             verb="Delete"
             confirm={name}
             command={nats("object del", [bucket, name])}
-            run={() => store.delete(name)}
-            done={`Deleted ${name}.`}
+            run={() => store.delete(info, record.sequence)}
+            done={announcing(`Deleted ${name}.`)}
           >
             <p>This removes the object permanently.</p>
           </Change>
@@ -62,21 +84,30 @@ export function Objects() {
           <Upload store={store} />
         </Action>
       </Title>
-      <Card>
-        <Filters fields={{ q: { label: "Name or metadata contains" } }} />
-        <Pages
-          stream={store.stream}
-          filter={`$O.${bucket}.M.>`}
-          test={(it) => !objectOf(it)?.deleted}
-          empty="No objects yet."
-          columns={[
-            ["Object", (it) => objectOf(it)?.name ?? "(unreadable)"],
-            ["Stored", (it) => localTime(it.time)],
-            ["Size", (it) => size(objectOf(it)?.size ?? 0), "number"],
-            ["Actions", actions, "number"],
-          ]}
-        />
-      </Card>
+      <Tabs
+        keep={{ bucket }}
+        tabs={{
+          Objects: (
+            <Card>
+              <Filters fields={{ q: { label: "Name or metadata contains" } }} />
+              <Pages
+                stream={store.stream}
+                filter={`$O.${bucket}.M.>`}
+                test={(it) => !objectOf(it)?.deleted}
+                fields={objectFields}
+                empty="No objects yet."
+                columns={[
+                  ["Object", (it) => objectOf(it)?.name ?? "(unreadable)"],
+                  ["Stored", (it) => localTime(it.time)],
+                  ["Size", (it) => size(objectOf(it)?.size ?? 0), "number"],
+                  ["Actions", actions, "number"],
+                ]}
+              />
+            </Card>
+          ),
+          "Unused chunks": <UnusedChunks bucket={bucket} />,
+        }}
+      />
     </>
   );
 }
@@ -102,16 +133,26 @@ function Upload({ store }: { store: ObjectStore }) {
       verb="Upload"
       disabled={!old}
       confirm={old?.info?.name}
-      command={nats("object put", [store.bucket, file?.name ?? "FILE"])}
+      command={nats(
+        "object put",
+        [store.bucket, file?.name ?? "FILE"],
+        Boolean(old?.info?.description) && `--description=${old?.info?.description}`,
+        ...pairsOf(old?.info?.headers).map((pair) => `--header=${pair.join(":")}`),
+      )}
       run={(_, signal) => store.put(file!, old!, { signal, progress })}
-      done={`Uploaded ${file?.name}.`}
+      done={announcing(`Uploaded ${file?.name}.`)}
     >
       <FileInput label="File" set={setFile} />
       {file && (
         <Loaded query={query}>
           {() => (
             <>
-              {old?.info && <Notice tone="warn">This replaces the object of the same name.</Notice>}
+              {old?.info && (
+                <Notice tone="warn">
+                  This replaces the content of the object of the same name. Its description, headers and
+                  metadata stay.
+                </Notice>
+              )}
               <Progress bytes={bytes} total={file.size} />
             </>
           )}

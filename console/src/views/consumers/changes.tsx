@@ -3,19 +3,20 @@ import {
   type Config,
   type ConsumerInfo,
   consumerInfo,
+  createNew,
   filtersOf,
   saveConsumer,
   withFilters,
 } from "../../nats/assets";
 import type { Session } from "../../nats/session";
 import { nats, withConfig } from "../../text/command";
-import { NANOS, PLAIN, readQuantity } from "../../text/format";
+import { NANOS, PLAIN } from "../../text/format";
 import { Change } from "../../ui/change";
 import { ensureUnchanged, useEditor } from "../../ui/editor";
 import { Input } from "../../ui/form";
 import { Notice } from "../../ui/layout";
 import { address } from "../../ui/route";
-import { type Setting, metadata, quantity, text, words } from "../../ui/settings";
+import { type Setting, metadata, quantity, subjectsIn, text } from "../../ui/settings";
 
 const ACK_WAIT = quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
   placeholder: "30 s",
@@ -25,13 +26,13 @@ const ACK_WAIT = quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
 export const CONSUMER_SETTINGS: Setting[] = [
   {
     ...text("name", "Name", { isFixed: true, required: true }),
-    write: (config, name) => ({ ...config, name, durable_name: name }),
+    write: (config, typed) => ({ ...config, name: typed.trim(), durable_name: typed.trim() }),
   },
   {
     label: "Subjects",
     placeholder: "all of the stream",
     read: (config) => [config.filter_subjects ?? config.filter_subject].flat().join(" "),
-    write: (config, typed) => withFilters(config, words(typed)),
+    write: (config, typed) => withFilters(config, subjectsIn(typed, filtersOf(config))),
   },
   text("description", "Description"),
   text("deliver_policy", "Start with", {
@@ -80,8 +81,14 @@ export function CreateConsumer({ stream }: { stream: string }) {
       verb="Create"
       disabled={!isReady}
       command={withConfig("consumer add", [stream, config.name], config)}
-      run={(session) => saveConsumer(session, stream, config, "create")}
-      done={`Created ${config.name}.`}
+      run={(session) =>
+        createNew(
+          config.name,
+          () => consumerInfo(session, stream, config.name),
+          () => saveConsumer(session, stream, config, "create"),
+        )
+      }
+      done={(outcome) => outcome}
       next={address("consumer", { stream, consumer: config.name })}
     >
       {inputs}
@@ -160,32 +167,6 @@ export function Resume({ names }: Named) {
       done={`Resumed ${names[1]}.`}
     >
       <p>The consumer continues where it stopped.</p>
-    </Change>
-  );
-}
-
-export function Reset({ names }: Named) {
-  const [sequence, setSequence] = useState("");
-  return (
-    <Change
-      verb="Reset"
-      confirm={names[1]}
-      command={nats("consumer reset", names, sequence && `--sequence=${sequence}`)}
-      run={(session) =>
-        session.api("CONSUMER.RESET", names, sequence ? { seq: readQuantity(sequence, PLAIN) } : undefined)
-      }
-      done={`Reset ${names[1]}.`}
-    >
-      <p>
-        The consumer delivers every message from this sequence on, including acknowledged messages, and skips
-        all before it.
-      </p>
-      <Input
-        label="Sequence"
-        value={sequence}
-        set={setSequence}
-        placeholder="oldest unacknowledged sequence"
-      />
     </Change>
   );
 }

@@ -12,9 +12,10 @@ import { Table } from "../../ui/table";
 import { messageColumns } from "../messages/list";
 import { useProblems } from "../problems";
 import { Replicas } from "../streams/replication";
-import { CONSUMER_SETTINGS, DeleteConsumer, EditConsumer, Pause, Reset, Resume } from "./changes";
+import { CONSUMER_SETTINGS, DeleteConsumer, EditConsumer, Pause, Resume } from "./changes";
 import { DeadLetters } from "./dead-letters";
 import { useDiagnosis } from "./list";
+import { Reset } from "./reset";
 import { UnackedMessages } from "./unacked";
 
 export function Consumer() {
@@ -93,12 +94,14 @@ export function Consumer() {
 }
 
 function Summary({ info }: { info: ConsumerInfo }) {
-  const { label, tone, why, advice = "" } = useDiagnosis(info, useProblems());
+  const verdicts = useDiagnosis(info, useProblems());
   return (
     <>
-      <Notice tone={tone}>
-        <b>{label}.</b> {visible(`${why} ${advice}`)}
-      </Notice>
+      {verdicts.map(({ label, tone, why, advice = "" }) => (
+        <Notice tone={tone}>
+          <b>{label}.</b> {visible(`${why} ${advice}`)}
+        </Notice>
+      ))}
       <div class="tiles">
         <Tile title="Waiting" value={count(info.num_pending)}>
           {info.config.deliver_subject ? "to be pushed" : many(info.num_waiting, "open pull request")}

@@ -1,18 +1,11 @@
 import { useState } from "preact/hooks";
 import { type ConsumerInfo, infosOf, listConsumers, reads } from "../../nats/assets";
-import {
-  deadLetterSubject,
-  isLetterOf,
-  loadTarget,
-  originOf,
-  replay,
-  replayDraft,
-  streamOf,
-} from "../../nats/dead-letters";
+import { deadLetterSubject, isLetterOf, letterFields, originOf, streamOf } from "../../nats/dead-letters";
 import { asError } from "../../nats/errors";
 import type { Draft, Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
-import { contains } from "../../nats/scan";
+import { loadTarget, replay, replayDraft } from "../../nats/replay";
+import { searchFor } from "../../nats/search";
 import type { Session } from "../../nats/session";
 import { nats, withMessage } from "../../text/command";
 import { count, localTime, many, visible } from "../../text/format";
@@ -51,12 +44,13 @@ export function DeadLetters({ info }: { info: ConsumerInfo }) {
 function Letters({ info, store, subject }: { info: ConsumerInfo; store: string; subject: string }) {
   const { revision } = useShell();
   const search = parameter("q");
-  // A change ends the selection, because it may have removed the selected letters.
-  const [selection, select] = useState({ revision, sequences: [] as bigint[] });
-  const selected = selection.revision === revision ? selection.sequences : [];
+  // A change may remove the selected letters, and another search may hide them. Both end the selection.
+  const list = `${revision} ${search}`;
+  const [selection, select] = useState({ list, sequences: [] as bigint[] });
+  const selected = selection.list === list ? selection.sequences : [];
   const toggle = (sequence: bigint) =>
     select({
-      revision,
+      list,
       sequences: selected.includes(sequence)
         ? selected.filter((it) => it !== sequence)
         : [...selected, sequence],
@@ -80,6 +74,7 @@ function Letters({ info, store, subject }: { info: ConsumerInfo; store: string; 
         stream={store}
         filter={subject}
         test={(it) => isLetterOf(info, it)}
+        fields={letterFields}
         empty="No dead letters."
         columns={[
           [
@@ -136,6 +131,7 @@ async function plan(session: Session, signal: AbortSignal, selection: Selection)
   const others = infosOf(consumers).filter((it) => it.name !== selection.consumer);
 
   const reader = new Reader(session, store, subject);
+  const matches = searchFor(search, letterFields);
   async function* letters() {
     for (const sequence of sequences?.toSorted((a, b) => Number(a - b)) ?? []) {
       const letter = await reader.at(sequence);
@@ -146,7 +142,7 @@ async function plan(session: Session, signal: AbortSignal, selection: Selection)
     for await (const letter of reader.forward()) {
       signal.throwIfAborted();
       if (letter.sequence > last) return;
-      if (isLetterOf(target.consumer, letter) && contains(letter, search)) yield letter;
+      if (isLetterOf(target.consumer, letter) && (!search || matches(letter))) yield letter;
     }
   }
 
@@ -168,7 +164,7 @@ async function plan(session: Session, signal: AbortSignal, selection: Selection)
   if (!example)
     throw new Error(refused.reason || "There is no such dead letter. Someone may have replayed it.");
   const unchecked = target.stream.state.consumer_count - 1 - others.length;
-  return { target, reader, accepted, example, refused, bystanders: [...bystanders], unchecked };
+  return { target, accepted, example, refused, bystanders: [...bystanders], unchecked };
 }
 
 function Replay(selection: Selection) {
@@ -183,25 +179,28 @@ function Replay(selection: Selection) {
 
 type Plan = Awaited<ReturnType<typeof plan>>;
 
-function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
-  const { target, reader, accepted, example, refused, bystanders, unchecked } = plan;
-  const { refresh } = useShell();
-  const [finished, setFinished] = useState(0);
+function describeReplay(consumer: string, given: number, total: number): string {
+  const gave = given > 0 ? `Gave ${many(given, "message")} back to ${consumer}.` : "Nothing was sent.";
+  if (given === total) return gave;
+  return `${gave} Someone had already replayed or deleted ${many(total - given, "dead letter")}.`;
+}
+
+function Steps({ store, subject, stream, consumer, plan }: Selection & { plan: Plan }) {
+  const { target, accepted, example, refused, bystanders, unchecked } = plan;
+  // After a failure, the next click continues from here.
+  const [progress, setProgress] = useState({ finished: 0, given: 0 });
   const isSingle = accepted.length === 1;
   const command = `${withMessage("pub", example, "--jetstream")} &&\n${nats("stream rmm", [store, accepted[0]!])}`;
 
   async function run(session: Session, signal: AbortSignal) {
-    try {
-      for (let n = finished; n < accepted.length; n++) {
-        signal.throwIfAborted();
-        const letter = await reader.at(accepted[n]!);
-        if (letter) await replay(session, target, store, letter);
-        setFinished(n + 1);
-      }
-    } catch (error) {
-      refresh();
-      throw error;
+    let { finished, given } = progress;
+    for (const sequence of accepted.slice(finished)) {
+      signal.throwIfAborted();
+      if (await replay(session, target, store, subject, sequence)) given += 1;
+      finished += 1;
+      setProgress({ finished, given });
     }
+    return given;
   }
 
   // From the view of a message, the way leads to the copy, where one sees what becomes of it.
@@ -212,7 +211,7 @@ function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
       confirm={bystanders.length > 0 || unchecked > 0 ? consumer : undefined}
       command={isSingle ? command : `${command}\n# and likewise for the other dead letters`}
       run={run}
-      done={`Gave ${many(accepted.length, "message")} back to ${consumer}.`}
+      done={(given) => describeReplay(consumer, given, accepted.length)}
       next={next}
     >
       <p>
@@ -246,10 +245,10 @@ function Steps({ store, stream, consumer, plan }: Selection & { plan: Plan }) {
       {accepted.length === MAX_REPLAYED && (
         <Notice tone="warn">These are the oldest {count(MAX_REPLAYED)}. Replay again for the others.</Notice>
       )}
-      {finished > 0 && (
+      {progress.finished > 0 && (
         <p role="status">
-          Replayed {count(finished)} of {count(accepted.length)}.
-          <progress value={finished / accepted.length} aria-label="Replayed" />
+          Replayed {count(progress.given)} of {count(accepted.length)}.
+          <progress value={progress.finished / accepted.length} aria-label="Replayed" />
         </p>
       )}
     </Change>

@@ -1,6 +1,6 @@
 import type { ComponentChildren } from "preact";
 import { type ConsumerInfo, type Row, listConsumers } from "../../nats/assets";
-import { type Problem, type Verdict, describe, diagnosisOf, showsExhausted } from "../../nats/diagnosis";
+import { type Problem, type Verdict, diagnose, showsExhausted } from "../../nats/diagnosis";
 import type { Session } from "../../nats/session";
 import { listUnacked } from "../../nats/unacked";
 import { count, visible } from "../../text/format";
@@ -64,10 +64,10 @@ export const State = ({ label, tone, why }: Verdict) => (
 const OLDEST_CHECKED = 100;
 
 /**
- * The servers' diagnosis of a consumer, or else a description. Where the consumer's counts cannot tell whether
+ * The servers' problems with a consumer, and its description. Where the consumer's counts cannot tell whether
  * messages have failed, its list does.
  */
-export function useDiagnosis(info: ConsumerInfo, problems?: Problem[]): Verdict {
+export function useDiagnosis(info: ConsumerInfo, problems: Problem[] = []): Verdict[] {
   // An ordered consumer has a limit of 1, but no message fails without acknowledgements.
   const limit = info.config.ack_policy === "none" ? -1 : (info.config.max_deliver ?? -1);
   const mayHaveFailed = limit === 1 ? info.delivered.consumer_seq > 0 : limit > 0 && info.num_redelivered > 0;
@@ -78,16 +78,20 @@ export function useDiagnosis(info: ConsumerInfo, problems?: Problem[]): Verdict 
     return messages.some((it) => it.state === "exhausted");
   }
   const { result, error } = useQuery(load, [info.stream_name, info.name, mustAsk]);
-  const diagnosis = diagnosisOf(info, problems);
-  if (diagnosis) return diagnosis;
-
-  const verdict = describe(info, result?.value || showsExhausted(info));
-  if (!mustAsk || (result && !error) || verdict.tone !== "good") return verdict;
-  return { label: "Unknown", tone: "plain", why: `Messages may have failed. ${error?.message ?? ""}` };
+  const verdicts = diagnose(info, problems, result?.value || showsExhausted(info));
+  if (!mustAsk || (result && !error) || verdicts.some((it) => it.tone !== "good")) return verdicts;
+  return [{ label: "Unknown", tone: "plain", why: `Messages may have failed. ${error?.message ?? ""}` }];
 }
 
 const Diagnosis = ({ info, problems }: { info: ConsumerInfo; problems?: Problem[] }) => (
-  <State {...useDiagnosis(info, problems)} />
+  <>
+    {useDiagnosis(info, problems).map((verdict, n) => (
+      <>
+        {n > 0 && <br />}
+        <State {...verdict} />
+      </>
+    ))}
+  </>
 );
 
 /** The consumers of `stream`, or else of several streams. */

@@ -6,8 +6,7 @@ import { Refusal } from "../../nats/errors";
 import { abridged } from "../../nats/message";
 import { Reader } from "../../nats/reader";
 import type { Session } from "../../nats/session";
-import { type Unacked, listUnacked } from "../../nats/unacked";
-import { encode } from "../../text/bytes";
+import { type Unacked, canTerminate, listUnacked, termDraft, terminate } from "../../nats/unacked";
 import { withMessage } from "../../text/command";
 import { PLAIN, readQuantity, visible } from "../../text/format";
 import { Action, Change } from "../../ui/change";
@@ -42,8 +41,7 @@ export function UnackedMessages({ info }: { info: ConsumerInfo }) {
 
   const query = useQuery(load, [stream, info.name, cursor], ONCE);
   // Under the policy `all`, terminating a message would also acknowledge all earlier messages.
-  const canTerminate = ({ state }: Unacked) =>
-    info.config.ack_policy === "explicit" && (state === "pending" || state === "exhausted");
+  const isExplicit = info.config.ack_policy === "explicit";
   const firstPending = BigInt(info.ack_floor.stream_seq) + 1n;
   return (
     <Card title="Pending and failed messages">
@@ -65,6 +63,7 @@ export function UnackedMessages({ info }: { info: ConsumerInfo }) {
                 [
                   "Action",
                   ({ unacked }) =>
+                    isExplicit &&
                     canTerminate(unacked) && (
                       <Action label="Terminate" title={`Terminate message #${unacked.seq}`} style="danger">
                         <Terminate info={info} unacked={unacked} />
@@ -93,19 +92,16 @@ export function UnackedMessages({ info }: { info: ConsumerInfo }) {
 }
 
 function Terminate({ info, unacked }: { info: ConsumerInfo; unacked: Unacked }) {
-  const draft = {
-    subject: unacked.ack_subject,
-    headers: [],
-    data: encode("+TERM terminated in the console"),
-  };
   const isKept = deadLetterSubject(info) && unacked.state === "pending";
   return (
     <Change
       verb="Terminate"
       confirm={info.name}
-      command={withMessage("request", draft)}
-      run={(session) => session.requests.send(draft)}
-      done={`Terminated message #${unacked.seq}.`}
+      command={withMessage("request", termDraft(unacked))}
+      run={(session) => terminate(session, info, unacked)}
+      done={(isWaiting) =>
+        `Terminated message #${unacked.seq}.${isWaiting ? " It stays listed until a stream has stored its dead letter." : ""}`
+      }
     >
       <p>
         <b>{visible(info.name)}</b> never delivers this message again, and no longer lists it. A worker that

@@ -10,7 +10,7 @@ import { Filters } from "../../ui/form";
 import { Card, Title } from "../../ui/layout";
 import { Loaded, useQuery } from "../../ui/query";
 import { offset, parameter } from "../../ui/route";
-import { type Column, Pager, Table } from "../../ui/table";
+import { type Column, Pager, Table, pageOf } from "../../ui/table";
 
 interface Connection {
   cid: Int;
@@ -27,6 +27,9 @@ interface Connection {
 }
 
 type Row = Connection & { server: { name: string; id: string } };
+
+/** The servers' `total` ignores the user, so the console counts a user's connections: this many on each server. */
+const MAX_COUNTED = 1024;
 
 const ORDERS = {
   "": "Oldest first",
@@ -82,13 +85,14 @@ const DISCONNECT: Column<Row> = [
 
 export function Connections() {
   const { isSystem } = useSession();
+  const user = parameter("user");
   const options = {
     auth: true,
     sort: parameter("sort"),
-    user: parameter("user"),
+    user,
     acc: isSystem ? parameter("account") : "",
-    offset: offset(),
-    limit: PAGE_SIZE,
+    offset: user ? 0 : offset(),
+    limit: user ? Math.max(MAX_COUNTED, offset() + PAGE_SIZE + 1) : PAGE_SIZE,
   };
   const subject = `$SYS.REQ.${isSystem ? "SERVER" : "ACCOUNT"}.PING.CONNZ`;
   const query = useQuery(
@@ -108,9 +112,12 @@ export function Connections() {
         />
         <Loaded query={query}>
           {(replies) => {
-            const rows = replies.flatMap(({ server, data }) =>
-              (data.connections ?? []).map((it) => ({ ...it, server })),
-            );
+            const lists = replies.map(({ server, data }) => {
+              const all = (data.connections ?? []).map((it) => ({ ...it, server }));
+              return user ? { page: pageOf(all), total: all.length } : { page: all, total: data.total };
+            });
+            const rows = lists.flatMap((it) => it.page);
+            const isCut = user && lists.some((it) => it.total === options.limit);
             const figure = FIGURES.get(options.sort);
             if (figure) rows.sort((a, b) => Number(b[figure]) - Number(a[figure]));
             return (
@@ -122,15 +129,16 @@ export function Connections() {
                   columns={isSystem ? [...COLUMNS, DISCONNECT] : COLUMNS}
                 />
                 <div class="foot">
+                  {isCut && "At least "}
                   {many(
-                    sum(replies, (it) => it.data.total),
+                    sum(lists, (it) => it.total),
                     "connection",
                   )}
                   , as {many(replies.length, "server")} answered.
                 </div>
                 <Pager
-                  total={Math.max(...replies.map((it) => it.data.total))}
-                  note="at most, on each server"
+                  total={Math.max(...lists.map((it) => it.total))}
+                  note={isCut ? "or more, on each server" : "at most, on each server"}
                 />
               </>
             );

@@ -10,6 +10,7 @@ import { Command } from "../../ui/change";
 import { useSession } from "../../ui/context";
 import { useDraft } from "../../ui/draft";
 import { Form, useTask } from "../../ui/form";
+import { useKept } from "../../ui/kept";
 import { Card, Empty, Notice, type Parent, Tabs, Title } from "../../ui/layout";
 import { HeaderList, Payload } from "../../ui/payload";
 import { parameter } from "../../ui/route";
@@ -87,12 +88,17 @@ interface Props extends Parent {
 }
 
 function Send({ verb, command, send, children }: Props) {
-  const { draft, inputs } = useDraft({ subject: parameter("subject") });
-  const task = useTask<ComponentChildren>();
+  const { draft, inputs } = useDraft({ subject: parameter("subject") }, verb);
+  const [outcome, setOutcome] = useKept<ComponentChildren>(`${verb} outcome`, undefined);
+  const task = useTask();
+  async function submit() {
+    setOutcome(undefined);
+    setOutcome(await send({ ...draft, subject: literal(draft.subject) }));
+  }
   return (
     <div class="split top">
       <Card>
-        <Form submit={() => task.start(() => send({ ...draft, subject: literal(draft.subject) }))}>
+        <Form submit={() => task.start(submit)}>
           {inputs}
           <Command text={command(draft)} />
           <div class="actions">
@@ -104,7 +110,7 @@ function Send({ verb, command, send, children }: Props) {
         {task.error ? (
           <Notice tone="bad">{task.error.message}</Notice>
         ) : (
-          (task.value ?? (
+          (outcome ?? (
             <Card>
               <Empty>{task.isBusy ? "Waiting…" : children}</Empty>
             </Card>

@@ -1,10 +1,18 @@
 // Draws a trace as a tree: a box for each server, and a branch for each thing that it does.
 import type { Tone } from "../../nats/diagnosis";
-import type { Report, TraceEvent } from "../../nats/trace";
+import type { Report, Room, TraceEvent } from "../../nats/trace";
 import { serverName, visible } from "../../text/format";
 import { Badge, Card } from "../../ui/layout";
 
 const KINDS = ["Client", "Route", "Gateway", "System", "Leafnode", "JetStream", "Account"];
+
+const ROOMS: Record<Room, [tone: Tone, text: string]> = {
+  fits: ["good", ""],
+  refuses: ["bad", " is full, and refuses the message"],
+  "removes oldest": ["warn", " is full, and removes its oldest messages to store this one"],
+  replaces: ["plain", " replaces the oldest message of the subject"],
+  unknown: ["plain", ", whose limits this login cannot check"],
+};
 
 interface Props {
   reports: Map<string, Report>;
@@ -22,6 +30,8 @@ function Hop({ reports, hop }: Props & { hop: string }) {
   const report = reports.get(hop);
   if (!report) return <div class="node unknown">This server has sent no report.</div>;
   const [ingress, ...events] = report.events;
+  // A mapping, an export or an import only renames the message.
+  const isDropped = !events.some((it) => it.type === "js" || it.type === "eg");
   return (
     <>
       <div class="node">
@@ -29,12 +39,6 @@ function Hop({ reports, hop }: Props & { hop: string }) {
         <small>{visible(`${ingress?.subj} in account ${ingress?.acc}`)}</small>
       </div>
       <ul>
-        {events.length === 0 && (
-          <li>
-            <Badge tone="warn" label="Dropped" />{" "}
-            {visible(ingress?.error ?? "Nobody subscribes to the subject, and no stream stores the message.")}
-          </li>
-        )}
         {events.map((event) => {
           const [label, tone, text] = describe(event);
           return (
@@ -45,6 +49,12 @@ function Hop({ reports, hop }: Props & { hop: string }) {
             </li>
           );
         })}
+        {isDropped && (
+          <li>
+            <Badge tone="warn" label="Dropped" />{" "}
+            {visible(ingress?.error ?? "Nobody subscribes to the subject, and no stream stores the message.")}
+          </li>
+        )}
       </ul>
     </>
   );
@@ -58,10 +68,12 @@ function describe(event: TraceEvent): [label: string, tone: Tone, text: string] 
       return ["Export", "plain", `to account ${event.acc} as ${event.to}`];
     case "si":
       return ["Service import", "plain", `to account ${event.acc} as ${event.to}`];
-    case "js":
-      return event.nointerest
-        ? ["Stream", "warn", `${event.stream} drops the message: no consumer has interest`]
-        : ["Stream", "good", `${event.stream}`];
+    case "js": {
+      if (event.nointerest)
+        return ["Stream", "warn", `${event.stream} drops the message: no consumer has interest`];
+      const [tone, text] = ROOMS[event.room ?? "fits"];
+      return ["Stream", tone, `${event.stream}${text}`];
+    }
     default: {
       const parts = [
         event.hop && "to",

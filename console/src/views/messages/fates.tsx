@@ -6,7 +6,8 @@ import type { Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
 import { scan } from "../../nats/scan";
 import type { Session } from "../../nats/session";
-import { listUnacked } from "../../nats/unacked";
+import { findUnacked } from "../../nats/unacked";
+import { localTime, visible } from "../../text/format";
 import { Card, Link, Notice } from "../../ui/layout";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { offset } from "../../ui/route";
@@ -16,6 +17,9 @@ import { State } from "../consumers/list";
 
 /** A dead letter is younger than its message, but another server may have stamped it. */
 const CLOCK_SKEW_MS = 5000;
+
+/** A message gets another dead letter if it fails again after a reset. The newest of these tells its status. */
+const MAX_LETTERS = 25;
 
 export function Fates({ stream, message }: { stream: string; message: Stored }) {
   const query = useQuery(
@@ -58,35 +62,41 @@ export function Fates({ stream, message }: { stream: string; message: Stored }) 
 function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   const subject = deadLetterSubject(info);
   const isReached = message.sequence <= info.delivered.stream_seq;
-  async function findUnacked(session: Session) {
-    if (!isReached || info.config.ack_policy === "none") return null;
-    const { messages } = await listUnacked(session, info, message.sequence, 1);
-    return messages.find((it) => BigInt(it.seq) === message.sequence) ?? null;
-  }
-  const unacked = useQuery(findUnacked, [isReached, message.sequence]);
+  const isListed = isReached && info.config.ack_policy !== "none";
+  const unacked = useQuery(
+    async (session) => (isListed ? findUnacked(session, info, message.sequence) : null),
+    [isListed, message.sequence],
+  );
   const verdict = fate(info, message, unacked.error ? undefined : unacked.result?.value);
 
   async function findLetter(session: Session, signal: AbortSignal) {
-    if (!subject || !reads(info.config, message.subject) || !isReached) return undefined;
+    if (!subject || !reads(info.config, message.subject)) return undefined;
     const stream = await streamOf(session, subject);
     const reader = new Reader(session, stream, subject);
     const first = await reader.since(new Date(Date.parse(message.time) - CLOCK_SKEW_MS).toISOString());
     if (!first) return undefined;
     const isIt = (it: Stored) => isLetterOf(info, it) && originOf(it)?.sequence === String(message.sequence);
-    return { stream, ...(await scan(reader.forward(first.sequence), 1, signal, isIt)) };
+    return { stream, ...(await scan(reader.forward(first.sequence), MAX_LETTERS, signal, isIt)) };
   }
 
   const { result, error } = useQuery(findLetter, [subject, verdict.label], ONCE);
   if (!unacked.result && !unacked.error) return <span class="unknown loading">Asking the consumer…</span>;
-  if (subject && !result && !error)
+  if (subject && isReached && !result && !error)
     return <span class="unknown loading">Looking among its dead letters…</span>;
   const search = result?.value;
-  const letter = search?.found[0];
-  if (letter)
+  const letter = search?.found.at(-1);
+  const history = letter && `${originOf(letter)!.why} (${localTime(letter.time)}).`;
+  // A reset gives the consumer the message again, and leaves the dead letter of the earlier attempt.
+  const isOpen = !isReached || Boolean(unacked.result?.value);
+  if (search && letter && !isOpen)
     return (
       <div class="row">
         <span>
-          <State label="Dead letter" tone="bad" why={originOf(letter)!.why} />
+          <State
+            label="Dead letter"
+            tone="bad"
+            why={`${history} After a reset, the consumer may have processed the message since.`}
+          />
         </span>
         <ReplayButton stream={search.stream} letter={letter} />
       </div>
@@ -96,8 +106,9 @@ function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
   return (
     <>
       <State {...verdict} />
+      {history && <Notice tone="plain">An earlier attempt left a dead letter. {visible(history)}</Notice>}
       {unacked.error && <Notice tone="warn">{unacked.error.message}</Notice>}
-      {doubt && <Notice tone="warn">The message may be among the dead letters. {doubt}</Notice>}
+      {doubt && !isOpen && <Notice tone="warn">The message may be among the dead letters. {doubt}</Notice>}
     </>
   );
 }

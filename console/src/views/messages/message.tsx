@@ -1,20 +1,20 @@
 // One message of a stream.
-import { loadTarget, originOf, replaySubject } from "../../nats/dead-letters";
+import { originOf } from "../../nats/dead-letters";
 import { asError } from "../../nats/errors";
-import { type Draft, type Stored, ownHeaders } from "../../nats/message";
+import { type Stored, lastingHeaders, ownHeaders } from "../../nats/message";
 import { Reader } from "../../nats/reader";
+import { loadTarget, replaySubject } from "../../nats/replay";
 import type { Session } from "../../nats/session";
-import { isReserved } from "../../nats/subjects";
-import { nats, withMessage } from "../../text/command";
+import { nats } from "../../text/command";
 import { PLAIN, ago, localTime, readQuantity, visible } from "../../text/format";
 import { Action, Change } from "../../ui/change";
-import { useDraft } from "../../ui/draft";
 import { Card, Empty, Facts, Link, Notice, Title } from "../../ui/layout";
 import { HeaderList, Payload } from "../../ui/payload";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { address, parameter } from "../../ui/route";
 import { ReplayButton } from "../consumers/dead-letters";
 import { Fates } from "./fates";
+import { Publish } from "./publish";
 
 export function MessageView() {
   const stream = parameter("stream");
@@ -42,15 +42,18 @@ export function MessageView() {
         {message && (
           <>
             {letter?.replaySubject && <ReplayButton stream={stream} letter={message} />}
-            <Action label="Publish again">
-              <Publish
-                start={{
-                  ...message,
-                  subject: letter?.replaySubject ?? message.subject,
-                  headers: ownHeaders(message),
-                }}
-              />
-            </Action>
+            {bucketLink(stream, message) ?? (
+              <Action label="Publish again">
+                {letter?.replaySubject ? (
+                  <Publish
+                    stream={letter.stream}
+                    start={{ ...message, subject: letter.replaySubject, headers: ownHeaders(message) }}
+                  />
+                ) : (
+                  <Publish stream={stream} start={{ ...message, headers: lastingHeaders(message) }} />
+                )}
+              </Action>
+            )}
             <Action label="Delete" title={`Delete message #${sequence}`} style="danger">
               <Delete stream={stream} message={message} />
             </Action>
@@ -122,25 +125,19 @@ async function verifyLetter(session: Session, message: Stored) {
   }
 }
 
-export function Publish({ start }: { start: Partial<Draft> }) {
-  const { draft, inputs } = useDraft(start);
-  return (
-    <Change
-      verb="Publish"
-      disabled={isReserved(draft.subject)}
-      command={withMessage("pub", draft, "--jetstream")}
-      run={(session) => session.store(draft)}
-      done="The stream has acknowledged the message."
-    >
-      <p>Every consumer and subscriber of the subject gets this as a new message.</p>
-      {inputs}
-      {isReserved(draft.subject) && (
-        <Notice tone="warn">
-          A message on this subject is a command to the server, so it is not sent from here.
-        </Notice>
-      )}
-    </Change>
-  );
+/** A copy of a bucket's message would overwrite a newer value or corrupt an object, so its bucket changes it. */
+function bucketLink(stream: string, { subject }: Stored) {
+  const [kind, origin, ...key] = subject.split(".");
+  const bucket = stream.match(/^(?:KV|OBJ)_(.+)/)?.[1] ?? origin;
+  if (kind === "$KV")
+    return <a href={address("key", { bucket, key: key.join(".") })}>Edit or restore the key</a>;
+  if (kind === "$O")
+    return (
+      <Link to="objects" bucket={bucket}>
+        Open the bucket
+      </Link>
+    );
+  return undefined;
 }
 
 function Delete({ stream, message }: { stream: string; message: Stored }) {

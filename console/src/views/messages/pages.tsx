@@ -3,9 +3,10 @@
 import { useRef, useState } from "preact/hooks";
 import type { Stored } from "../../nats/message";
 import { Reader } from "../../nats/reader";
-import { type Test, contains, scan } from "../../nats/scan";
+import { type Test, scan } from "../../nats/scan";
+import { type Fields, type Match, messageFields, searchFor } from "../../nats/search";
 import type { Session } from "../../nats/session";
-import { PLAIN, count, readQuantity } from "../../text/format";
+import { PLAIN, count, readQuantity, visible } from "../../text/format";
 import { useShell } from "../../ui/context";
 import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { changed, route } from "../../ui/route";
@@ -17,6 +18,8 @@ interface Props {
   stream: string;
   filter: string;
   test?: Test;
+  /** What a search looks at. */
+  fields?: Fields;
   columns: Column<Stored>[];
   empty: string;
   /** The page is read again when this changes. */
@@ -24,7 +27,15 @@ interface Props {
 }
 
 /** The address has the search `q`, the start `from` or `since`, and the `cursor` of a later page. */
-export function Pages({ stream, filter, test = () => true, columns, empty, version }: Props) {
+export function Pages({
+  stream,
+  filter,
+  test = () => true,
+  fields = messageFields,
+  columns,
+  empty,
+  version,
+}: Props) {
   const { refresh } = useShell();
   const { q = "", from, since, cursor } = route().parameters;
   const isForward = Boolean(from || since);
@@ -35,6 +46,7 @@ export function Pages({ stream, filter, test = () => true, columns, empty, versi
     const sequence = start ? readQuantity(start, PLAIN) : undefined;
     if (!isForward) return yield* reader.backward(sequence);
     if (!since) return yield* reader.forward(sequence);
+    if (Number.isNaN(Date.parse(since))) throw new Error(`“${since}” is not a time.`);
     const first = await reader.since(new Date(since).toISOString());
     if (first) yield* reader.forward(sequence && sequence > first.sequence ? sequence : first.sequence);
   }
@@ -45,8 +57,17 @@ export function Pages({ stream, filter, test = () => true, columns, empty, versi
     isStopped.current = false;
     setProgress(undefined);
     const watcher = { progress: setProgress, isStopped: () => isStopped.current };
+    const search = searchFor(q, fields);
+    const matches = new Map<bigint, Match>();
+    async function isWanted(message: Stored) {
+      if (!q) return test(message);
+      const match = search(message);
+      if (!match || !(await test(message))) return false;
+      matches.set(message.sequence, match);
+      return true;
+    }
     try {
-      return await scan(walk(session), ROWS, signal, (it) => contains(it, q) && test(it), watcher);
+      return { ...(await scan(walk(session), ROWS, signal, isWanted, watcher)), matches };
     } finally {
       if (!signal.aborted) setProgress(undefined);
     }
@@ -64,12 +85,17 @@ export function Pages({ stream, filter, test = () => true, columns, empty, versi
     );
   return (
     <Loaded query={query}>
-      {({ found, examined, next }) => {
+      {({ found, examined, next, matches }) => {
         const isCut = next !== undefined && found.length < ROWS;
         const nothing = q || isForward || cursor ? "Nothing matches." : empty;
+        const match: Column<Stored> = ["Match", (it) => <Excerpt {...matches.get(it.sequence)!} />, "prose"];
         return (
           <>
-            <Table rows={found} columns={columns} empty={isCut ? "Nothing so far." : nothing} />
+            <Table
+              rows={found}
+              columns={q ? columns.toSpliced(1, 0, match) : columns}
+              empty={isCut ? "Nothing so far." : nothing}
+            />
             <div class="foot">
               <span>
                 {isForward ? "Oldest first." : "Newest first."}{" "}
@@ -92,3 +118,11 @@ export function Pages({ stream, filter, test = () => true, columns, empty, versi
     </Loaded>
   );
 }
+
+const Excerpt = ({ field, before, text, after }: Match) => (
+  <>
+    <span class="quiet">{field}:</span> {visible(before)}
+    <mark>{visible(text)}</mark>
+    {visible(after)}
+  </>
+);

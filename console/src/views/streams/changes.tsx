@@ -1,14 +1,15 @@
 import { useState } from "preact/hooks";
-import { type Config, type StreamInfo, streamInfo } from "../../nats/assets";
+import { type Config, type StreamInfo, createStream, streamInfo } from "../../nats/assets";
 import type { Session } from "../../nats/session";
 import { nats, withConfig } from "../../text/command";
 import { BYTES, NANOS, PLAIN, many, readQuantity } from "../../text/format";
+import type { Int } from "../../text/json";
 import { Change } from "../../ui/change";
 import { ensureUnchanged, useEditor } from "../../ui/editor";
 import { Input } from "../../ui/form";
 import { Notice } from "../../ui/layout";
 import { address } from "../../ui/route";
-import { type Setting, quantity, text, words } from "../../ui/settings";
+import { type Setting, quantity, subjectsIn, text } from "../../ui/settings";
 
 const AGE_LIMIT = quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30s, 12h or 7d." });
 
@@ -16,9 +17,9 @@ export const STREAM_SETTINGS: Setting[] = [
   text("name", "Name", { isFixed: true, required: true }),
   {
     label: "Subjects",
-    hint: "For example, orders.>. Separate several subjects with spaces.",
+    hint: "For example, orders.>. Separate several subjects with spaces or commas.",
     read: (config) => [config.subjects].flat().join(" "),
-    write: (config, typed) => ({ ...config, subjects: words(typed) }),
+    write: (config, typed) => ({ ...config, subjects: subjectsIn(typed, [config.subjects].flat()) }),
   },
   text("description", "Description"),
   text("retention", "Keep messages", {
@@ -57,8 +58,8 @@ export function CreateStream() {
       verb="Create"
       disabled={!isReady}
       command={withConfig("stream add", [config.name], config)}
-      run={(session) => session.api("STREAM.CREATE", [config.name], config)}
-      done={`Created ${config.name}.`}
+      run={(session) => createStream(session, config)}
+      done={(outcome) => outcome}
       next={address("stream", { stream: config.name })}
     >
       {inputs}
@@ -107,22 +108,30 @@ export function EditStream({ original }: { original: Config }) {
 }
 
 export function PurgeStream({ stream }: { stream: string }) {
-  const [filter, setFilter] = useState("");
-  const [keep, setKeep] = useState("");
+  const [typedFilter, setFilter] = useState("");
+  const [typedKeep, setKeep] = useState("");
+  const filter = typedFilter.trim();
+  const keep = typedKeep.trim();
+
+  async function run(session: Session) {
+    const request = { filter, keep: readQuantity(keep || "0", PLAIN) };
+    const { purged } = await session.api<{ purged: Int }>("STREAM.PURGE", [stream], request);
+    if (!purged) throw new Error("No message matched, so nothing was purged.");
+    return purged;
+  }
+
   return (
     <Change
       verb="Purge"
       confirm={stream}
       command={nats("stream purge", [stream], filter && `--subject=${filter}`, keep && `--keep=${keep}`)}
-      run={(session) =>
-        session.api("STREAM.PURGE", [stream], { filter, keep: readQuantity(keep || "0", PLAIN) })
-      }
-      done={`Purged ${stream}.`}
+      run={run}
+      done={(purged) => `Purged ${many(purged, "message")} from ${stream}.`}
     >
       <p>This removes messages permanently. The stream and its consumers stay.</p>
       <div class="fields">
-        <Input label="Only this subject" placeholder="all subjects" value={filter} set={setFilter} />
-        <Input label="Newest messages to keep" placeholder="0" value={keep} set={setKeep} />
+        <Input label="Only this subject" placeholder="all subjects" value={typedFilter} set={setFilter} />
+        <Input label="Newest messages to keep" placeholder="0" value={typedKeep} set={setKeep} />
       </div>
     </Change>
   );

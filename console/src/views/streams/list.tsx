@@ -44,18 +44,15 @@ async function loadStreams(session: Session, search: string, isSorted: boolean, 
   return { total, rows: rows.map(withRate) };
 }
 
-/** The worst that is known of a stream. `problems` is absent if the login cannot read them. */
-function stateOf({ name, info, trouble }: StreamRow, problems?: Problem[]): { label: string; tone: Tone } {
+/** What is known of a stream, the worst first. `problems` is absent if the login cannot read them. */
+function statesOf({ name, info, trouble }: StreamRow, problems?: Problem[]): { label: string; tone: Tone }[] {
   if (!info || trouble || (info.cluster?.replicas && !info.cluster.leader))
-    return { label: "Unavailable", tone: "bad" };
-  const problem = problems?.find((it) => it.stream === name);
-  if (problem)
-    return {
-      label: problem.consumer ? "Consumer has a problem" : problem.title,
-      tone: toneOf(problem),
-    };
-  if (info.cluster?.replicas?.some((it) => it.offline)) return { label: "Replica offline", tone: "warn" };
-  return problems ? { label: "OK", tone: "good" } : { label: "Online", tone: "plain" };
+    return [{ label: "Unavailable", tone: "bad" }];
+  const own = (problems ?? []).filter((it) => it.stream === name);
+  const byLabel = Map.groupBy(own, (it) => (it.consumer ? "Consumer has a problem" : it.title));
+  if (byLabel.size > 0) return [...byLabel].map(([label, [worst]]) => ({ label, tone: toneOf(worst!) }));
+  if (info.cluster?.replicas?.some((it) => it.offline)) return [{ label: "Replica offline", tone: "warn" }];
+  return [problems ? { label: "OK", tone: "good" } : { label: "Online", tone: "plain" }];
 }
 
 /** A cell with a figure of a stream. The server lists an offline stream with zeros, as if it were empty. */
@@ -69,7 +66,7 @@ export function Streams() {
   const problems = useProblems();
   // Each figure sorts the highest first. The default order is by name.
   const figures = new Map<string, (row: StreamRow) => unknown>([
-    ["State", (row) => SEVERITY.indexOf(stateOf(row, problems).tone)],
+    ["State", (row) => SEVERITY.indexOf(statesOf(row, problems)[0]!.tone)],
     ["Rate", (row) => row.perSecond],
     ["Messages", (row) => row.info?.state.messages],
     ["Size", (row) => row.info?.state.bytes],
@@ -118,7 +115,7 @@ export function Streams() {
                       </Link>
                     ),
                   ],
-                  ["State", (row) => <Badge {...stateOf(row, problems)} />],
+                  ["State", (row) => statesOf(row, problems).map((state) => <Badge {...state} />)],
                   ["Takes", intake, "prose"],
                   ["Replicas", ({ info }) => info && <ReplicaBadges cluster={info.cluster} />],
                   ["Rate", ({ perSecond }) => (perSecond === undefined ? "–" : rate(perSecond)), "number"],
@@ -152,7 +149,7 @@ function intake({ info, trouble }: Row<StreamInfo>) {
 export function OpenByName({ what, href }: { what: string; href(name: string): string }) {
   const [name, setName] = useState("");
   return (
-    <Form style="filters" submit={() => go(href(name))}>
+    <Form style="filters" submit={() => go(href(name.trim()))}>
       <Input label={`${what} to open`} value={name} set={setName} required />
       <button>Open</button>
     </Form>

@@ -8,7 +8,7 @@ import { Loaded, useQuery } from "../../ui/query";
 import { parameter } from "../../ui/route";
 import { Consumers } from "../consumers/list";
 import { Messages } from "../messages/list";
-import { Publish } from "../messages/message";
+import { Publish } from "../messages/publish";
 import { Tail } from "../messages/tail";
 import { DeleteStream, EditStream, PurgeStream, STREAM_SETTINGS } from "./changes";
 import { Replicas, Sources } from "./replication";
@@ -27,7 +27,7 @@ export function Stream() {
           <>
             {subject !== undefined && (
               <Action label="Publish" title="Publish a message">
-                <Publish start={{ subject }} />
+                <Publish stream={stream} start={{ subject }} isBound isSilent={Boolean(info.config.no_ack)} />
               </Action>
             )}
             <Action label="Edit" title={`Edit ${stream}`}>

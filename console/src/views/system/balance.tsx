@@ -67,8 +67,12 @@ function Proposal() {
                 <Change
                   verb="Start"
                   command={nats("request", [BALANCE, stringify(request)])}
-                  run={(session) => session.ask(BALANCE, request)}
-                  done="Balancing has started."
+                  run={(session) => session.ask<Plan>(BALANCE, request)}
+                  done={({ total }) =>
+                    total > 0
+                      ? `Balancing has started, with ${many(total, "move")}.`
+                      : "Nothing is left to move."
+                  }
                 >
                   <p>
                     The cluster moves up to {many(request.limit, "replica")}, one for each server at a time.

@@ -47,7 +47,7 @@ export function Cluster() {
           placeholder="Search"
           defaultValue={parameter("q")}
           onChange={(event) => {
-            search(event.currentTarget.value);
+            search(event.currentTarget.value.trim());
             refresh();
           }}
         />
