@@ -6,8 +6,10 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import socket
 import subprocess
+import tarfile
 import tempfile
 import time
 import unittest
@@ -307,6 +309,16 @@ class Checks(unittest.TestCase):
         self.configure(has_tpm=False, jetstream=f'encryption_key: "{key}"')
         self.assert_has_message()
         self.move_to_tpm(f'prev_encryption_key: "{key}"')
+
+    def test_the_keys_file_of_version_0_4_opens_its_store(self):
+        with tarfile.open(pathlib.Path(__file__).parents[1] / "jetstream_cluster/data/0.4/tpm.tar.gz") as tar:
+            tar.extractall(self.dir, filter="data")
+        self.tpm.stop()
+        shutil.copytree(self.dir / "tpm", self.tpm.state, dirs_exist_ok=True)
+        self.tpm.lose_power()
+        sealed = self.keys_file.read_bytes()
+        self.assert_has_message()
+        self.assertEqual(self.keys_file.read_bytes(), sealed)
 
     def test_an_unencrypted_store_moves_to_a_tpm(self):
         self.configure(has_tpm=False)
