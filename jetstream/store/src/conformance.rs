@@ -264,7 +264,7 @@ pub(crate) fn discard_new_refuses_publishes_but_accepts_replicated_messages(make
             per_subject,
         ),
     ] {
-        let replaces = config.max_msgs_per_subject > 0;
+        let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
         let mut bench = Bench::new(make, config);
         bench.put("foo");
         let stored = bench.put_raw("foo", DiscardNewCheck::Enforce).map(|_| ());
@@ -305,6 +305,31 @@ pub(crate) fn lowering_limits_removes_no_message_with_discard_new(make: Maker<'_
     }
 }
 
+pub(crate) fn lowering_the_subject_limit_removes_no_message_with_discard_new_per_subject(
+    make: Maker<'_>,
+) {
+    let limited = |max_msgs_per_subject, discard_new_per_subject| StreamConfig {
+        discard: DiscardPolicy::New,
+        discard_new_per_subject,
+        max_msgs_per_subject,
+        ..config()
+    };
+    let mut bench = Bench::new(make, limited(10, true));
+    bench.put_many("foo", 10);
+    let update = |bench: &mut Bench, refuses| {
+        let StreamConfig { name, storage, .. } = bench.store.config().clone();
+        let config = StreamConfig { name, storage, ..limited(4, refuses) };
+        bench.store.update_config(config, bench.now).expect("valid");
+    };
+    update(&mut bench, true);
+    assert_eq!(bench.ends(), (1, 10, 10));
+    let refused = bench.put_raw("foo", DiscardNewCheck::Enforce).map(|_| ());
+    assert_eq!(refused, Err(StoreError::MaxMessagesPerSubject));
+
+    update(&mut bench, false);
+    assert_eq!(bench.ends(), (7, 10, 4));
+}
+
 pub(crate) fn discard_new_per_subject_accepts_a_rollup(make: Maker<'_>) {
     let mut bench = Bench::new(
         make,
@@ -318,7 +343,8 @@ pub(crate) fn discard_new_per_subject_accepts_a_rollup(make: Maker<'_>) {
     bench.put("foo");
     let rollup = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
     assert!(bench.put_full("foo", rollup, b"", MessageTtl::Unset).is_ok());
-    assert_eq!(bench.ends(), (2, 2, 1));
+    // The stream carries out the rollup.
+    assert_eq!(bench.ends(), (1, 2, 2));
     let refused = bench.put_full("foo", "NATS/1.0\r\nA: b\r\n\r\n", b"", MessageTtl::Unset);
     assert_eq!(refused, Err(StoreError::MaxMessagesPerSubject));
 }
@@ -1097,11 +1123,10 @@ pub(crate) fn schedule_is_published_and_rearmed(make: Maker<'_>) {
         panic!("one message, got {effects:?}");
     };
     assert_eq!((subject.as_ref(), payload.as_ref()), (&b"foo.out"[..], &b"tick"[..]));
-    // Half a second is rounded up, then the interval is added again.
     let header = std::str::from_utf8(header).expect("text");
     assert_eq!(
         header,
-        "NATS/1.0\r\nNats-Scheduler: foo.in\r\nNats-Schedule-Next: 2023-11-14T22:13:23.5Z\r\n\r\n"
+        "NATS/1.0\r\nNats-Scheduler: foo.in\r\nNats-Schedule-Next: 2023-11-14T22:13:23Z\r\n\r\n"
     );
     bench.run(Duration::from_secs(10));
     assert_eq!(bench.effects(), [], "not again until it is stored");

@@ -24,7 +24,7 @@ impl Limits {
         Limits {
             messages: of_stream(config.max_msgs),
             bytes: of_stream(config.max_bytes),
-            per_subject: limit(config.max_msgs_per_subject),
+            per_subject: removing_subject_limit(config).unwrap_or(0),
         }
     }
 
@@ -121,6 +121,15 @@ impl Admission {
 /// Converts a configured limit. Zero and negative values mean no limit.
 pub fn limit(configured: i64) -> Option<u64> {
     u64::try_from(configured).ok().filter(|limit| *limit > 0)
+}
+
+/// Returns the number of messages above which a subject loses its oldest messages. A stream that
+/// refuses new messages of a full subject keeps its messages, even if they exceed a lowered limit.
+pub(crate) fn removing_subject_limit(config: &StreamConfig) -> Option<u64> {
+    if config.discard == DiscardPolicy::New && config.discard_new_per_subject {
+        return None;
+    }
+    limit(config.max_msgs_per_subject)
 }
 
 /// Whether `new` lets messages grow older than `old` does.

@@ -16,9 +16,11 @@ use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use super::subjects::PriorSubjectState;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
-use crate::limits::{Admission, Limits, StreamUsage, limit};
-use crate::{DiscardNewCheck, NewMessage, StoreEffect};
+use crate::limits::{Admission, Limits, StreamUsage, limit, removing_subject_limit};
+use crate::{DiscardNewCheck, NewMessage, Store, StoreEffect};
 use jetstream_api::config::DiscardPolicy;
+use jetstream_api::headers;
+use jetstream_api::types::StreamSequence;
 
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
 /// scan.
@@ -141,7 +143,7 @@ impl FileStore {
         subject: &[u8],
         before: PriorSubjectState,
     ) -> StoreResult<()> {
-        let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        let Some(max) = removing_subject_limit(&self.config) else { return Ok(()) };
         if before.messages < max {
             return Ok(());
         }
@@ -155,7 +157,7 @@ impl FileStore {
 
     /// Removes the oldest messages of a subject until the subject is within its limit.
     pub(super) fn enforce_per_subject(&mut self, subject: &[u8]) -> StoreResult<()> {
-        let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        let Some(max) = removing_subject_limit(&self.config) else { return Ok(()) };
         while self.subjects.find(subject).is_some_and(|info| info.total > max) {
             if !self.remove_oldest_of(subject)? {
                 break;
@@ -172,7 +174,7 @@ impl FileStore {
         // The lookup may have found older messages to be corrupt, which may already satisfy the
         // limit.
         let held = self.subjects.find(subject).map_or(0, |info| info.total);
-        if limit(self.config.max_msgs_per_subject).is_none_or(|max| held <= max) {
+        if removing_subject_limit(&self.config).is_none_or(|max| held <= max) {
             return Ok(false);
         }
         self.remove_one(seq, Removal::Limit)
@@ -238,11 +240,42 @@ impl FileStore {
     /// Removes the replaced messages that recovery has found. Consumers need no notification of
     /// each removal, so this always uses the scan, which needs only the summaries.
     pub(super) fn enforce_per_subject_at_open(&mut self) -> StoreResult<()> {
+        self.remove_displaced_by_rollups()?;
         self.enforce_on_all_subjects(0)
     }
 
-    fn enforce_on_all_subjects(&mut self, max_singly: u64) -> StoreResult<()> {
+    /// With `discard_new_per_subject`, the Go server and releases before 0.5 let a rollup displace
+    /// a message of a full subject without a tombstone. No limit removes that message again.
+    fn remove_displaced_by_rollups(&mut self) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        if !self.config.allow_rollup_hdrs || removing_subject_limit(&self.config).is_some() {
+            return Ok(());
+        }
+        let mut over: Vec<(u32, Box<[u8]>)> = Vec::new();
+        self.subjects.iter_ordered(|subject, info| {
+            if info.total > max {
+                over.push((info.last_block, subject.into()));
+            }
+            true
+        });
+
+        over.sort_unstable();
+        for (_, subject) in over {
+            let Some(seq) = self.last_of_subject(&subject)? else { continue };
+            let last = self.load(StreamSequence::new(seq))?;
+            if !last.is_some_and(|last| headers::has_value(last.header(), headers::ROLLUP)) {
+                continue;
+            }
+            while self.subjects.find(&subject).is_some_and(|info| info.total > max)
+                && let Some(oldest) = self.first_of_subject(&subject)?
+                && self.remove_one(oldest, Removal::Limit)?
+            {}
+        }
+        self.bury_displaced()
+    }
+
+    fn enforce_on_all_subjects(&mut self, max_singly: u64) -> StoreResult<()> {
+        let Some(max) = removing_subject_limit(&self.config) else { return Ok(()) };
         let mut excess = 0;
         let mut first_block = u32::MAX;
         let mut over: Vec<(u32, Box<[u8]>)> = Vec::new();

@@ -403,13 +403,13 @@ impl Store for FileStore {
         self.check_open()?;
         let config = checked_config(config)?;
 
-        let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
-        let lowers_per_subject = max > 0 && (before <= 0 || max < before);
+        let (max, before) = (Limits::of(&config).per_subject, Limits::of(&self.config).per_subject);
+        let lowers_per_subject = max > 0 && (before == 0 || max < before);
         if lowers_per_subject && self.totals.exceeds(Limits::of(&config)) {
             // Apply the new stream limits in a separate update, before the per-subject limit. In a
             // single update, recovery would enforce them in the opposite order, and remove
             // different messages.
-            let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
+            let first = Limits { per_subject: before, ..Limits::of(&config) }.applied_to(&config);
             self.update_config(first, now)?;
         }
         if self.lost.expects_repair() && Limits::of(&config) != Limits::of(&self.config) {

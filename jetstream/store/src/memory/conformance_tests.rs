@@ -34,6 +34,11 @@ fn lowering_limits_removes_no_message_with_discard_new() {
 }
 
 #[test]
+fn lowering_the_subject_limit_removes_no_message_with_discard_new_per_subject() {
+    conformance::lowering_the_subject_limit_removes_no_message_with_discard_new_per_subject(&make);
+}
+
+#[test]
 fn discard_new_per_subject_accepts_a_rollup() {
     conformance::discard_new_per_subject_accepts_a_rollup(&make);
 }

@@ -23,7 +23,7 @@ use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::frozen::{FrozenMessages, FrozenStore};
-use crate::limits::{Admission, MAX_PURGED_QUICKLY, StreamUsage, limit};
+use crate::limits::{Admission, MAX_PURGED_QUICKLY, StreamUsage, limit, removing_subject_limit};
 use crate::markers::MarkerProposals;
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::ReadMeter;
@@ -165,7 +165,7 @@ impl MemoryStore {
     }
 
     fn max_per_subject(&self) -> Option<u64> {
-        limit(self.config.max_msgs_per_subject)
+        removing_subject_limit(&self.config)
     }
 
     /// The next message's sequence. Fails if `given` is neither that sequence nor zero.

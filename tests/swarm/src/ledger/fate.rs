@@ -679,7 +679,7 @@ impl<'a> Judge<'a> {
 
         let smallest = Smallest::of(stream);
         let (max_messages, max_bytes) = surveyed.rules.removes_beyond();
-        let max_per_subject = surveyed.rules.limits.messages_per_subject;
+        let max_per_subject = surveyed.rules.removes_beyond_per_subject();
         let (mut stored, mut present, mut unknown) = (Totals::default(), Totals::default(), 0);
         let mut evictions = BTreeMap::new();
         let first = known.keys().next().copied().unwrap_or(u64::MAX);
@@ -885,7 +885,7 @@ impl Smallest {
             |limit: fn(&StreamRules) -> u64| seen.iter().map(limit).min().unwrap_or(u64::MAX);
         Smallest {
             messages: smallest(|it| it.removes_beyond().0),
-            per_subject: smallest(|it| it.limits.messages_per_subject),
+            per_subject: smallest(StreamRules::removes_beyond_per_subject),
             bytes: smallest(|it| it.removes_beyond().1),
         }
     }

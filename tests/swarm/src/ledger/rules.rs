@@ -134,6 +134,11 @@ impl StreamRules {
         self.discards_new || self.max_message_bytes < u64::MAX
     }
 
+    /// Returns the number of messages above which a subject loses its oldest messages.
+    pub(crate) fn removes_beyond_per_subject(&self) -> u64 {
+        if self.discards_new_per_subject { u64::MAX } else { self.limits.messages_per_subject }
+    }
+
     /// Returns the number of messages and of bytes above which the stream removes old messages. A
     /// stream with `discard: new` keeps its messages, even above a lowered limit.
     pub(crate) fn removes_beyond(&self) -> (u64, u64) {

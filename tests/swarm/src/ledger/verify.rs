@@ -518,7 +518,7 @@ fn verify_limits(name: &str, stream: &SurveyedStream) -> Checked {
     }
     let (max_messages, _) = stream.rules.removes_beyond();
     let is_within = subjects.values().sum::<u64>() <= max_messages
-        && subjects.values().all(|count| *count <= stream.rules.limits.messages_per_subject);
+        && subjects.values().all(|count| *count <= stream.rules.removes_beyond_per_subject());
     require!(is_within, Kept, name, "the stream has {subjects:?}, which is beyond a limit");
     Ok(())
 }

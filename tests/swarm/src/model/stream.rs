@@ -532,7 +532,7 @@ impl Stream {
 
     /// Removes the oldest messages beyond the limits: first for each subject, then for the stream.
     fn enforce_limits(&mut self) {
-        let per_subject = self.rules.limits.messages_per_subject;
+        let per_subject = self.rules.removes_beyond_per_subject();
         if per_subject < u64::MAX {
             let mut counts = BTreeMap::new();
             let beyond = self.messages.iter().rev().filter(|(_, it)| {

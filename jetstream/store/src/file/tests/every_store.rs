@@ -72,6 +72,13 @@ fn lowering_limits_removes_no_message_with_discard_new() {
 }
 
 #[test]
+fn lowering_the_subject_limit_removes_no_message_with_discard_new_per_subject() {
+    on_every_form(
+        conformance::lowering_the_subject_limit_removes_no_message_with_discard_new_per_subject,
+    );
+}
+
+#[test]
 fn discard_new_per_subject_accepts_a_rollup() {
     on_every_form(conformance::discard_new_per_subject_accepts_a_rollup);
 }

@@ -801,3 +801,28 @@ fn block_whose_first_bytes_look_like_the_cmp_magic_is_not_decompressed() {
         assert_eq!(rig.sequences(), [2, 3, 4], "damage costs only that record");
     }
 }
+
+/// A store of the Go server has no tombstone for a message that a rollup displaced.
+#[test]
+fn with_discard_new_per_subject_a_restart_removes_only_what_a_rollup_displaced() {
+    let mut rig = Rig::with(|config| {
+        config.discard = jetstream_api::config::DiscardPolicy::New;
+        config.discard_new_per_subject = true;
+        config.allow_rollup_hdrs = true;
+        config.max_msgs_per_subject = 3;
+    });
+    rig.put_many("jobs", 3);
+    rig.put("lock", "old");
+    rig.put_with("lock", "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "new");
+    rig.config.max_msgs_per_subject = 1;
+    let lowered = rig.config.clone();
+    let now = rig.time();
+    rig.store().update_config(lowered, now).unwrap();
+
+    rig.store().sync().unwrap();
+    rig.close_roughly();
+    rig.open();
+    assert_eq!(rig.sequences(), [1, 2, 3, 5]);
+    rig.reopen();
+    assert_eq!(rig.sequences(), [1, 2, 3, 5]);
+}
