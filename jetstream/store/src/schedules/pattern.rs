@@ -94,8 +94,13 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
             return None;
         }
         let interval = Duration::from_nanos(u64::try_from(nanos).ok()?);
-        let next = rounded(from).saturating_add(interval);
-        let next = if next < now { rounded(now).saturating_add(interval) } else { next };
+        // Whole seconds fire on the second, as on the Go server. Rounding any other interval would
+        // change it at each firing.
+        let after = |time| {
+            let start = if nanos % SECOND == 0 { rounded(time) } else { time };
+            start.saturating_add(interval)
+        };
+        let next = if after(from) < now { after(now) } else { after(from) };
         return Some(Firing::Repeating(next));
     }
 
@@ -162,6 +167,19 @@ mod tests {
         for bad in ["@every 999ms", "@every 0s", "@every -1m", "@every soon", "@every ", "@often"] {
             let fields = format!("Nats-Schedule: {bad}");
             assert_eq!(firing(&fields, now, now), Err(InvalidSchedule::Pattern), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_interval_with_a_fraction_of_a_second_is_kept_at_every_firing() {
+        for millis in [1_001, 1_400, 1_500, 2_500] {
+            let header = format!("NATS/1.0\r\nNats-Schedule: @every {millis}ms\r\n\r\n");
+            let mut due = at("2024-01-01T00:00:00.3Z");
+            for _ in 0..5 {
+                let next = next_firing(header.as_bytes(), due, due).expect("valid").expect("set");
+                assert_eq!(next.at().saturating_since(due), Duration::from_millis(millis));
+                due = next.at();
+            }
         }
     }
 
