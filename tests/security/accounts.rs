@@ -221,6 +221,23 @@ fn account_names_may_contain_dots_and_spaces() {
 }
 
 #[test]
+fn an_account_with_any_name_gets_the_answers_about_itself() {
+    for name in ["shop", "shop.eu", "shop eu"] {
+        let server = Server::start(&format!(
+            "accounts {{ \"{name}\" {{ users: [{{user: a, password: p}}] }}, \
+             other {{ users: [{{user: b, password: p}}] }} }}"
+        ));
+        let _other = accepted(&server, B);
+        let mut client = support::harness::Client::connect(server.address(), "a");
+        let mut ask = |subject| client.request(subject, "").json()["data"].clone();
+        let info = ask("$SYS.REQ.USER.INFO");
+        assert_eq!((info["user"].as_str(), info["account"].as_str()), (Some("a"), Some(name)));
+        assert_eq!(ask("$SYS.REQ.ACCOUNT.PING.CONNZ")["total"], 1, "{name}");
+        assert_eq!(ask("$SYS.REQ.ACCOUNT.PING.STATZ")["account_statz"][0]["acc"], name);
+    }
+}
+
+#[test]
 fn invalid_accounts_fail_startup() {
     for (config, error) in [
         ("accounts { $G {} }", "\"$G\" is a Reserved Account"),

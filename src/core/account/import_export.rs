@@ -3,7 +3,8 @@
 //! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decides
 //! who may import.
 
-use ::sublist::subject::{is_subset_match, is_valid_publish_subject};
+use super::name_token;
+use ::sublist::subject::is_subset_match;
 use nats_base::config::options::account::subject_index::SubjectIndex;
 use nats_base::config::options::account::{
     AccountOptions, ResponseType, ServiceExport as ConfiguredService, ServiceImport,
@@ -53,7 +54,7 @@ impl ExportAuth {
     ) -> bool {
         if self.token_position > 0 {
             let index = usize::try_from(self.token_position - 1).unwrap_or(usize::MAX);
-            return !exact && subject.split('.').nth(index) == Some(importer);
+            return !exact && subject.split('.').nth(index) == Some(&name_token::of(importer));
         }
         if self.token_required {
             return activated();
@@ -189,18 +190,15 @@ impl Definition {
     /// Adds the imports that every account has from the system account: the requests about the
     /// account itself and about the requesting user. For the system account, adds the matching
     /// exports unless they are configured.
-    ///
-    /// These subjects hold the account name in one token, so an account whose name is not a valid
-    /// token gets no such imports.
     pub(super) fn add_system(&mut self, account: &str, system: &str) {
-        let is_token = is_valid_publish_subject(account.as_bytes()) && !account.contains('.');
+        let token = name_token::of(account);
         let user_info = |to: String| ServiceImport {
             account: system.to_owned(),
             subject: to,
             to: "$SYS.REQ.USER.INFO".to_owned(),
             share: true,
         };
-        let own_info = user_info(format!("$SYS.REQ.USER.{account}.INFO"));
+        let own_info = user_info(format!("$SYS.REQ.USER.{token}.INFO"));
 
         if account == system {
             for (subject, response_type, token_position) in SYSTEM_EXPORTS {
@@ -212,18 +210,13 @@ impl Definition {
                 }
                 self.service_exports.push(system_export(subject, response_type, token_position));
             }
-            if is_token {
-                self.service_imports.push(RequestedImport::automatic(own_info));
-            }
+            self.service_imports.push(RequestedImport::automatic(own_info));
             return;
         }
 
-        if !is_token {
-            return;
-        }
         let about = |to: &str, service: &str| ServiceImport {
             account: system.to_owned(),
-            subject: format!("$SYS.REQ.ACCOUNT.{account}.{service}"),
+            subject: format!("$SYS.REQ.ACCOUNT.{token}.{service}"),
             to: to.to_owned(),
             share: false,
         };

@@ -9,6 +9,7 @@ pub mod imports;
 pub mod interest;
 mod interventions;
 mod mappings;
+pub mod name_token;
 pub mod publish_window;
 pub mod rate_limits;
 mod registry;

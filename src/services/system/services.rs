@@ -28,6 +28,7 @@ use nats_base::encoding::Encoding;
 use nats_base::process::errno::error_text;
 use nats_connections::worker::ReactorMessage;
 use nats_core::account::Account;
+use nats_core::account::name_token;
 use nats_core::account::responses::REPLY_PREFIX;
 use nats_core::delivery::Kind;
 use nats_core::events::ServerInfo;
@@ -361,7 +362,7 @@ impl ServiceRequest<'_> {
     /// The account that the subject names.
     fn account(&self) -> String {
         let subject = String::from_utf8_lossy(self.message.subject);
-        subject.split('.').nth(ACCOUNT_TOKEN).unwrap_or_default().to_owned()
+        name_token::name(subject.split('.').nth(ACCOUNT_TOKEN).unwrap_or_default())
     }
 
     fn connz(&self, account: Option<String>) -> ServiceOutcome {
