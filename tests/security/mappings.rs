@@ -138,7 +138,8 @@ fn each_mapping_function_produces_the_expected_subject() {
             "w.*.*": "to.{{wildcard(2)}}.{{Wildcard(1)}}", "p.*": "to.{{partition(10,1)}}",
             "s.*": "to.{{split(1,-)}}", "fl.*": "to.{{splitFromLeft(1,3)}}",
             "fr.*": "to.{{SplitFromRight(1,3)}}", "sl.*": "to.{{sliceFromLeft(1,3)}}",
-            "sr.*": "to.{{SliceFromRight(1,3)}}", "r.*": "to.{{random(1)}}.$1", "all": "to.{{partition(0)}}"
+            "sr.*": "to.{{SliceFromRight(1,3)}}", "r.*": "to.{{random(1)}}.$1", "all": "to.{{partition(0)}}",
+            "left.*": "to.{{left(1,2)}}", "right.*": "to.{{right(1,2)}}"
         }"#,
     );
     let (mut source, mut sink) = (accepted(&server, ""), accepted(&server, ""));
@@ -155,6 +156,8 @@ fn each_mapping_function_produces_the_expected_subject() {
         ("fr.1234567890", "to.1234567.890"),
         ("sl.1234567890", "to.123.456.789.0"),
         ("sr.1234567890", "to.1.234.567.890"),
+        ("left.1234", "to.12"),
+        ("right.1234", "to.34"),
         ("r.x", "to.0.x"),
         ("all", "to.0"),
     ] {
@@ -168,8 +171,6 @@ fn each_mapping_function_produces_the_expected_subject() {
 fn an_invalid_destination_fails_startup() {
     for (destination, text) in [
         ("{{nothing(1)}}", "unknown function"),
-        // This function exists for other transforms, but not for mappings.
-        ("{{left(1,2)}}", "unknown function"),
         ("$2", "wildcard index out of range"),
         ("{{wildcard()}}", "not enough arguments passed to the function"),
         ("{{split(1)}}", "not enough arguments passed to the function"),

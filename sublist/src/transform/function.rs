@@ -50,19 +50,6 @@ const RIGHT: Name = &[b"right"];
 const SPLIT: Name = &[b"split"];
 const RANDOM: Name = &[b"random"];
 
-/// The functions that account mappings and stream transforms may use: `left` and `right` are
-/// excluded, although other transforms support them.
-const MAPPING_FUNCTIONS: [Name; 8] = [
-    PARTITION,
-    WILDCARD,
-    SPLIT_FROM_LEFT,
-    SPLIT_FROM_RIGHT,
-    SLICE_FROM_LEFT,
-    SLICE_FROM_RIGHT,
-    SPLIT,
-    RANDOM,
-];
-
 /// The functions that take a wildcard and a number.
 const NUMBERED_CUTS: [(Name, MakeCut); 6] = [
     (SPLIT_FROM_LEFT, Cut::SplitFromLeft),
@@ -221,11 +208,6 @@ pub(super) fn push_random(out: &mut Vec<u8>, random: u32, ceiling: i32) {
 /// Whether a token is written as a function, known or not.
 pub(super) fn is_function(token: &[u8]) -> bool {
     token.len() > 4 && token.starts_with(b"{{") && token.ends_with(b"}}")
-}
-
-/// Whether a token is written as one of the functions that mappings may use.
-pub(super) fn is_mapping_function(token: &[u8]) -> bool {
-    MAPPING_FUNCTIONS.into_iter().any(|name| argument_text(token, name).is_some())
 }
 
 /// Whether a token holds a `wildcard` function with one argument.

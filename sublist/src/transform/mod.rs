@@ -291,9 +291,9 @@ impl SubjectTransform {
     }
 }
 
-/// Checks a destination by the rules of account mappings and stream transforms, which allow neither
-/// `left`, `right` nor white space; an empty destination is valid. Then checks that the transform
-/// can be built.
+/// Checks a destination by the rules of account mappings and stream transforms, which allow white
+/// space only in functions; an empty destination is valid. Then checks that the transform can be
+/// built.
 pub fn validate_mapping(source: &[u8], destination: &[u8]) -> Result<(), TransformError> {
     if destination.is_empty() {
         return Ok(());
@@ -304,8 +304,10 @@ pub fn validate_mapping(source: &[u8], destination: &[u8]) -> Result<(), Transfo
             return Err(TransformError::at(token, DestinationFault::InvalidTransform));
         }
         if function::is_function(token) {
-            if !function::is_mapping_function(token) {
-                return Err(TransformError::at(token, DestinationFault::UnknownFunction));
+            if let Err(error) = Placeholder::parse(token)
+                && error == TransformError::at(token, DestinationFault::UnknownFunction)
+            {
+                return Err(error);
             }
         } else if token == FULL {
             ended = true;

@@ -302,8 +302,9 @@ fn mapping_destinations_are_validated_more_strictly_than_transforms() {
     assert_eq!(check(""), Ok(()));
     assert_eq!(check("bar.$1"), Ok(()));
     assert_eq!(check("bar.{{ SliceFromLeft (1, 2) }}"), Ok(()));
-    assert_eq!(check("bar.{{left(1,2)}}"), fail("unknown function in {{left(1,2)}}"));
-    assert_eq!(check("bar.{{right(1,2)}}"), fail("unknown function in {{right(1,2)}}"));
+    assert_eq!(check("bar.{{left(1,2)}}"), Ok(()));
+    assert_eq!(check("bar.{{right(1,2)}}"), Ok(()));
+    assert_eq!(check("bar.{{mid(1,2)}}"), fail("unknown function in {{mid(1,2)}}"));
     assert_eq!(check("bar..x"), fail("invalid transform"));
     assert_eq!(check("bar.>.x"), fail("invalid transform in x"));
     assert_eq!(check("bar.x y"), fail("invalid transform"));
@@ -393,8 +394,8 @@ fn wrong_mappings_are_refused() {
     fails("foo", &[("bar", 60, ""), ("baz", 41, "")], "total weight needs to be <= 100");
     fails(
         "foo",
-        &[("{{left(1,1)}}", 1, "")],
-        "invalid mapping destination: unknown function in {{left(1,1)}}",
+        &[("{{mid(1,1)}}", 1, "")],
+        "invalid mapping destination: unknown function in {{mid(1,1)}}",
     );
     assert!(mapping("foo", &[("bar", 60, "E"), ("baz", 41, "W"), ("x", 100, "")]).is_ok());
 }
