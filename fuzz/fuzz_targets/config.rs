@@ -14,7 +14,7 @@ use std::io;
 struct Bare;
 
 impl Environment for Bare {
-    fn read_file(&self, _: &str) -> io::Result<Vec<u8>> {
+    fn read_file(&self, _: &str, _: u64) -> io::Result<Vec<u8>> {
         Err(io::ErrorKind::NotFound.into())
     }
     fn variable(&self, name: &str) -> Option<Vec<u8>> {
@@ -30,9 +30,9 @@ impl Environment for Bare {
 
 fuzz_target!(|data: &[u8]| {
     match parse_text(&Bare, data) {
-        Ok(table) => {
+        Ok(document) => {
             let again = parse_text(&Bare, data).expect("parsed before");
-            assert_eq!(digest::of(&table), digest::of(&again));
+            assert_eq!(digest::of(&document.table), digest::of(&again.table));
         }
         Err(error) => assert!(error.line().is_some_and(|line| line > 0)),
     }

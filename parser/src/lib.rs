@@ -57,4 +57,5 @@ pub mod mqtt;
 pub mod proxy;
 pub mod redact;
 pub mod state;
+pub mod units;
 pub mod websocket;

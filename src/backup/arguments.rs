@@ -3,7 +3,8 @@
 use crate::variable;
 use clap::{Args, Parser, Subcommand};
 use jetstream_api::stream::config::is_valid_asset_name;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::Timestamp;
+use nats_base::config::literal::written_path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         choice: Choice,
         /// Write each backup to DIR/STREAM
-        #[arg(short, long, value_name = "DIR")]
+        #[arg(short, long, value_name = "DIR", value_parser = written_path::<PathBuf>)]
         output: PathBuf,
     },
     /// Create streams from their points on a running server
@@ -79,7 +80,7 @@ pub(crate) enum Command {
 
 #[derive(Args)]
 pub(crate) struct SaveArguments {
-    #[arg(long, value_name = "REPOSITORY")]
+    #[arg(long, value_name = "REPOSITORY", value_parser = written_path::<String>)]
     pub to: String,
     /// Keep running, and save at this interval, such as 1m
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
@@ -94,7 +95,7 @@ pub(crate) struct SaveArguments {
     #[arg(long, conflicts_with = "every")]
     pub full: bool,
     /// Write the time of the last good run to FILE, for Prometheus
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = written_path::<PathBuf>)]
     pub metrics_file: Option<PathBuf>,
     #[command(flatten)]
     pub server: ServerArguments,
@@ -106,7 +107,7 @@ pub(crate) struct Choice {
     #[arg(long, value_name = "REPOSITORY")]
     pub from: String,
     /// Use the last point up to this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME")]
     pub at: Option<Timestamp>,
     /// Also use points that lack messages or consumers
     #[arg(long)]
@@ -193,18 +194,10 @@ fn stream(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn time(text: &str) -> Result<Timestamp, &'static str> {
-    let time = DateTime::parse(text).map_err(|_| "write it like 2026-01-31T12:00:00Z")?;
-    Ok(time.to_timestamp())
-}
-
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    let nanos = match text.strip_suffix('d') {
-        Some(days) => days.parse().ok().and_then(|days: i64| days.checked_mul(86_400_000_000_000)),
-        None => nats_base::config::text::parse_duration(text).ok().map(|it| it.as_nanos()),
-    };
+    let nanos = parser::units::duration(text).ok();
     let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).ok_or("write it like 30s, 5m, 12h or 30d")
+    nanos.map(Duration::from_nanos).ok_or("write it like 30s, 5m, 12h, 30d or 2w")
 }
 
 fn positive_duration(text: &str) -> Result<Duration, &'static str> {

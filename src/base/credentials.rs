@@ -1,21 +1,48 @@
-//! Credentials files, which hold the JWT and the seed of a user.
+//! Files that hold a JWT, or the JWT and the seed of a user.
+
+use crate::files::trimmed_lines;
 
 /// Extracts the JWT and the seed from a credentials file.
 pub fn credentials(content: &str) -> Option<(&str, &str)> {
-    let mut found = content.lines().scan(false, |behind_title, line| {
-        let was =
-            std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));
-        Some((was, line.trim()))
-    });
-    let mut next = || {
-        found.find(|(was, line)| *was && !line.is_empty() && !line.starts_with("---")).map(|f| f.1)
-    };
-    Some((next()?, next()?))
+    let mut found = armoured(content);
+    Some((found.next()?, found.next()?)).filter(|(jwt, seed)| jwt.is_ascii() && seed.is_ascii())
+}
+
+/// Extracts the JWT from a file that has it alone, or between two lines of dashes.
+#[must_use]
+pub fn jwt(content: &str) -> &str {
+    armoured(content).next().unwrap_or(content.trim())
+}
+
+/// Returns the first line of each block. A line of dashes opens a block, unless it closes one.
+fn armoured(content: &str) -> impl Iterator<Item = &str> {
+    let is_rule = |line: &str| line.starts_with("---");
+    let pairs = trimmed_lines(content).zip(trimmed_lines(content).skip(1));
+    let followers = trimmed_lines(content).skip(2).map(Some).chain([None]);
+    pairs.zip(followers).filter_map(move |((before, line), after)| {
+        let is_enclosed = after.is_some_and(is_rule) && !before.contains("END");
+        let is_token = || line.chars().all(|c| c.is_alphanumeric() || "_-.=".contains(c));
+        let is_opened = before.contains("BEGIN") || (is_enclosed && is_token());
+        (is_rule(before) && is_opened && !is_rule(line)).then_some(line)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_jwt_is_read_with_or_without_armour_and_padding() {
+        for content in [
+            "eyJ0.a-_.b=",
+            "\n eyJ0.a-_.b= \r\n",
+            "---\neyJ0.a-_.b=\n---",
+            "# note\r  -----BEGIN NATS ACCOUNT JWT-----\r\r  eyJ0.a-_.b= \r------END------",
+        ] {
+            assert_eq!(jwt(content), "eyJ0.a-_.b=", "{content:?}");
+        }
+        assert_eq!(jwt("---\n---\n---"), "---\n---\n---");
+    }
 
     #[test]
     fn the_jwt_and_seed_are_read_between_their_begin_and_end_markers() {

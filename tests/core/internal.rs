@@ -19,7 +19,7 @@ use support::{Wire, wait_until};
 struct Configuration(String);
 
 impl Environment for Configuration {
-    fn read_file(&self, _: &str) -> io::Result<Vec<u8>> {
+    fn read_file(&self, _: &str, _: u64) -> io::Result<Vec<u8>> {
         Ok(self.0.clone().into_bytes())
     }
 

@@ -415,3 +415,53 @@ fn streams_and_imports_that_behave_differently_than_on_a_go_server_are_reported(
         ],
     );
 }
+
+#[test]
+fn both_checks_report_a_value_that_a_go_server_reads_differently() {
+    let config = "ping_interval: 2m\nmax_payload: 0.5MB";
+    let (code, lines) = checked(config);
+    assert_eq!(code, Some(0), "{lines:#?}");
+    expect(&lines, &[("way back", "2m is 2m0s here"), ("way back", "\"0.5MB\"; write 524288")]);
+
+    let (code, output) = Server::launch(Some(config), &["-t"]).wait_for_exit();
+    assert!(code == Some(0) && output.contains("the number 2000000 to a Go server"), "{output}");
+}
+
+#[test]
+fn streams_of_an_account_that_was_named_with_a_byte_order_mark_are_not_left_behind() {
+    let store = tempfile::tempdir().expect("a directory");
+    fs::create_dir_all(store.path().join("jetstream/\u{feff}A/streams/ORDERS")).expect("made");
+    let named =
+        |name| config(store.path(), "", &format!("accounts {{ {name} {{ jetstream: on }} }}"));
+    for arguments in [&["-t"][..], &[]] {
+        let (code, output) = Server::launch(Some(&named("A")), arguments).wait_for_exit();
+        assert!(code == Some(1) && output.contains(r#"write the name as "\ufeffA""#), "{output}");
+    }
+    let (code, output) = Server::launch(Some(&named(r#""\ufeffA""#)), &["-t"]).wait_for_exit();
+    assert_eq!(code, Some(0), "{output}");
+}
+
+#[test]
+fn a_stored_transform_is_applied_or_reported() {
+    let store = tempfile::tempdir().expect("a directory");
+    let stream = |subject: &str, function: &str| {
+        format!(
+            r#","subjects":["{subject}.*"],"storage":"file","retention":"limits","num_replicas":1,"subject_transform":{{"src":"{subject}.*","dest":"to.{{{{{function}(1,2)}}}}"}}"#
+        )
+    };
+    write_stream(store.path(), "LEFT", &stream("a", "left"));
+    write_stream(store.path(), "OTHER", &stream("b", "other"));
+    let accounts = "accounts { A { jetstream: on, users: [{ user: a, password: p }] } }";
+    let problem = "A > OTHER";
+    expect(&checked(&config(store.path(), "", accounts)).1, &[("problem", problem)]);
+
+    let server = start(store.path(), "", accounts);
+    assert!(server.wait_for_log("is ignored: invalid mapping destination").contains(problem));
+    let mut client = support::harness::Client::connect(server.address(), "a");
+    let mut updated = client.api_ok("STREAM.INFO.LEFT", serde_json::json!({}))["config"].clone();
+    updated["description"] = "updated".into();
+    client.api_ok("STREAM.UPDATE.LEFT", updated);
+    client.publish("a.1234", "");
+    let stored = client.api_ok("STREAM.MSG.GET.LEFT", serde_json::json!({ "seq": 1 }));
+    assert_eq!(stored["message"]["subject"], "to.12");
+}

@@ -79,7 +79,9 @@ impl Signed {
             user.key.seed().expect("a seed")
         );
         let path = self.files.path().join(name);
-        std::fs::write(&path, text.replace('\n', line_end)).expect("written");
+        // As an editor on Windows may leave the file: a byte order mark, and a comment in Latin-1.
+        let text = format!("\u{feff}{}", text.replace('\n', line_end));
+        std::fs::write(&path, [text.as_bytes(), b"f\xfcr den Hub"].concat()).expect("written");
         self.topology.set(name, format!("credentials: {path:?}"));
     }
 }

@@ -298,6 +298,8 @@ fn mappings_in_claims_can_be_added_and_removed() {
     assert_eq!((gets("foo1"), gets("foo2")), (String::new(), "MSG bar2 2 0".to_owned()));
     map(&mut a, "", "");
     assert_eq!(gets("foo2"), "");
+    map(&mut a, "foo3", "{{nothing(1)}}");
+    server.wait_for_log("Ignoring the mapping for \"foo3\" of account");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! value is refused. An invalid value that a Go server has stored counts as not set.
 
 use crate::config::StreamConfig;
-use parser::compat::duration::{self, GoDuration};
+use parser::compat::duration::GoDuration;
 use serde::Serialize;
 use std::fmt;
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Commit {
         if text.eq_ignore_ascii_case("always") {
             return Some(Commit::Durable);
         }
-        let nanos = u64::try_from(duration::parse(text.as_bytes()).ok()?).ok()?;
+        let nanos = u64::try_from(parser::units::duration(text).ok()?).ok()?;
         (nanos > 0).then(|| Commit::Lazy(Duration::from_nanos(nanos)))
     }
 

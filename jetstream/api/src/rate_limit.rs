@@ -2,6 +2,7 @@
 //! (docs/extensions.md). The server to which a publisher is connected enforces the limit.
 
 use crate::config::StreamConfig;
+use parser::units::{self, Letter};
 use serde::Serialize;
 use std::num::NonZeroU64;
 
@@ -44,9 +45,10 @@ impl RateLimit {
                 BYTES_KEY => &mut limit.bytes,
                 _ => continue,
             };
-            match value.trim().parse::<NonZeroU64>() {
-                Ok(rate) => *field = Some(field.map_or(rate, |known| known.min(rate))),
-                Err(_) => invalid = invalid.or(Some(key)),
+            let rate = units::size(value, Letter::Decimal).ok();
+            match rate.and_then(|rate| NonZeroU64::new(rate.try_into().ok()?)) {
+                Some(rate) => *field = Some(field.map_or(rate, |known| known.min(rate))),
+                None => invalid = invalid.or(Some(key)),
             }
         }
         (limit, invalid)

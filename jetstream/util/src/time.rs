@@ -127,6 +127,28 @@ impl fmt::Debug for Timestamp {
     }
 }
 
+/// A text that is not a time with a zone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "write a date, a time and its zone, like 2026-01-31T12:00:00Z or \"2026-01-31 13:00+01:00\""
+)]
+pub struct InvalidTime;
+
+impl std::str::FromStr for Timestamp {
+    type Err = InvalidTime;
+
+    /// Reads a time that a person has typed, in any form of ISO 8601 that states the zone's offset.
+    /// The protocol uses the strict [`DateTime::parse`].
+    fn from_str(text: &str) -> Result<Timestamp, InvalidTime> {
+        let pieces = jiff::fmt::temporal::Pieces::parse(text.trim()).map_err(|_| InvalidTime)?;
+        let (time, offset) = pieces.time().zip(pieces.to_numeric_offset()).ok_or(InvalidTime)?;
+        let local = pieces.date().at(time.hour(), time.minute(), time.second(), 0);
+        let seconds = local.duration_since(EPOCH).as_secs() - i64::from(offset.seconds());
+        let nanos = time.subsec_nanosecond().unsigned_abs();
+        Ok(DateTime { seconds, nanos, offset_minutes: 0 }.to_timestamp())
+    }
+}
+
 impl Serialize for Timestamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -273,6 +295,19 @@ impl<'de> Deserialize<'de> for DateTime {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_typed_time_may_have_any_iso_form_but_needs_a_zone() {
+        let expected = DateTime::parse("2040-01-31T11:00:00Z").expect("a date").to_timestamp();
+        for text in ["2040-01-31 12:00:00+01:00", "2040-01-31t11:00z", " 20400131T0600-0500\n"] {
+            assert_eq!(text.parse(), Ok(expected), "{text}");
+        }
+        assert_eq!("1969-12-31T23:59:59.75Z".parse(), Ok(Timestamp::from_nanos(-250_000_000)));
+        assert_eq!("9999-12-31T23:59:59Z".parse(), Ok(Timestamp::from_nanos(i64::MAX)));
+        for text in ["2040-01-31", "2040-01-31 12:00:00", "01/02/2040 12:00Z", ""] {
+            assert_eq!(text.parse::<Timestamp>(), Err(InvalidTime), "{text}");
+        }
+    }
 
     #[test]
     fn known_dates_are_parsed_and_formatted_consistently() {

@@ -14,7 +14,7 @@ const UNITS: [(&[u8], u64); 8] = [
     (b"h", 3600 * SECOND),
 ];
 
-const SECOND: u64 = 1_000_000_000;
+pub(crate) const SECOND: u64 = 1_000_000_000;
 /// The magnitude of the most negative duration, in nanoseconds.
 const MAX_MAGNITUDE: u64 = 1 << 63;
 
@@ -48,6 +48,19 @@ fn quote_ascii(text: &[u8]) -> String {
 /// # Errors
 /// Returns an error for any other text, and for a value that does not fit in 64 bits.
 pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
+    parse_with(text, scale_of)
+}
+
+/// Returns the nanoseconds in one of the Go server's units.
+pub(crate) fn scale_of(unit: &[u8]) -> Option<u64> {
+    UNITS.iter().find(|(name, _)| *name == unit).map(|(_, scale)| *scale)
+}
+
+/// Like [`parse`], with the units that `scale_of` knows.
+pub(crate) fn parse_with(
+    text: &[u8],
+    scale_of: fn(&[u8]) -> Option<u64>,
+) -> Result<i64, DurationError<'_>> {
     let invalid = DurationError::Invalid(text);
     let (negative, mut rest) = match text {
         [b'-', rest @ ..] => (true, rest),
@@ -74,8 +87,8 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
 
         let unit_len = tail.iter().position(|byte| *byte == b'.' || byte.is_ascii_digit());
         let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
-        let scale = match UNITS.iter().find(|(name, _)| *name == unit) {
-            Some((_, scale)) => *scale,
+        let scale = match scale_of(unit) {
+            Some(scale) => scale,
             None if unit.is_empty() => return Err(DurationError::MissingUnit(text)),
             None => return Err(DurationError::UnknownUnit(unit, text)),
         };

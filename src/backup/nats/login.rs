@@ -167,14 +167,14 @@ fn login(url: &Url, options: &ServerArguments, nonce: &str) -> Result<Value> {
     // The errors do not quote the path, because a user can easily pass a seed by mistake instead of
     // the seed's file.
     let read = |path: &String, option: &str| {
-        let content = std::fs::read_to_string(path);
+        let content = nats_base::files::read_text(path);
         content
             .map_err(|error| Error::Refused(format!("cannot read the file of {option}: {error}")))
     };
     let (mut jwt, mut seed) = (options.jwt.clone(), options.seed.clone());
     if let Some(path) = &options.nkey {
         let content = read(path, "--nkey")?;
-        let found = content.lines().map(str::trim).find(|line| line.starts_with("SU"));
+        let found = nats_base::files::trimmed_lines(&content).find(|line| line.starts_with("SU"));
         seed = Some(found.unwrap_or_default().to_owned());
     }
     if let Some(path) = &options.creds {

@@ -8,7 +8,9 @@ use crate::error::{Error, Result};
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use hmac::{Hmac, Mac};
+use nats_base::files;
 use sha2::{Digest, Sha256};
+use std::cell::Cell;
 use std::path::Path;
 
 const MAGIC: &[u8] = b"NATSBKP";
@@ -19,7 +21,18 @@ const ENCRYPTED: u8 = b'e';
 const MIN_KEY_BYTES: usize = 32;
 
 /// The key of an encrypted repository.
+///
+/// A key file may be binary, so its bytes are a key. If an editor has changed the encoding of the
+/// file, its text is a second key. An object names the key that opens it.
 pub(crate) struct Key {
+    of_bytes: Cipher,
+    of_text: Option<Cipher>,
+    /// Whether an object was encrypted with `of_bytes`. New objects then use that key too, so that
+    /// a repository keeps one key.
+    uses_bytes: Cell<bool>,
+}
+
+struct Cipher {
     cipher: XChaCha20Poly1305,
     /// Distinguishes a wrong key from a corrupt object.
     id: [u8; 8],
@@ -27,19 +40,46 @@ pub(crate) struct Key {
 
 impl Key {
     pub(crate) fn read(path: &Path) -> Result<Key> {
-        let content = std::fs::read(path).map_err(|error| Error::file(path, error))?;
+        let content = files::read_bytes(path, files::MAX_BYTES);
+        let content = content.map_err(|error| Error::file(path, error))?;
         let advice = "a key needs at least 32 random bytes: use `openssl rand -hex 32`";
-        Key::derive(content.trim_ascii()).ok_or_else(|| Error::file(path, advice))
+        Key::derive(&content).ok_or_else(|| Error::file(path, advice))
     }
 
-    pub(crate) fn derive(secret: &[u8]) -> Option<Key> {
+    pub(crate) fn derive(content: &[u8]) -> Option<Key> {
+        let text = Some(files::decode(content)).filter(|text| !text.contains(files::UNDECODABLE));
+        Some(Key {
+            of_bytes: Cipher::derive(content.trim_ascii())?,
+            of_text: text.and_then(|text| Cipher::derive(text.trim_ascii().as_bytes())),
+            uses_bytes: Cell::new(false),
+        })
+    }
+
+    fn for_sealing(&self) -> &Cipher {
+        match &self.of_text {
+            Some(of_text) if !self.uses_bytes.get() => of_text,
+            _ => &self.of_bytes,
+        }
+    }
+
+    fn for_opening(&self, id: &[u8; 8]) -> Option<&Cipher> {
+        if *id == self.of_bytes.id {
+            self.uses_bytes.set(true);
+            return Some(&self.of_bytes);
+        }
+        self.of_text.as_ref().filter(|of_text| of_text.id == *id)
+    }
+}
+
+impl Cipher {
+    fn derive(secret: &[u8]) -> Option<Cipher> {
         if secret.len() < MIN_KEY_BYTES {
             return None;
         }
         let mac = Hmac::<Sha256>::new_from_slice(secret).ok()?;
         let derive = |purpose: &str| mac.clone().chain_update(purpose).finalize().into_bytes();
         let cipher = XChaCha20Poly1305::new(&derive("nats-server backup: encryption"));
-        Some(Key { cipher, id: *derive("nats-server backup: key id").first_chunk()? })
+        Some(Cipher { cipher, id: *derive("nats-server backup: key id").first_chunk()? })
     }
 }
 
@@ -48,7 +88,7 @@ fn checksum(object: &str, content: &[u8]) -> [u8; 32] {
 }
 
 pub(super) fn seal(key: Option<&Key>, object: &str, content: &[u8]) -> Result<Vec<u8>> {
-    let Some(key) = key else {
+    let Some(key) = key.map(Key::for_sealing) else {
         return Ok([MAGIC, &[VERSION, PLAIN], content, &checksum(object, content)].concat());
     };
     let nonce = crate::random::<24>()?;
@@ -76,9 +116,9 @@ pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<
         (ENCRYPTED, Some(key)) => {
             let (id, rest) = rest.split_first_chunk().ok_or_else(corrupt)?;
             let (nonce, msg) = rest.split_first_chunk::<24>().ok_or_else(corrupt)?;
-            if *id != key.id {
+            let Some(key) = key.for_opening(id) else {
                 return refused("it is encrypted with another key");
-            }
+            };
             let payload = Payload { msg, aad: object.as_bytes() };
             key.cipher.decrypt(nonce.into(), payload).map_err(|_| corrupt())
         }
@@ -87,5 +127,41 @@ pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<
         (PLAIN, Some(_)) => refused("it is not encrypted, but --key-file is given"),
         (ENCRYPTED, None) => refused("it is encrypted: use --key-file"),
         _ => Err(corrupt()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLEAN: &str = "6f1d0c9a7be24438a5f0d1c2b3a49586\n";
+
+    fn saved_again() -> [Vec<u8>; 2] {
+        let marked = format!("\u{feff}{}\r\n", CLEAN.trim());
+        [marked.encode_utf16().flat_map(u16::to_le_bytes).collect(), marked.into_bytes()]
+    }
+
+    fn opens(file: &[u8], sealed: &[u8]) -> bool {
+        open(Key::derive(file).as_ref(), "o", sealed).is_ok_and(|content| content == b"data")
+    }
+
+    #[test]
+    fn a_key_file_in_another_encoding_is_the_same_key() {
+        for file in saved_again() {
+            let seal_with = |file| seal(Key::derive(file).as_ref(), "o", b"data").unwrap();
+            assert!(opens(&file, &seal_with(CLEAN.as_bytes())));
+            assert!(opens(CLEAN.as_bytes(), &seal_with(&file)));
+        }
+    }
+
+    #[test]
+    fn a_repository_that_is_encrypted_with_the_bytes_of_a_file_keeps_that_key() {
+        for file in saved_again().into_iter().chain([vec![0xfe; 32]]) {
+            let of_bytes = Cipher::derive(file.trim_ascii()).unwrap();
+            let raw = Key { of_bytes, of_text: None, uses_bytes: Cell::new(true) };
+            let key = Key::derive(&file).unwrap();
+            assert_eq!(open(Some(&key), "o", &seal(Some(&raw), "o", b"1").unwrap()).unwrap(), b"1");
+            assert_eq!(open(Some(&raw), "o", &seal(Some(&key), "o", b"2").unwrap()).unwrap(), b"2");
+        }
     }
 }

@@ -156,32 +156,6 @@ fn decode_json(text: &str) -> Result<Value, String> {
     serde_json::from_slice(&decode_base64(text)?).map_err(|error| error.to_string())
 }
 
-/// The JWT in a credentials file: the first block between two lines of dashes, or all of the
-/// content if there is no such block.
-#[must_use]
-pub(crate) fn undecorate(content: &str) -> &str {
-    let is_rule = |line: &str| {
-        let dashes = |text: &str| text.bytes().take_while(|&b| b == b'-').count() >= 3;
-        let line = line.trim();
-        dashes(line) && line.ends_with("---")
-    };
-    let is_token = |line: &&str| {
-        !line.is_empty()
-            && line.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '='))
-            && !is_rule(line)
-    };
-
-    let lines: Vec<&str> = content.lines().collect();
-    let block = lines.windows(3).find(|window| match window {
-        [before, token, after] => is_rule(before) && is_token(token) && is_rule(after),
-        _ => false,
-    });
-    match block {
-        Some([_, token, _]) => token,
-        _ => content,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,14 +209,5 @@ mod tests {
         let limited = r#"{"nats":{"type":"user","subs":-1,"bearer_token":true}}"#;
         let claims = UnverifiedClaims.user(&token(HEADER, limited)).unwrap();
         assert!(!claims.has_empty_permissions && claims.bearer_token);
-    }
-
-    #[test]
-    fn the_jwt_is_extracted_from_a_credentials_file() {
-        let decorated = "\n-----BEGIN NATS USER JWT-----\r\neyJ0.a-_.b=\n------END NATS USER JWT\
-                         ------\n\n----SEED----\nSUABC\n----END----\n";
-        assert_eq!(undecorate(decorated), "eyJ0.a-_.b=");
-        assert_eq!(undecorate("eyJ0.a.b"), "eyJ0.a.b");
-        assert_eq!(undecorate("---\n---\n---"), "---\n---\n---");
     }
 }

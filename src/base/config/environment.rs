@@ -4,16 +4,17 @@
 //! variables through [`Environment`]; the server uses [`ProcessEnvironment`].
 
 use super::text::system_error;
+use crate::files;
 use std::fs;
 use std::io;
 
 /// Access to files and environment variables while a configuration is read.
 pub trait Environment {
-    /// The contents of a file.
+    /// The contents of a file of at most `max_bytes`.
     ///
     /// # Errors
-    /// The system's error; see [`read`] for its text.
-    fn read_file(&self, path: &str) -> io::Result<Vec<u8>>;
+    /// The system's error; see [`ReadError`] for its text.
+    fn read_file(&self, path: &str, max_bytes: u64) -> io::Result<Vec<u8>>;
 
     /// The value of an environment variable.
     fn variable(&self, name: &str) -> Option<Vec<u8>>;
@@ -33,8 +34,8 @@ pub trait Environment {
 pub struct ProcessEnvironment;
 
 impl Environment for ProcessEnvironment {
-    fn read_file(&self, path: &str) -> io::Result<Vec<u8>> {
-        fs::read(path)
+    fn read_file(&self, path: &str, max_bytes: u64) -> io::Result<Vec<u8>> {
+        files::read_bytes(path, max_bytes)
     }
 
     fn variable(&self, name: &str) -> Option<Vec<u8>> {
@@ -67,15 +68,47 @@ pub struct ReadError {
 
 fn failed_action(error: &io::Error) -> &'static str {
     // Opening a directory succeeds, and only reading it fails.
-    if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" }
+    match error.kind() {
+        io::ErrorKind::IsADirectory | io::ErrorKind::FileTooLarge | io::ErrorKind::InvalidData => {
+            "read"
+        }
+        _ => "open",
+    }
 }
 
-/// Reads a file.
-///
-/// # Errors
-/// The file cannot be opened or read.
-pub fn read(environment: &dyn Environment, path: &str) -> Result<Vec<u8>, ReadError> {
-    environment.read_file(path).map_err(|source| ReadError { path: path.to_owned(), source })
+impl ReadError {
+    pub(super) fn undecodable(path: &str, line: usize) -> ReadError {
+        let text = format!("line {line} has a byte that is not text; restore the file");
+        ReadError {
+            path: path.to_owned(),
+            source: io::Error::new(io::ErrorKind::InvalidData, text),
+        }
+    }
+
+    /// Whether nothing exists at the path.
+    pub(super) fn is_absent(&self) -> bool {
+        matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+    }
+}
+
+/// The content of a text file.
+pub(super) struct TextFile {
+    pub text: String,
+    pub has_byte_order_mark: bool,
+}
+
+/// Reads a text file of at most `max_bytes`.
+pub(super) fn read(
+    environment: &dyn Environment,
+    path: &str,
+    max_bytes: u64,
+) -> Result<TextFile, ReadError> {
+    let bytes = environment.read_file(path, max_bytes);
+    let bytes = bytes.map_err(|source| ReadError { path: path.to_owned(), source })?;
+    Ok(TextFile {
+        text: files::decode(&bytes),
+        has_byte_order_mark: files::has_byte_order_mark(&bytes),
+    })
 }
 
 #[cfg(test)]
@@ -86,7 +119,7 @@ mod tests {
     fn failures_to_read_name_action_path_and_reason() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
-        let error = |path| read(&ProcessEnvironment, path).unwrap_err().to_string();
+        let error = |path| read(&ProcessEnvironment, path, 1).err().unwrap().to_string();
         assert_eq!(error(path), format!("read {path}: is a directory"));
         let missing = format!("{path}/missing");
         assert_eq!(error(&missing), format!("open {missing}: no such file or directory"));

@@ -8,13 +8,14 @@
 use super::claims::ClaimsDecoder;
 use super::environment::Environment;
 use super::hints;
-use super::lang::{Kind, Table, Value};
+use super::lang::{Kind, Novelty, Position, Table, Value};
+use super::literal::url_text;
 use super::options::compression::{CompressionMode, CompressionOptions};
 use super::options::listen::{Port, WriteTimeout};
 use super::options::tls::TlsOptions;
 use super::options::tls::parse::TlsUse;
 use super::report::{Diagnostic, Report};
-use super::text::{self, SignedDuration, quote};
+use super::text::{self, quote};
 use super::url::{Url, split_host_port};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -79,11 +80,6 @@ pub(super) fn table_or<'v>(value: &'v Value, expected: &str) -> Result<&'v Table
     value.as_table().ok_or_else(|| Diagnostic::got_type(value, expected))
 }
 
-/// A duration in its textual form only.
-pub(super) fn duration_text(value: &Value) -> Result<Result<SignedDuration, String>, Diagnostic> {
-    Ok(text::parse_duration(&string(value)?).map_err(|error| error.to_string()))
-}
-
 /// The port or address of a listener: a port, or `host:port`.
 pub(super) fn listen_address(value: &Value) -> Result<(String, Port), String> {
     if let Kind::Integer(number) = value.kind {
@@ -97,56 +93,6 @@ pub(super) fn listen_address(value: &Value) -> Result<(String, Port), String> {
     let number = text::parse_integer("Atoi", port)
         .map_err(|_| format!("could not parse port {}", quote(port)))?;
     Ok((host.to_owned(), Port::new(number)))
-}
-
-/// A size in bytes: a number, or a text like `4G`.
-pub(super) fn storage_size(value: &Value) -> Result<i64, String> {
-    if let Kind::Integer(number) = value.kind {
-        return Ok(number);
-    }
-    let Some(size) = value.as_text() else {
-        return Err("must be int64 or string".to_owned());
-    };
-
-    let Some(suffix) = size.chars().next_back() else {
-        return Ok(0);
-    };
-    let digits = size.get(..size.len() - suffix.len_utf8()).unwrap_or_default();
-    let number = text::parse_integer("ParseInt", digits)?;
-    let shift = match suffix {
-        'K' => 10,
-        'M' => 20,
-        'G' => 30,
-        'T' => 40,
-        _ => return Err("sizes defined as strings must end in K, M, G, T".to_owned()),
-    };
-    Ok(number.wrapping_mul(1 << shift))
-}
-
-/// The reason why a value is not a number of seconds.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SecondsError {
-    /// It is neither a number nor a string.
-    #[error("wrong type")]
-    WrongType,
-    /// The value is a string, but not a duration.
-    #[error("{0}")]
-    Malformed(String),
-}
-
-/// Reads a time in seconds, given as a number or a duration. The error describes the problem but
-/// does not name the block.
-pub(super) fn seconds(value: &Value) -> Result<f64, SecondsError> {
-    match &value.kind {
-        #[expect(clippy::cast_precision_loss)]
-        Kind::Integer(number) => Ok(*number as f64),
-        Kind::Float(number) => Ok(*number),
-        #[expect(clippy::cast_precision_loss)]
-        Kind::String(_) => text::parse_duration(&value.as_text().unwrap_or_default())
-            .map(|duration| duration.as_nanos() as f64 / 1e9)
-            .map_err(|error| SecondsError::Malformed(error.to_string())),
-        _ => Err(SecondsError::WrongType),
-    }
 }
 
 impl Loader<'_> {
@@ -167,6 +113,22 @@ impl Loader<'_> {
     pub(super) fn extension<'v>(&mut self, key: &str, value: &'v Value) -> &'v Value {
         self.report.extensions.push(Diagnostic::at(value, format!("`{key}`")));
         value
+    }
+
+    /// Declares a form of the language that the Go server does not have, for `--migrate`.
+    pub(super) fn novelty(&mut self, novelty: Novelty, position: Option<Position>) {
+        let Report { extensions, reinterpreted, .. } = &mut self.report;
+        let (list, text) = match novelty {
+            Novelty::ByteOrderMark => {
+                (reinterpreted, "a Go server takes a byte order mark for a part of the first key")
+            }
+            Novelty::EscapeInKey => (reinterpreted, "a Go server does not decode escapes in a key"),
+            Novelty::BracketAfterKey => (extensions, "a key without a blank before its bracket"),
+            Novelty::BlankBeforeUnit => (extensions, "a blank between a number and its unit"),
+            Novelty::EscapeInValue => (extensions, "the escapes `\\u` and `\\/`"),
+            Novelty::AbsoluteInclude => (extensions, "an absolute path after `include`"),
+        };
+        list.push(Diagnostic::placed(position, text));
     }
 
     /// Returns the text of a name, a password or another free-form value. Unlike the Go server,
@@ -222,31 +184,11 @@ impl Loader<'_> {
         tls: &mut Option<TlsOptions>,
         timeout: &mut Duration,
     ) {
-        if let Some(loaded) = self.ok(TlsOptions::load(self, value, purpose)) {
+        let loaded = TlsOptions::load(self, value, purpose);
+        if let Some(loaded) = self.ok(loaded) {
             *timeout = loaded.timeout;
             *tls = Some(loaded);
         }
-    }
-
-    /// A duration; a bare number counts seconds and gets a warning.
-    pub(super) fn signed_duration(
-        &mut self,
-        field: &str,
-        value: &Value,
-    ) -> Result<SignedDuration, Diagnostic> {
-        if let Some(text) = value.as_text() {
-            let parsed = text::parse_duration(&text)
-                .map_err(|error| format!("error parsing {field}: {error}"));
-            return Ok(self.ok_at(value, parsed).unwrap_or_default());
-        }
-        self.warn_invalid_use(field, value, &format!("{field} should be converted to a duration"));
-        integer(value).map(SignedDuration::from_secs)
-    }
-
-    /// Reads a duration; a negative duration becomes zero. A bare number is taken as seconds and
-    /// causes a warning.
-    pub(super) fn duration(&mut self, field: &str, value: &Value) -> Result<Duration, Diagnostic> {
-        self.signed_duration(field, value).map(SignedDuration::clamp_to_zero)
     }
 
     pub(super) fn write_timeout(&mut self, value: &Value) -> Result<WriteTimeout, Diagnostic> {
@@ -315,7 +257,7 @@ impl Loader<'_> {
         let mut seen = HashSet::new();
         let mut complete = true;
         for item in items {
-            let text = self.ok(string(item))?;
+            let text = self.ok(url_text(item))?;
             if !seen.insert(text.clone()) {
                 self.warn_invalid_use(&text, item, &format!("Duplicate {kind} entry detected"));
                 continue;
@@ -346,7 +288,8 @@ impl Loader<'_> {
                         "mode" => options.mode = CompressionMode::Named(string(value)?),
                         "rtt_thresholds" | "thresholds" | "rtts" | "rtt" => {
                             for item in array(value)? {
-                                let threshold = duration_text(item)?
+                                let threshold = self
+                                    .duration_text(item)?
                                     .map_err(|error| Diagnostic::at(value, error))?;
                                 options.rtt_thresholds.push(threshold);
                             }
@@ -365,31 +308,6 @@ impl Loader<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Reads `timeout` of an authorization block, with a warning if it looks like a mistake.
-    pub(super) fn auth_timeout(
-        &mut self,
-        block: &str,
-        key: &str,
-        value: &Value,
-    ) -> Result<Duration, Diagnostic> {
-        let timeout = seconds(value).map_err(|error| {
-            Diagnostic::at(value, format!("error parsing {block} config, 'timeout' {error}"))
-        })?;
-
-        if timeout > 60.0 {
-            self.warn_invalid_use(
-                key,
-                value,
-                &format!(
-                    "timeout of {value} ({timeout:.6} seconds) is high, consider keeping it under \
-                     60 seconds. possibly caused by unquoted duration; use '1m' instead of 1m, \
-                     for example"
-                ),
-            );
-        }
-        Ok(text::seconds(timeout))
     }
 }
 

@@ -127,6 +127,8 @@ pub struct Report {
     pub errors: Vec<Diagnostic>,
     /// The settings that a Go server would refuse, for `--migrate`.
     pub extensions: Vec<Diagnostic>,
+    /// The settings that a Go server would accept with another meaning, for `-t` and `--migrate`.
+    pub reinterpreted: Vec<Diagnostic>,
     /// The positions of the keys, for problems that are found after loading.
     pub places: KeyPositions,
 }

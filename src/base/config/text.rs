@@ -87,13 +87,12 @@ pub fn duration(d: Duration) -> String {
     GoDuration(d).to_string()
 }
 
-/// Parses a duration: a signed sequence of decimal numbers, each with a unit (`h`, `m`, `s`,
-/// `ms`, `us`, `µs`, `ns`), or a plain `0`.
+/// Parses a duration, as [`parser::units::duration`] does.
 ///
 /// # Errors
 /// The text is not a duration, or the duration is too long.
 pub fn parse_duration(text: &str) -> Result<SignedDuration, DurationError<'_>> {
-    duration::parse(text.as_bytes()).map(SignedDuration)
+    parser::units::duration(text).map(SignedDuration)
 }
 
 /// Converts floating point seconds to a duration. Negative values become zero, and values that are
@@ -277,7 +276,7 @@ mod tests {
             ("3000000h", r#"time: invalid duration "3000000h""#),
             ("9223372036854775808ns", r#"time: invalid duration "9223372036854775808ns""#),
             ("10", r#"time: missing unit in duration "10""#),
-            ("1d", r#"time: unknown unit "d" in duration "1d""#),
+            ("1y", r#"time: unknown unit "y" in duration "1y""#),
             ("1é", r#"time: unknown unit "\xc3\xa9" in duration "1\xc3\xa9""#),
         ] {
             assert_eq!(parse_duration(text).unwrap_err().to_string(), error, "{text}");

@@ -104,9 +104,12 @@ pub fn run(argument: &str, processes: &dyn ProcessTable) -> Result<(), SignalErr
         [] => send("", "", processes),
         [command] => send(command, "", processes),
         [command, pid] => {
-            let from_file = std::fs::read(pid).ok();
-            let from_file = from_file.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            send(command, from_file.as_deref().unwrap_or(pid), processes)
+            match crate::files::read_text(pid).as_deref().map(str::trim) {
+                // An empty expression would select any server.
+                Ok("") => Err(SignalError::InvalidPid(format!("{pid} is empty"))),
+                Ok(content) => send(command, content, processes),
+                Err(_) => send(command, pid, processes),
+            }
         }
         [_, _, rest @ ..] => {
             Err(SignalError::ExtraParameters(rest.iter().map(|&part| part.to_owned()).collect()))
@@ -297,15 +300,18 @@ mod tests {
     }
 
     #[test]
-    fn the_pid_may_come_from_a_file_but_not_with_a_newline() {
+    fn the_pid_may_come_from_a_file() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("nats.pid");
-        std::fs::write(&path, "77").expect("written");
-        let processes = table(None);
-        assert_eq!(run(&format!("ldm={}", path.display()), &processes), Ok(()));
-        assert_eq!(*processes.killed.borrow(), [(77, Signal::SIGUSR2)]);
-        std::fs::write(&path, "77\n").expect("written");
-        fails(&format!("ldm={}", path.display()), &table(None), "invalid pid: 77\n");
+        let argument = format!("ldm={}", path.display());
+        for content in ["77", "77\n", "\u{feff}77 \r\n"] {
+            std::fs::write(&path, content).expect("written");
+            let processes = table(None);
+            assert_eq!(run(&argument, &processes), Ok(()));
+            assert_eq!(*processes.killed.borrow(), [(77, Signal::SIGUSR2)]);
+        }
+        std::fs::write(&path, "\n").expect("written");
+        fails(&argument, &table(None), &format!("invalid pid: {} is empty", path.display()));
     }
 
     #[test]

@@ -5,7 +5,8 @@ use eventloop::rustls::SignatureAlgorithm;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::pem::PemObject;
 use eventloop::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use eventloop::rustls::sign::CertifiedKey;
+use eventloop::rustls::sign::{CertifiedKey, SigningKey};
+use std::sync::Arc;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
@@ -32,8 +33,15 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Key
     }
     let algorithm = parsed.public_key().algorithm.algorithm.to_id_string();
 
-    let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|_| KeyPairError::MalformedKey)?;
-    let key = aws_lc_rs::sign::any_supported_type(&key).map_err(|_| KeyPairError::MalformedKey)?;
+    let key = private_key(key_pem)?;
+    let has_key = |certificate: &CertificateDer<'_>| {
+        X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| {
+            key.public_key().is_some_and(|own| own.as_ref() == parsed.public_key().raw)
+        })
+    };
+    if let Some(index @ 1..) = chain.iter().position(has_key) {
+        return Err(KeyPairError::LeafNotFirst { number: index + 1, count: chain.len() });
+    }
 
     let expected = match algorithm.as_str() {
         "1.2.840.113549.1.1.1" => SignatureAlgorithm::RSA,
@@ -49,6 +57,20 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Key
         return Err(KeyPairError::KeyMismatch);
     }
     Ok(CertifiedKey::new(chain, key))
+}
+
+/// Loads the first key of a PEM file. The key's content decides its format, because some tools
+/// write the wrong label.
+fn private_key(pem: &[u8]) -> Result<Arc<dyn SigningKey>, KeyPairError> {
+    let load = || {
+        let labelled = PrivateKeyDer::from_pem_slice(pem).ok()?;
+        let key = PrivateKeyDer::try_from(labelled.secret_der()).ok()?;
+        aws_lc_rs::sign::any_supported_type(&key).ok()
+    };
+    load().ok_or_else(|| match memchr::memmem::find(pem, b"ENCRYPTED") {
+        Some(_) => KeyPairError::EncryptedKey,
+        None => KeyPairError::MalformedKey,
+    })
 }
 
 /// RSA keys of fewer bits are refused.
@@ -98,6 +120,33 @@ mod tests {
         let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);
         let error = load(chain, key.as_bytes()).map(|_| ()).unwrap_err().to_string();
         assert_eq!(error, "tls: RSA key of 1024 bits is too short: it needs 2048 at least");
+    }
+
+    #[test]
+    fn the_content_of_a_key_decides_its_format() {
+        let (chain, pkcs8) = made(&PKCS_ECDSA_P256_SHA256);
+        let der = PrivateKeyDer::from_pem_slice(pkcs8.as_bytes()).unwrap();
+        // PKCS #8 wraps the SEC1 form of a P-256 key in 29 bytes.
+        let sec1 = &der.secret_der()[29..];
+        assert!(matches!(PrivateKeyDer::try_from(sec1), Ok(PrivateKeyDer::Sec1(_))));
+        for key in [sec1, der.secret_der()] {
+            for label in ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY"] {
+                let body = data_encoding::BASE64.encode(key);
+                let pem = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+                assert!(load(chain.as_bytes(), pem.as_bytes()).is_ok(), "{label}");
+            }
+        }
+        let encrypted = pkcs8.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
+        assert!(error(&chain, &encrypted).contains("it is encrypted"));
+    }
+
+    #[test]
+    fn a_reversed_chain_is_reported_as_reversed() {
+        let (leaf, key) = made(&PKCS_ECDSA_P256_SHA256);
+        for algorithm in [&PKCS_ECDSA_P256_SHA256, &PKCS_ED25519] {
+            let error = error(&(made(algorithm).0 + &leaf), &key);
+            assert!(error.contains("the key belongs to certificate 2 of 2"), "{error}");
+        }
     }
 
     #[test]

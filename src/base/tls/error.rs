@@ -86,6 +86,20 @@ pub enum KeyPairError {
     /// The private key belongs to another certificate.
     #[error("tls: private key does not match public key")]
     KeyMismatch,
+    /// The private key belongs to a certificate that is not the first of the chain.
+    #[error(
+        "tls: the chain is in the wrong order: the key belongs to certificate {number} of {count}; \
+         put that certificate first, and its issuers after it"
+    )]
+    LeafNotFirst {
+        /// The position of the key's certificate, starting at 1.
+        number: usize,
+        /// The length of the chain.
+        count: usize,
+    },
+    /// The private key needs a passphrase.
+    #[error("tls: failed to parse private key: it is encrypted; decrypt it with `openssl pkey`")]
+    EncryptedKey,
 }
 
 fn no_certificate_text(kinds: &[String]) -> String {

@@ -135,7 +135,9 @@ fn renew(source: &KeySource, state: &KeyCacheState, waiters: &Receiver<Waiter>, 
 
 fn fetch(source: &KeySource) -> Result<KeySet, String> {
     let json = match &source.location {
-        KeyLocation::File(path, _) => std::fs::read(path).map_err(|e| format!("{path}: {e}"))?,
+        KeyLocation::File(path, _) => {
+            nats_base::files::read_text(path).map_err(|e| format!("{path}: {e}"))?.into_bytes()
+        }
         KeyLocation::Url(url) => get(source, url)?,
         KeyLocation::Discovery(issuer) => get(source, &discover(source, issuer)?)?,
     };

@@ -82,7 +82,9 @@ fn conclude(options: &Options, report: &Report) -> Exit {
     if path.is_empty() {
         return Exit::default();
     }
-    let stderr = format!("{PROGRAM}: configuration file {path} is valid ({digest})\n");
+    let note = |note: &Diagnostic| format!("{PROGRAM}: note: {note}\n");
+    let mut stderr: String = report.reinterpreted.iter().map(note).collect();
+    stderr += &format!("{PROGRAM}: configuration file {path} is valid ({digest})\n");
     Exit { stderr, ..Exit::default() }
 }
 

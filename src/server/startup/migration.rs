@@ -18,6 +18,7 @@ use nats_base::config::cli::{Exit, Startup};
 use nats_base::config::options::Options;
 use nats_base::config::options::tls::TlsOptions;
 use nats_base::config::report::KeyPositions;
+use nats_base::files;
 use nats_base::logging::Logger;
 use nats_base::ocsp::Ocsp;
 use nats_base::ocsp::certificate::Certificate;
@@ -119,17 +120,21 @@ impl Notes {
 
 /// Makes the checks of `-t`, and prints a line for each note. The status is 1 if `-t` fails or a
 /// note is a problem.
-pub fn check_migration(startup: Startup) -> Exit {
+pub fn check_migration(mut startup: Startup) -> Exit {
     let mut options = startup.options.clone();
     let mut notes = Notes {
         places: startup.report.places.clone(),
         lines: Vec::new(),
         affected: BTreeMap::new(),
     };
-    for extension in &startup.report.extensions {
-        let place = extension.position().map(|place| format!(" ({place})")).unwrap_or_default();
-        let text = format!("a Go server does not accept {}{place}", extension.text());
-        notes.add(NoteKind::WayBack, "", &text);
+    let reinterpreted = std::mem::take(&mut startup.report.reinterpreted);
+    for (lead, settings) in
+        [("a Go server does not accept ", &startup.report.extensions), ("", &reinterpreted)]
+    {
+        for setting in settings {
+            let place = setting.position().map(|place| format!(" ({place})")).unwrap_or_default();
+            notes.add(NoteKind::WayBack, "", &format!("{lead}{}{place}", setting.text()));
+        }
     }
 
     let mut exit = check(startup);
@@ -247,6 +252,11 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
         }
     }
 
+    let pairs = tls.certificates.iter().flat_map(|pair| [&pair.cert_file, &pair.key_file]);
+    for file in pairs.chain([&tls.ca_file]) {
+        check_armour(keys, file, notes);
+    }
+
     for pair in &tls.certificates {
         let chain = certificates::chain(&pair.chain);
         let leaf = chain.first().and_then(|leaf| Certificate::parse(leaf));
@@ -266,6 +276,19 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
             },
         };
         notes.add(NoteKind::Unwise, keys, &format!("the certificate {} {when}", pair.cert_file));
+    }
+}
+
+/// Reports a PEM file in which a Go server would not find every block.
+fn check_armour(keys: &str, file: &str, notes: &mut Notes) {
+    // A file that cannot be read is reported elsewhere.
+    let Ok(content) = files::read_bytes(file, files::MAX_BYTES) else { return };
+    let blocks = files::decode(&content).matches("-----BEGIN ").count();
+    let lines = content.split(|byte| *byte == b'\n');
+    if lines.filter(|line| line.starts_with(b"-----BEGIN ")).count() < blocks {
+        let text =
+            format!("a Go server needs {file} in UTF-8, without byte order marks and indentation");
+        notes.add(NoteKind::WayBack, keys, &text);
     }
 }
 
@@ -364,6 +387,9 @@ fn check_assets(survey: &Survey, options: &Options, flows: &[Flow], notes: &mut 
 
         check_asset(name, stream.config.as_ref().map(|it| &it.metadata), STREAM_KEYS, notes);
         if let Ok(config) = &stream.config {
+            for problem in jetstream_api::stream::config::unusable_transforms(config) {
+                notes.add(NoteKind::Problem, "", &format!("in {name}, {problem}"));
+            }
             streams::check_stream(name, &stream.account, config, flows, notes);
         }
 

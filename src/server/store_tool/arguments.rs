@@ -5,7 +5,8 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::Timestamp;
+use nats_base::config::literal::written_path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ pub(super) struct Dump {
     #[arg(long, value_name = "NUMBER")]
     pub from_seq: Option<u64>,
     /// Begin at this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME")]
     pub from_time: Option<Timestamp>,
     #[command(flatten)]
     pub end: End,
@@ -91,7 +92,7 @@ pub(super) struct ExportArguments {
     #[command(flatten)]
     pub source: StoreArguments,
     /// Write each backup to DIR/ACCOUNT/STREAM
-    #[arg(short, long, value_name = "DIR")]
+    #[arg(short, long, value_name = "DIR", value_parser = written_path::<PathBuf>)]
     pub output: PathBuf,
     #[command(flatten)]
     pub end: End,
@@ -103,7 +104,7 @@ pub(super) struct End {
     #[arg(long, value_name = "NUMBER")]
     pub to_seq: Option<u64>,
     /// End at this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME")]
     pub to_time: Option<Timestamp>,
 }
 
@@ -136,11 +137,6 @@ impl End {
         let later = store.sequence_from_time(time.saturating_add(Duration::from_nanos(1)))?;
         Ok(last.min(later.previous()))
     }
-}
-
-fn time(text: &str) -> Result<Timestamp, &'static str> {
-    let time = DateTime::parse(text).map_err(|_| "write it like 2026-01-31T12:00:00Z")?;
-    Ok(time.to_timestamp())
 }
 
 fn subject(text: &str) -> Result<SubjectFilter, &'static str> {

@@ -7,8 +7,10 @@ use crate::server::tpm;
 use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use jetstream_disk::STORE_DIR_NAME;
+use nats_base::config::Secret;
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::options::Options;
+use nats_base::files;
 use nats_base::jwt::VerifiedClaims;
 use nats_services::jetstream::inspection::{check_unused, inspect, store_dir};
 use std::fmt::Display;
@@ -155,8 +157,14 @@ fn options(source: &StoreArguments) -> Result<Options, Error> {
         loaded.map_err(|error| Error::Refused(error.to_string()))?;
     }
     if let Some(file) = &source.key_file {
-        let key = std::fs::read_to_string(file).map_err(|error| refused(file, error))?;
-        options.jetstream.key = key.trim_end_matches(['\r', '\n']).to_owned().into();
+        let bytes = files::read_bytes(file, files::MAX_BYTES).map_err(|it| refused(file, it))?;
+        let key = |text: &str| Secret::new(text.trim_end_matches(['\r', '\n']));
+        // A server may have received the file's bytes, through a variable, or its text.
+        let (raw, text) = (key(&String::from_utf8_lossy(&bytes)), key(&files::decode(&bytes)));
+        if text != raw {
+            options.jetstream.previous_key = text;
+        }
+        options.jetstream.key = raw;
         return Ok(options);
     }
     let unsealed = tpm::unseal_key(&options).map_err(|error| Error::Refused(error.to_string()))?;

@@ -4,15 +4,14 @@
 use super::Error;
 use data_encoding::BASE64;
 use jetstream_disk::if_exists;
+use nats_base::files;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 const VERSION: u32 = 1;
-/// A keys file has about 600 bytes. A longer file is cut off here, and then fails to parse.
-const MAX_BYTES: u64 = 64 << 10;
 
 /// A key that can be read only by the TPM that sealed it.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,12 +34,12 @@ impl SealedKey {
     pub(super) fn read(path: &Path) -> Result<Option<SealedKey>, Error> {
         let failed =
             |error| Error::Io { action: "read the TPM keys file", path: path.into(), error };
-        let Some(file) = if_exists(File::open(path)).map_err(failed)? else { return Ok(None) };
-        let mut bytes = Vec::new();
-        file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(failed)?;
+        let Some(text) = if_exists(files::read_text(path)).map_err(failed)? else {
+            return Ok(None);
+        };
 
         let corrupt = |reason| Error::CorruptKeysFile { file: path.into(), reason };
-        SealedKey::parse(&bytes).map(Some).map_err(corrupt)
+        SealedKey::parse(text.as_bytes()).map(Some).map_err(corrupt)
     }
 
     fn parse(bytes: &[u8]) -> Result<SealedKey, String> {

@@ -54,6 +54,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
             dir
         }
     };
+    check_marked_accounts(options, &store_dir)?;
     prepare_store_dir(&store_dir)?;
     super::relocation::relocate_accounts(server, &store_dir)?;
 
@@ -294,6 +295,7 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 /// starting. Changes nothing.
 pub fn check(options: &Options) -> Result<(), StartError> {
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
+    check_marked_accounts(options, &dir)?;
     // The missing directories would be created in their closest existing ancestor.
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     if !existing.is_dir() {
@@ -301,6 +303,24 @@ pub fn check(options: &Options) -> Result<(), StartError> {
     }
     access(existing, AccessFlags::W_OK | AccessFlags::X_OK)
         .map_err(|_| StartError("storage directory is not writable".to_owned()))
+}
+
+/// Refuses to leave streams behind in an account whose name begins with a byte order mark. The Go
+/// server and releases before 0.5 give that name to the first account of a file with such a mark.
+fn check_marked_accounts(options: &Options, dir: &Path) -> Result<(), StartError> {
+    for account in &options.accounts {
+        let marked = format!("{}{}", nats_base::files::BYTE_ORDER_MARK, account.name);
+        let streams = dir.join(&marked).join("streams");
+        let has_streams = std::fs::read_dir(&streams).is_ok_and(|mut all| all.next().is_some());
+        if has_streams && options.accounts.iter().all(|other| other.name != marked) {
+            let name = &account.name;
+            return Err(StartError(format!(
+                "{streams:?} has streams of account {name}, whose name was read with a byte order \
+                 mark; to keep them, write the name as \"\\ufeff{name}\", or else move that directory away"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Creates the directory if it is missing, and verifies that files can be created in it.

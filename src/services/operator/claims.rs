@@ -6,7 +6,8 @@ use jetstream::shard::accounts::usage::UNTIERED;
 use jetstream_api::responses::AccountLimits as AccountStorage;
 use jetstream_api::responses::Tiers;
 use nats_base::config::options::account::{
-    MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
+    InvalidMapping, MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency,
+    StreamImport,
 };
 use nats_base::jwt::DecodeError;
 use nats_base::jwt::account::JetStreamLimits;
@@ -152,9 +153,13 @@ pub(crate) fn trace_destination(claims: &AccountClaims) -> AccountDestination {
     AccountDestination { subject: trace.destination.clone(), sampling: sampling.unwrap_or(100) }
 }
 
-/// Returns the account's mappings. Invalid mappings are skipped.
+/// Returns the account's mappings. An invalid mapping is passed to `on_invalid` and skipped.
 #[must_use]
-pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
+pub fn mappings(
+    claims: &AccountClaims,
+    cluster: &str,
+    mut on_invalid: impl FnMut(&str, InvalidMapping),
+) -> Option<Mappings> {
     let mut possible = Vec::new();
     for (source, destinations) in &claims.account.mappings {
         let destinations = destinations.iter().map(|d| MapDestination {
@@ -163,8 +168,9 @@ pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings
             cluster: d.cluster.clone(),
         });
         let mapping = Mapping { source: source.clone(), destinations: destinations.collect() };
-        if Mappings::new(std::slice::from_ref(&mapping), cluster).is_ok() {
-            possible.push(mapping);
+        match mapping.resolve() {
+            Ok(_) => possible.push(mapping),
+            Err(error) => on_invalid(source, error),
         }
     }
     Mappings::new(&possible, cluster).ok().flatten()

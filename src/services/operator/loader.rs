@@ -97,7 +97,13 @@ impl Applier<'_> {
             let expires = claims.base.expires;
             account.set_expired(expires != 0 && expires <= self.now);
             account.set_limits(claims::limits(claims));
-            account.set_mappings(claims::mappings(claims, self.cluster));
+            account.set_mappings(claims::mappings(claims, self.cluster, |source, error| {
+                let name = &account.name;
+                log_warn!(
+                    self.log,
+                    "Ignoring the mapping for {source:?} of account {name}: {error}"
+                );
+            }));
             account.set_trace_destination(claims::trace_destination(claims));
             definition(claims, has_system_account)
         });

@@ -238,10 +238,9 @@ fn long_authorization_timeouts_get_a_warning() {
              for example",
         ),
         (
-            "leafnodes { authorization {\ntimeout: 1m } }",
-            ":2:1: invalid use of field \"timeout\": timeout of 1000000 (1000000.000000 seconds) is high, \
-             consider keeping it under 60 seconds. possibly caused by unquoted duration; use '1m' instead \
-             of 1m, for example",
+            "leafnodes { authorization {\ntimeout: 2m } }",
+            ":2:1: invalid use of field \"timeout\": timeout of 2m (120.000000 seconds) is high, \
+             consider keeping it under 60 seconds",
         ),
         (
             "authorization { timeout: 'x' }",
@@ -277,7 +276,7 @@ fn long_authorization_timeouts_get_a_warning() {
     let text = "authorization { timeout: '10m5s' }\nleafnodes { authorization { timeout: 1m } }";
     options.load_text(&crate::config::helpers::Machine::new(), text).unwrap();
     assert_eq!(options.auth_timeout, Duration::from_secs(605));
-    assert_eq!(options.leafnode.auth_timeout, Duration::from_secs(1_000_000));
+    assert_eq!(options.leafnode.auth_timeout, Duration::from_secs(60));
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Machine {
 }
 
 impl Environment for Machine {
-    fn read_file(&self, path: &str) -> io::Result<Vec<u8>> {
+    fn read_file(&self, path: &str, _: u64) -> io::Result<Vec<u8>> {
         let missing = || io::Error::from_raw_os_error(libc::ENOENT);
         self.files.get(path).cloned().ok_or_else(missing)
     }

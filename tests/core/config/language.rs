@@ -23,7 +23,7 @@ fn shown_value(value: &Value) -> String {
 }
 
 fn parse_on(machine: &Machine, text: &str) -> Result<String, String> {
-    parse_text(machine, text.as_bytes()).map(|t| shown(&t)).map_err(|e| e.to_string())
+    parse_text(machine, text.as_bytes()).map(|t| shown(&t.table)).map_err(|e| e.to_string())
 }
 
 fn parse(text: &str) -> String {
@@ -264,7 +264,7 @@ fn json_may_be_included_in_maps() {
         .file("a.conf", "mqtt { include none.json }, ws { port 80, include web.json }")
         .file("none.json", "{ }\n")
         .file("web.json", r#"{"origins": ["shop.test"]}"#);
-    let (table, _) = parse_file(&machine, "a.conf").unwrap();
+    let table = parse_file(&machine, "a.conf").unwrap().table;
     assert_eq!(shown(&table), r#"{mqtt={} ws={port=80 origins=["shop.test"]}}"#);
 }
 
@@ -328,7 +328,7 @@ fn includes_are_merged_and_relative_to_their_file() {
             "include \"pass.conf\"\nusers = [{user: ada, password: $PASS}]\n",
         )
         .file("etc/sub/pass.conf", "PASS: 'x'\n");
-    let (table, _) = parse_file(&machine, "etc/main.conf").unwrap();
+    let table = parse_file(&machine, "etc/main.conf").unwrap().table;
     assert_eq!(
         shown(&table),
         r#"{ping_max=4 authorization={PASS="x" users=[{user="ada" password="x"}]} timeout=5}"#
@@ -351,7 +351,7 @@ fn included_files_do_not_see_variables_of_the_includer() {
         "error parsing include file 'b.conf', variable reference for 'X' on line 1 can not be found"
     );
     let machine = machine.variable("X", "2");
-    assert_eq!(shown(&parse_file(&machine, "a.conf").unwrap().0), "{X=1 y=2}");
+    assert_eq!(shown(&parse_file(&machine, "a.conf").unwrap().table), "{X=1 y=2}");
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn broken_includes_name_the_file() {
         .file("d.conf", "a { include empty.conf }\nb { include comments.conf }\n")
         .file("empty.conf", "")
         .file("comments.conf", "\n# port: 1\n");
-    assert_eq!(shown(&parse_file(&machine, "d.conf").unwrap().0), "{a={} b={}}");
+    assert_eq!(shown(&parse_file(&machine, "d.conf").unwrap().table), "{a={} b={}}");
     assert_eq!(
         parse_file(&machine, "a.conf").unwrap_err().to_string(),
         "error parsing include file './missing.conf', open missing.conf: no such file or directory"
@@ -421,7 +421,7 @@ fn excessive_variable_expansion_and_nesting_are_refused() {
 
 #[test]
 fn the_config_digest_ignores_formatting_and_comments() {
-    let of = |text: &str| digest::of(&parse_text(&Machine::new(), text.as_bytes()).unwrap());
+    let of = |text: &str| digest::of(&parse_text(&Machine::new(), text.as_bytes()).unwrap().table);
     for same in ["zone: eu", "# c\nzone eu", "'zone'=\"eu\" # c", "{ zone eu }", "zone us; zone eu"]
     {
         assert_eq!(of(same), of("zone = eu"), "{same}");
@@ -462,16 +462,16 @@ fn digest_inlines_includes_and_variables() {
         .file("c.conf", "bar: [1, 2 ]; foo: 22")
         .variable("V", "22");
     assert_eq!(
-        parse_file(&machine, "a.conf").unwrap().1,
-        parse_file(&machine, "c.conf").unwrap().1
+        digest::of(&parse_file(&machine, "a.conf").unwrap().table),
+        digest::of(&parse_file(&machine, "c.conf").unwrap().table)
     );
 
     let machine = machine
         .file("d.conf", "m { n { include b.conf }, include a.conf }")
         .file("e.conf", "m { foo 22, bar [1, 2], n { bar [1, 2] } }");
     assert_eq!(
-        parse_file(&machine, "d.conf").unwrap().1,
-        parse_file(&machine, "e.conf").unwrap().1
+        digest::of(&parse_file(&machine, "d.conf").unwrap().table),
+        digest::of(&parse_file(&machine, "e.conf").unwrap().table)
     );
 }
 

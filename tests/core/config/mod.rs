@@ -8,5 +8,7 @@ mod blocks;
 mod helpers;
 mod language;
 mod misuse;
+mod pitfalls;
+mod spellings;
 mod top_level;
 mod validation;

@@ -69,7 +69,9 @@ pub static BLOCKS: [Block; 45] = [
 
 /// Heading, key and template of the keys that do not fit into their block's template.
 #[rustfmt::skip]
-const OWN_TEMPLATES: [(&str, &str, &str); 9] = [
+const OWN_TEMPLATES: [(&str, &str, &str); 11] = [
+    ("Top level", "accounts", "@"),
+    ("A user", "user", "authorization { users: [{ @ }] }"),
     ("tls", "verify_cert_and_check_known_urls", "cluster { port: 6222, tls { @ } }"),
     ("A user", "nkey", "authorization { users: [{ @ }] }"),
     ("authorization.auth_callout", "auth_users", "authorization { auth_callout { issuer: <account 1> @ } }"),

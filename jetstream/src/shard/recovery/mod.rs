@@ -85,6 +85,9 @@ impl StartingStream {
         let messages = text::comma(self.messages.cast_signed());
         let label = entry.label();
         cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
+        for problem in jetstream_api::stream::config::unusable_transforms(entry.stream.config()) {
+            cx.out.log(Level::Warn, &format!("  In stream {label}, {problem}"));
+        }
         true
     }
 }

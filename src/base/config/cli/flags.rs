@@ -6,6 +6,7 @@ use crate::config::options::Options;
 use crate::config::options::listen::Port;
 use crate::config::secret::Secret;
 use crate::config::text::quote;
+use parser::units::{self, Letter};
 use std::collections::BTreeSet;
 
 /// The settings that flags can change.
@@ -36,12 +37,13 @@ pub(super) struct Flags {
 enum Setter {
     Text(fn(&mut Flags, String)),
     Number(fn(&mut Flags, i64)),
+    Size(fn(&mut Flags, i64)),
     Switch(fn(&mut Flags, bool)),
 }
 
 /// Returns the function that applies a flag. Several flags may share one function.
 fn setter(name: &str) -> Option<Setter> {
-    use Setter::{Number, Switch, Text};
+    use Setter::{Number, Size, Switch, Text};
     Some(match name {
         "h" | "help" => Switch(|f, on| f.show_help = on),
         "v" | "version" => Switch(|f, on| f.show_version = on),
@@ -71,7 +73,7 @@ fn setter(name: &str) -> Option<Setter> {
         "P" | "pid" => Text(|f, t| f.options.pid_file = t),
         "ports_file_dir" => Text(|f, t| f.options.ports_file_dir = t),
         "l" | "log" => Text(|f, t| f.options.log_file = t),
-        "log_size_limit" => Number(|f, n| f.options.log_size_limit = n),
+        "log_size_limit" => Size(|f, n| f.options.log_size_limit = n),
         "s" | "syslog" => Switch(|f, on| f.options.syslog = on),
         "r" | "remote_syslog" => Text(|f, t| f.options.remote_syslog = t),
         "profile" => Number(|f, n| f.options.prof_port = Port::new(n)),
@@ -88,7 +90,7 @@ fn setter(name: &str) -> Option<Setter> {
         "tlscert" => Text(|f, t| f.tls_cert = t),
         "tlskey" => Text(|f, t| f.tls_key = t),
         "tlscacert" => Text(|f, t| f.tls_ca = t),
-        "max_traced_msg_len" => Number(|f, n| f.options.max_traced_msg_len = n),
+        "max_traced_msg_len" => Size(|f, n| f.options.max_traced_msg_len = n),
         "js" | "jetstream" => Switch(|f, on| f.options.jetstream.enabled = on),
         "sd" | "store_dir" => Text(|f, t| f.options.store_dir = t),
         _ => return None,
@@ -159,9 +161,13 @@ impl CommandLine {
                     })?;
                     Box::new(move |flags| set(flags, on))
                 }
-                Setter::Number(set) => {
+                Setter::Number(set) | Setter::Size(set) => {
                     let value = with_value()?;
-                    let number = parse_number(&value).map_err(|error| {
+                    let number = match setter {
+                        Setter::Size(_) => parse_size(&value),
+                        _ => parse_number(&value),
+                    };
+                    let number = number.map_err(|error| {
                         format!("invalid value {} for flag -{name}: {error}", quote(&value))
                     })?;
                     Box::new(move |flags| set(flags, number))
@@ -194,6 +200,11 @@ fn parse_switch(text: &str) -> Option<bool> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
+}
+
+/// Parses an integer as the Go server does, or a size with a unit.
+fn parse_size(text: &str) -> Result<i64, &'static str> {
+    parse_number(text).or_else(|error| units::size(text, Letter::Decimal).map_err(|_| error))
 }
 
 /// Parses an integer, with an optional base prefix. With a prefix, underscores may separate digits.

@@ -10,6 +10,7 @@ mod redact;
 
 use super::claims::ClaimsDecoder;
 use super::environment::Environment;
+use super::literal::{self, LiteralError};
 use super::options::Options;
 use super::options::listen::Port;
 use super::options::tls::{CipherSuite, Curve, TlsOptions};
@@ -165,6 +166,8 @@ fn try_evaluate(
         return signal(&flags.signal).map(Action::Signal).map_err(OptionsError::Usage);
     }
 
+    check_literals(&flags.options, environment).map_err(OptionsError::Usage)?;
+
     let check = flags.options.check_config;
     let migrate = flags.migrate;
     let recover = flags.recover;
@@ -193,6 +196,41 @@ fn try_evaluate(
         (false, false) if recover => Action::Recover(startup),
         (false, false) => Action::Run(startup),
     })
+}
+
+/// Refuses the secrets, URLs and paths of flags that a shell should have expanded. A container's
+/// command and a service unit are not read by a shell.
+fn check_literals(options: &Options, environment: &dyn Environment) -> Result<(), String> {
+    for (flag, text, is_path) in [
+        ("pass", options.password.expose(), false),
+        ("auth", options.authorization.expose(), false),
+        ("routes", &options.routes_text, false),
+        ("cluster", &options.cluster.listen_text, false),
+        ("store_dir", &options.store_dir, true),
+        ("log", &options.log_file, true),
+        ("pid", &options.pid_file, true),
+        ("ports_file_dir", &options.ports_file_dir, true),
+    ] {
+        let checked = match literal::placeholder(text, |name| environment.variable(name).is_some())
+        {
+            Some(name) => Err(LiteralError::Placeholder(name.to_owned())),
+            None if is_path => literal::check_path(text),
+            None => Ok(()),
+        };
+        let Err(error) = checked else { continue };
+
+        let mut message = format!(
+            "--{flag}: {error}\n  Let a shell expand the value. For the literal text, use single \
+             quotes in a configuration file"
+        );
+        if flag == "store_dir"
+            && let Some(store) = literal::existing_store(environment, text)
+        {
+            message = format!("{message}. {store}");
+        }
+        return Err(message);
+    }
+    Ok(())
 }
 
 /// Loads the file at `path`, unless that is empty, and applies the flags over it.

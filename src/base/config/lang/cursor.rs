@@ -1,5 +1,7 @@
 //! A reading position in a configuration text.
 
+use super::loader::Novelty;
+
 /// The character that a cursor sees at the end of the text. A zero byte looks the same.
 pub(super) const END: char = '\0';
 
@@ -10,6 +12,9 @@ pub(super) struct Cursor<'t> {
     rest: &'t [u8],
     line: usize,
     column: usize,
+    /// The last form that was read and that the Go server reads differently, until the parser
+    /// takes it.
+    pub novelty: Option<Novelty>,
 }
 
 /// A line and a column, counted as in [`super::Position`].
@@ -21,7 +26,7 @@ pub(super) struct Location {
 
 impl<'t> Cursor<'t> {
     pub(super) fn new(text: &'t [u8]) -> Cursor<'t> {
-        Cursor { rest: text, line: 1, column: 0 }
+        Cursor { rest: text, line: 1, column: 0, novelty: None }
     }
 
     pub(super) fn line(&self) -> usize {

@@ -2,7 +2,10 @@
 //! server's; the hints are additions.
 
 use super::cursor::Location;
+use super::lookalike::Lookalike;
+use crate::config::literal;
 use std::fmt;
+use std::sync::Arc;
 
 /// The reason why a text cannot be parsed as a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +23,12 @@ impl LanguageError {
 
     pub(super) fn without_line(text: String) -> LanguageError {
         LanguageError { text, line: None, hint: None }
+    }
+
+    /// Adds a sentence to the hint.
+    pub(super) fn with_hint(self, advice: Option<String>) -> LanguageError {
+        let hint = self.hint.into_iter().chain(advice).reduce(|a, b| format!("{a}. {b}"));
+        LanguageError { hint, ..self }
     }
 
     /// Wraps this error for the file that includes `path` on `line`.
@@ -113,6 +122,15 @@ pub(super) enum Mistake {
     ShortHex,
     #[error("Expected two hexadecimal digits after '\\x', but got '{0}'")]
     InvalidHex(String),
+    #[error("Expected the four hexadecimal digits of a character after '\\u'")]
+    InvalidUnicode,
+
+    #[error("Unexpected {found} in {}", place(.file))]
+    Lookalike { found: Lookalike, file: Arc<str> },
+    #[error("A key or a value in {} has a byte that is not UTF-8", place(.file))]
+    Undecodable { file: Arc<str> },
+    #[error("The variable ${{{name}}} in {} is not expanded inside a text", place(.file))]
+    Placeholder { name: Box<str>, file: Arc<str> },
 
     #[error("Floats must start with a digit")]
     LeadingDot,
@@ -138,6 +156,19 @@ impl Mistake {
             Mistake::Unfinished { first_line } if *first_line < line => {
                 Some(format!("What begins on line {first_line} does not end: is a quote missing?"))
             }
+            Mistake::Lookalike { found, .. } => Some(found.advice()),
+            Mistake::Undecodable { .. } => Some("Save the file as UTF-8".to_owned()),
+            Mistake::Placeholder { name, .. } => Some(literal::placeholder_advice(name)),
+            Mistake::UnknownEscape(_) | Mistake::InvalidUnicode => {
+                Some("In single quotes, a backslash stands for itself".to_owned())
+            }
+            Mistake::AfterEntry(_, FoundChar(c))
+            | Mistake::AfterMapEntry(FoundChar(c))
+            | Mistake::AfterElement(FoundChar(c))
+                if Lookalike::of(*c).is_some() =>
+            {
+                Lookalike::of(*c).map(|found| format!("That is the {found}. {}", found.advice()))
+            }
             Mistake::AfterEntry(..)
             | Mistake::AfterGroup(_)
             | Mistake::AfterMapEntry(_)
@@ -149,6 +180,10 @@ impl Mistake {
         let text = format!("Parse error on line {line}: '{self}'");
         LanguageError { text, line: Some(line), hint }
     }
+}
+
+fn place(file: &str) -> &str {
+    if file.is_empty() { "the configuration" } else { file }
 }
 
 /// An unexpected character, as a message quotes it.

@@ -3,12 +3,12 @@
 //! Variables and includes could make a small text arbitrarily large. The constants below limit the
 //! expansion, and a handwritten configuration stays far below these limits.
 
-use super::digest;
 use super::error::{LanguageError, Mistake};
 use super::parser::parse;
-use super::value::{Kind, Table, Value};
-use crate::config::environment::{Environment, read};
-use crate::config::text;
+use super::value::{Kind, Position, Table, Value};
+use crate::config::environment::{Environment, ReadError, read};
+use crate::config::{literal, text};
+use std::sync::Arc;
 
 /// The maximum nesting of arrays and maps, across includes and variables. Values are parsed,
 /// printed and dropped recursively.
@@ -21,20 +21,44 @@ const MAX_INCLUDED_FILES: usize = 10_000;
 pub(super) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum total number of environment lookups, because variables may refer to each other.
 const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
+/// The maximum number of novelties that are reported. A generated file may have one in each line.
+const MAX_NOVELTIES: usize = 1_000;
 
-/// Reads and parses a configuration file. Returns its table and the digest of its content.
+/// A parsed configuration.
+#[derive(Debug)]
+pub struct Document {
+    /// The entries.
+    pub table: Table,
+    /// The forms that a Go server would not read alike, with their positions.
+    pub novelties: Vec<(Novelty, Option<Position>)>,
+}
+
+/// A form of the language that the Go server does not have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Novelty {
+    /// The file begins with a byte order mark.
+    ByteOrderMark,
+    /// `authorization{`.
+    BracketAfterKey,
+    /// `2 MB`.
+    BlankBeforeUnit,
+    /// `\uXXXX` or `\/` in a value.
+    EscapeInValue,
+    /// `\uXXXX` or `\/` in a key.
+    EscapeInKey,
+    /// An include that is found only at its absolute path.
+    AbsoluteInclude,
+}
+
+/// Reads and parses a configuration file.
 ///
 /// # Errors
 /// [`LanguageError`] with the Go server's text, also for a file that cannot be read.
-pub fn parse_file(
-    environment: &dyn Environment,
-    path: &str,
-) -> Result<(Table, String), LanguageError> {
-    let text =
-        read(environment, path).map_err(|error| LanguageError::without_line(error.to_string()))?;
-    let table = parse(&mut Loader::new(environment), &text, path)?;
-    let digest = digest::of(&table);
-    Ok((table, digest))
+pub fn parse_file(environment: &dyn Environment, path: &str) -> Result<Document, LanguageError> {
+    let mut loader = Loader::new(environment);
+    let text = loader.read(path).map_err(|error| LanguageError::without_line(error.to_string()))?;
+    let table = parse(&mut loader, text.as_bytes(), path)?;
+    Ok(Document { table, novelties: loader.novelties })
 }
 
 /// Parses a configuration that comes from no file. Includes are relative to the working
@@ -42,8 +66,10 @@ pub fn parse_file(
 ///
 /// # Errors
 /// [`LanguageError`] with the Go server's text.
-pub fn parse_text(environment: &dyn Environment, text: &[u8]) -> Result<Table, LanguageError> {
-    parse(&mut Loader::new(environment), text, "")
+pub fn parse_text(environment: &dyn Environment, text: &[u8]) -> Result<Document, LanguageError> {
+    let mut loader = Loader::new(environment);
+    let table = parse(&mut loader, text, "")?;
+    Ok(Document { table, novelties: loader.novelties })
 }
 
 /// Loads and parses the includes and variables of a text, and enforces the limits across all texts.
@@ -58,6 +84,7 @@ pub(super) struct Loader<'e> {
     resolving: Vec<String>,
     /// Whether an error has occurred that must not be hidden by treating a variable as plain text.
     has_failed: bool,
+    novelties: Vec<(Novelty, Option<Position>)>,
 }
 
 impl<'e> Loader<'e> {
@@ -70,6 +97,17 @@ impl<'e> Loader<'e> {
             environment_lookups: 0,
             resolving: Vec::new(),
             has_failed: false,
+            novelties: Vec::new(),
+        }
+    }
+
+    pub(super) fn environment(&self) -> &'e dyn Environment {
+        self.environment
+    }
+
+    pub(super) fn note(&mut self, novelty: Novelty, position: Option<Position>) {
+        if self.novelties.len() < MAX_NOVELTIES {
+            self.novelties.push((novelty, position));
         }
     }
 
@@ -99,11 +137,10 @@ impl<'e> Loader<'e> {
         from: &str,
         line: usize,
     ) -> Result<Table, LanguageError> {
-        let file = text::join_path(&text::directory_of(from), path);
-        let content = self.read_included(&file).map_err(LanguageError::without_line);
+        let content = self.read_included(path, from, line).map_err(LanguageError::without_line);
 
         self.include_depth += 1;
-        let table = content.and_then(|content| parse(self, &content, &file));
+        let table = content.and_then(|(file, content)| parse(self, content.as_bytes(), &file));
         self.include_depth -= 1;
         table.map_err(|error| error.in_include(path, line))
     }
@@ -111,16 +148,38 @@ impl<'e> Loader<'e> {
     /// The value of the environment variable that `line` refers to.
     pub(super) fn variable(&mut self, name: &str, line: usize) -> Result<Value, LanguageError> {
         let problem = match self.look_up(name) {
-            Ok(Some(value)) => return Ok(value),
+            Ok(Some(mut value)) => {
+                value.spelling.variable = Some(Arc::new(name.to_owned()));
+                return Ok(value);
+            }
             Ok(None) => "can not be found".to_owned(),
             Err(error) => format!("could not be parsed: {error}"),
         };
         self.has_failed = true;
         let text = format!("variable reference for '{name}' on line {line} {problem}");
-        Err(LanguageError::new(text, line))
+        let meant = literal::leading_name(name.trim_start_matches('{'));
+        let hint = (meant != name && !meant.is_empty()).then(|| literal::placeholder_advice(meant));
+        Err(LanguageError::new(text, line).with_hint(hint))
     }
 
-    fn read_included(&mut self, file: &str) -> Result<Vec<u8>, String> {
+    fn read(&mut self, file: &str) -> Result<String, ReadError> {
+        let content = read(self.environment, file, MAX_EXPANDED_BYTES)?;
+        if content.has_byte_order_mark {
+            self.note(
+                Novelty::ByteOrderMark,
+                Some(Position { file: file.into(), line: 1, column: 0 }),
+            );
+        }
+        Ok(content.text)
+    }
+
+    /// Returns the name and the text of an included file.
+    fn read_included(
+        &mut self,
+        path: &str,
+        from: &str,
+        line: usize,
+    ) -> Result<(String, String), String> {
         self.included_files += 1;
         if self.included_files > MAX_INCLUDED_FILES {
             return Err("too many included files".to_owned());
@@ -130,7 +189,19 @@ impl<'e> Loader<'e> {
         }
 
         let prefix = if self.is_in_variable() { "error opening config file: " } else { "" };
-        read(self.environment, file).map_err(|error| format!("{prefix}{error}"))
+        // The Go server looks below the including file's directory even for an absolute path.
+        let below = text::join_path(&text::directory_of(from), path);
+        let found = match self.read(&below) {
+            Err(error) if error.is_absent() && path.starts_with('/') => {
+                self.note(
+                    Novelty::AbsoluteInclude,
+                    Some(Position { file: from.into(), line, column: 0 }),
+                );
+                self.read(path).map(|content| (path.to_owned(), content))
+            }
+            content => content.map(|content| (below, content)),
+        };
+        found.map_err(|error| format!("{prefix}{error}"))
     }
 
     /// Parses an environment variable as a value. If its text is not a valid value, as with many
@@ -153,6 +224,7 @@ impl<'e> Loader<'e> {
         // variable in the content can refer to it.
         let entry = [b"'the value'=".as_slice(), &content].concat();
         self.resolving.push(name.to_owned());
+        let noted = self.novelties.len();
         let parsed = parse(self, &entry, "");
         self.resolving.pop();
 
@@ -165,6 +237,9 @@ impl<'e> Loader<'e> {
             _ => None,
         };
         let value = value.filter(|value| covers(value, text));
+        if value.is_none() {
+            self.novelties.truncate(noted);
+        }
         let as_text = || Value {
             written: (!text.is_empty()).then(|| text.into()),
             ..Value::new(Kind::String(text.into()))

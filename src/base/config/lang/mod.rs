@@ -11,13 +11,14 @@ mod cursor;
 pub mod digest;
 mod error;
 mod loader;
+mod lookalike;
 mod number;
 mod parser;
 mod token;
 pub(crate) mod value;
 
 pub use error::LanguageError;
-pub use loader::{parse_file, parse_text};
+pub use loader::{Document, Novelty, parse_file, parse_text};
 pub use value::{Kind, Position, Table, Value};
 
 #[cfg(test)]

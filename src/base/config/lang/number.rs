@@ -44,6 +44,24 @@ pub(super) fn read(cursor: &mut Cursor<'_>, in_array: bool) -> Option<Kind> {
     None
 }
 
+/// Reads a number that a blank separates from its unit, such as `2 MB`, if one is next. The type
+/// of the key decides its value.
+pub(super) fn read_spaced<'t>(cursor: &mut Cursor<'t>) -> Option<&'t [u8]> {
+    let mut end = *cursor;
+    let has_number = digits(&mut end) && (!end.eat(".") || digits(&mut end));
+    if !has_number || end.take_while(|c| c == ' ').is_empty() {
+        return None;
+    }
+    let unit = String::from_utf8_lossy(end.take_while(|c| c.is_ascii_alphabetic()));
+    let has_ended = DELIMITERS.contains(end.peek()) || end.peek() == ']';
+    if !has_ended || !parser::units::is_unit(&unit) {
+        return None;
+    }
+    let written = end.since(*cursor);
+    *cursor = end;
+    Some(written)
+}
+
 /// Refuses a word such as `-`, `.5` or `5.`, which is a mistyped number rather than a string.
 /// The cursor moves only on an error, past the character that the message names.
 pub(super) fn refuse_incomplete(cursor: &mut Cursor<'_>) -> Result<(), Mistake> {

@@ -8,8 +8,11 @@ use super::brackets::Brackets;
 use super::cursor::{Cursor, END, Location};
 use super::error::{FoundChar, LanguageError, Mistake, Stop};
 use super::loader::{Loader, MAX_DEPTH, MAX_EXPANDED_BYTES};
+use super::lookalike::Lookalike;
 use super::token::{self, EntryHead, Key, Scalar};
 use super::value::{Array, Kind, Position, Table, Value};
+use crate::config::literal;
+use crate::files::UNDECODABLE;
 use std::mem;
 use std::sync::Arc;
 
@@ -29,13 +32,16 @@ pub(super) fn parse(
         brackets: Brackets::default(),
     };
 
-    match parser.document() {
-        Ok(()) | Err(Stop::Truncated(_)) => Ok(parser.table),
-        Err(Stop::Failed(error)) => Err(*error),
+    let error = match parser.document() {
+        Ok(()) | Err(Stop::Truncated(_)) => return Ok(parser.table),
+        Err(Stop::Failed(error)) => *error,
         Err(Stop::Syntax(mistake)) => {
-            Err(mistake.report(parser.cursor.line(), parser.brackets.unclosed()))
+            mistake.report(parser.cursor.line(), parser.brackets.unclosed())
         }
-    }
+    };
+    let advice =
+        "The file has zero bytes, as UTF-16 without a byte order mark does: save it as UTF-8";
+    Err(error.with_hint(text.contains(&0).then(|| advice.to_owned())))
 }
 
 struct Parser<'p, 'e> {
@@ -51,7 +57,7 @@ struct Parser<'p, 'e> {
     brackets: Brackets,
 }
 
-impl Parser<'_, '_> {
+impl<'p> Parser<'p, '_> {
     fn document(&mut self) -> Result<(), Stop> {
         // At the top level, braces without a key only group entries and create no map. A count of
         // the open braces is therefore sufficient.
@@ -77,7 +83,7 @@ impl Parser<'_, '_> {
     }
 
     fn top_entry(&mut self) -> Result<(), Stop> {
-        let key = match token::top_head(&mut self.cursor)? {
+        let key = match self.head(token::top_head)? {
             EntryHead::Include(path) => return self.include(&path),
             EntryHead::Key(key) => key,
         };
@@ -177,7 +183,7 @@ impl Parser<'_, '_> {
 
     fn map_entries(&mut self) -> Result<(), Stop> {
         while !self.is_closed_by("}") {
-            match token::map_head(&mut self.cursor)? {
+            match self.head(|cursor| Ok(token::map_head(cursor)?))? {
                 EntryHead::Include(path) => self.include(&path)?,
                 EntryHead::Key(key) => self.map_entry(key)?,
             }
@@ -217,21 +223,96 @@ impl Parser<'_, '_> {
     }
 
     fn scalar(&mut self, in_array: bool) -> Result<Value, Stop> {
+        let start = self.cursor;
         let (scalar, at) = match token::scalar(&mut self.cursor, in_array) {
             Err(Stop::Truncated(at)) if !in_array => return Err(self.end_after_key(at)),
             outcome => outcome?,
         };
+        self.check_token(start)?;
         let value = match scalar {
-            Scalar::String(text) => Value::new(Kind::String(text.into())),
+            Scalar::String(text) => self.string(text, start, in_array)?,
             Scalar::Literal(kind, text) => Value { written: Some(text.into()), ..Value::new(kind) },
             Scalar::Variable(name) => self.variable(&String::from_utf8_lossy(name))?,
         };
         self.located(value, at)
     }
 
+    /// Reads the beginning of an entry with `rule`.
+    fn head(
+        &mut self,
+        rule: fn(&mut Cursor<'p>) -> Result<EntryHead, Stop>,
+    ) -> Result<EntryHead, Stop> {
+        let start = self.cursor;
+        let head = rule(&mut self.cursor)?;
+        self.check_token(start)?;
+        Ok(head)
+    }
+
+    /// Refuses the characters in the token from `start` that nobody means to be there, and notes a
+    /// form that the Go server does not have.
+    fn check_token(&mut self, start: Cursor<'p>) -> Result<(), Stop> {
+        if let Some(novelty) = self.cursor.novelty.take() {
+            let position = self.position(start.location());
+            self.loader.note(novelty, position);
+        }
+        let written = self.cursor.since(start);
+        // No editor has touched the text of an environment variable.
+        if written.is_ascii() || self.loader.is_in_variable() {
+            return Ok(());
+        }
+
+        let written = String::from_utf8_lossy(written);
+        let file = Arc::clone(&self.file);
+        let is_quoted = written.starts_with('(')
+            || written.ends_with(['"', '\''])
+                && !written.starts_with(|c| Lookalike::of(c).is_some());
+        let mistake = match Lookalike::in_word(&written) {
+            _ if written.contains(UNDECODABLE) => Mistake::Undecodable { file },
+            Some(found) if !is_quoted => Mistake::Lookalike { found, file },
+            _ => return Ok(()),
+        };
+        let directory = written.trim_matches(['"', '\'']);
+        let store = literal::existing_store(self.loader.environment(), directory);
+        Err(mistake.report(self.cursor.line(), None).with_hint(store).into())
+    }
+
+    /// The value of the string that was read from `start`.
+    fn string(&self, text: Vec<u8>, start: Cursor<'p>, in_array: bool) -> Result<Value, Mistake> {
+        let mut value = Value::new(Kind::String(text.into()));
+        value.spelling.is_quoted = matches!(start.peek(), '"' | '\'' | '(');
+        value.spelling.is_literal = start.peek() == '\'';
+        if value.spelling.is_literal || self.loader.is_in_variable() {
+            return Ok(value);
+        }
+
+        let written = String::from_utf8_lossy(self.cursor.since(start));
+        // The closing brace of `${NAME}` ends a word. If the text can go on after that brace, the
+        // type of the key decides whether the word is refused.
+        let mut ahead = self.cursor;
+        if !value.spelling.is_quoted
+            && ahead.eat("}")
+            && let Some((_, name)) = written.rsplit_once("${")
+        {
+            if in_array || !ahead.eat(" \t\r\n,;}\0") {
+                let (name, file) = (name.into(), Arc::clone(&self.file));
+                return Err(Mistake::Placeholder { name, file });
+            }
+            value.spelling.placeholder = Some(Arc::new(name.to_owned()));
+            return Ok(value);
+        }
+
+        let is_defined = |name: &str| {
+            self.enclosing.iter().chain([&self.table]).any(|table| table.get(name).is_some())
+                || self.loader.environment().variable(name).is_some()
+        };
+        let placeholder = literal::placeholder(written.trim_start_matches('"'), is_defined);
+        value.spelling.placeholder = placeholder.map(|name| Arc::new(name.to_owned()));
+        Ok(value)
+    }
+
     fn variable(&mut self, name: &str) -> Result<Value, LanguageError> {
         // A bcrypt hash does not need quotes.
-        if ["2a$", "2b$", "2x$", "2y$"].iter().any(|version| name.starts_with(version)) {
+        if literal::begins_bcrypt_hash(name) {
             return Ok(Value::new(Kind::String(format!("${name}").as_bytes().into())));
         }
 
@@ -247,9 +328,7 @@ impl Parser<'_, '_> {
 
     fn include(&mut self, path: &str) -> Result<(), Stop> {
         let included = self.loader.include(path, &self.file, self.cursor.line())?;
-        for (key, value) in included.iter() {
-            self.table.insert(key.to_owned(), value.clone());
-        }
+        self.table.append(included);
         check_size(self.table.bytes())
     }
 

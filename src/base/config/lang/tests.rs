@@ -10,7 +10,7 @@ use std::io;
 struct Files;
 
 impl Environment for Files {
-    fn read_file(&self, path: &str) -> io::Result<Vec<u8>> {
+    fn read_file(&self, path: &str, _: u64) -> io::Result<Vec<u8>> {
         Ok(match path {
             "loop" => ("m {".repeat(8) + "include loop").into(),
             _ => format!("from '{path}'").into(),
@@ -35,7 +35,7 @@ impl Environment for Files {
 }
 
 fn table(text: &str) -> Table {
-    parse_text(&Files, text.as_bytes()).unwrap_or_else(|error| panic!("{text:?}: {error}"))
+    parse_text(&Files, text.as_bytes()).unwrap_or_else(|error| panic!("{text:?}: {error}")).table
 }
 
 fn error(text: &str) -> LanguageError {

@@ -5,6 +5,7 @@
 
 use super::cursor::{Cursor, END, Location};
 use super::error::{FoundChar, Mistake, Stop};
+use super::loader::Novelty;
 use super::number;
 use super::value::Kind;
 
@@ -83,13 +84,68 @@ fn quoted_key(cursor: &mut Cursor<'_>) -> (Key, bool) {
     let quote = cursor.take();
     let start = *cursor;
     cursor.take_while(|c| c != quote);
-    let key = key_between(start, *cursor);
+    let mut key = key_between(start, *cursor);
+    if quote == '"' && key.name.contains('\\') {
+        let decoded = decode_key(&key.name);
+        if decoded != key.name {
+            cursor.novelty = Some(Novelty::EscapeInKey);
+            key.name = decoded;
+        }
+    }
     (key, cursor.take() == quote)
+}
+
+/// Decodes the escapes that only JSON has. Any other backslash in a key stands for itself.
+fn decode_key(written: &str) -> String {
+    let mut cursor = Cursor::new(written.as_bytes());
+    let mut name = String::new();
+    while !cursor.is_at_end() {
+        if cursor.starts_with("\\\\") {
+            name.extend([cursor.take(), cursor.take()]);
+        } else {
+            name.push(json_escape(&mut cursor).unwrap_or_else(|| cursor.take()));
+        }
+    }
+    name
+}
+
+/// Reads `\/`, `\uXXXX` or a surrogate pair, if one is next.
+fn json_escape(cursor: &mut Cursor<'_>) -> Option<char> {
+    let mut end = *cursor;
+    let c = if end.starts_with("\\/") {
+        end.take();
+        end.take()
+    } else {
+        let units = std::iter::from_fn(|| {
+            let has_prefix = end.eat("\\") && end.eat("u");
+            let unit = (0..4).try_fold(0, |unit, _| Some(unit * 16 + end.take().to_digit(16)?));
+            u16::try_from(unit.filter(|_| has_prefix)?).ok()
+        });
+        char::decode_utf16(units).next()?.ok()?
+    };
+    *cursor = end;
+    Some(c)
+}
+
+/// Returns whether a bracket is next that opens the value of the key before it. In `a{1}` and
+/// `a{{b}}`, the brackets are part of the key.
+fn opens_value(mut ahead: Cursor<'_>) -> bool {
+    if ahead.starts_with("{{") || !ahead.eat("{[") {
+        return false;
+    }
+    let inner = ahead.take_while(|c| !c.is_whitespace() && !"=:{}[]".contains(c));
+    inner.is_empty() || !ahead.eat("}]")
 }
 
 fn bare_head(cursor: &mut Cursor<'_>) -> Result<EntryHead, Mistake> {
     let start = *cursor;
-    cursor.take();
+    let is_name = |c: char| c.is_alphanumeric() || "_-$".contains(c);
+    if cursor.take_while(is_name).is_empty() {
+        cursor.take();
+    } else if opens_value(*cursor) {
+        cursor.novelty = Some(Novelty::BracketAfterKey);
+        return Ok(EntryHead::Key(key_between(start, *cursor)));
+    }
     cursor.take_while(|c| !c.is_whitespace() && c != '=' && c != ':');
     let key = key_between(start, *cursor);
 
@@ -155,6 +211,10 @@ pub(super) fn scalar<'t>(
     }
 
     let start = *cursor;
+    if let Some(text) = number::read_spaced(cursor) {
+        cursor.novelty = Some(Novelty::BlankBeforeUnit);
+        return Ok((Scalar::String(text.to_vec()), start.location()));
+    }
     number::refuse_incomplete(cursor)?;
     let scalar = match number::read(cursor, in_array) {
         Some(Kind::String(text)) => Scalar::String(text.to_vec()),
@@ -169,7 +229,7 @@ fn quoted<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Stop> {
     let start = *cursor;
     let mut text = Vec::new();
     let tail = match quote {
-        '"' => unescape(cursor, "\"", &mut text)?,
+        '"' => unescape_quoted(cursor, &mut text)?,
         _ => cursor.take_until("'"),
     };
     text.extend_from_slice(tail);
@@ -248,6 +308,29 @@ fn unescape<'t>(
         }
         decoded.extend_from_slice(plain);
         decoded.push(escape(cursor)?);
+    }
+}
+
+/// Like [`unescape`], up to a double quote, and also with the escapes of JSON. A word does not have
+/// those, because a password from the environment must keep its backslashes.
+fn unescape_quoted<'t>(
+    cursor: &mut Cursor<'t>,
+    decoded: &mut Vec<u8>,
+) -> Result<&'t [u8], Mistake> {
+    loop {
+        let plain = cursor.take_until("\\\"");
+        if cursor.peek() != '\\' {
+            return Ok(plain);
+        }
+        decoded.extend_from_slice(plain);
+        if let Some(c) = json_escape(cursor) {
+            cursor.novelty = Some(Novelty::EscapeInValue);
+            decoded.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
+        } else if cursor.starts_with("\\u") {
+            return Err(Mistake::InvalidUnicode);
+        } else {
+            decoded.push(escape(cursor)?);
+        }
     }
 }
 

@@ -37,6 +37,21 @@ pub struct Value {
     pub position: Option<Position>,
     /// Whether the key was referenced as a variable; unknown fields are allowed for such keys.
     pub used_as_variable: bool,
+    pub(crate) spelling: Spelling,
+}
+
+/// How a value was written, for the checks that depend on the type of its key. The names are
+/// thin pointers, because the parser keeps several values on the stack for each level of nesting.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Spelling {
+    /// The text has quotes of either kind.
+    pub is_quoted: bool,
+    /// The text has single quotes, so it is meant as it stands.
+    pub is_literal: bool,
+    /// The environment variable from which the value comes.
+    pub variable: Option<Arc<String>>,
+    /// The name of a variable that the text refers to, although nothing expands it there.
+    pub placeholder: Option<Arc<String>>,
 }
 
 /// The types of values.
@@ -127,6 +142,8 @@ impl Array {
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     entries: IndexMap<String, Value, ahash::RandomState>,
+    /// The values that a later entry with the same key has replaced.
+    replaced: Vec<(String, Value)>,
     extent: Extent,
 }
 
@@ -134,7 +151,28 @@ impl Table {
     /// Sets a key; the last value of a key wins.
     pub(super) fn insert(&mut self, key: String, value: Value) {
         self.extent.add(key.len(), &value);
-        self.entries.insert(key, value);
+        match self.entries.get_mut(&key) {
+            Some(earlier) => self.replaced.push((key, std::mem::replace(earlier, value))),
+            None => {
+                self.entries.insert(key, value);
+            }
+        }
+    }
+
+    /// Adds the entries of an included file.
+    pub(super) fn append(&mut self, included: Table) {
+        for (key, value) in included.replaced {
+            self.extent.add(key.len(), &value);
+            self.replaced.push((key, value));
+        }
+        for (key, value) in included.entries {
+            self.insert(key, value);
+        }
+    }
+
+    /// The entries that later entries with the same key have replaced.
+    pub(crate) fn replaced(&self) -> impl Iterator<Item = (&str, &Value)> {
+        self.replaced.iter().map(|(key, value)| (key.as_str(), value))
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -171,7 +209,13 @@ impl Table {
 
 impl Value {
     pub(super) fn new(kind: Kind) -> Value {
-        Value { kind, written: None, position: None, used_as_variable: false }
+        Value {
+            kind,
+            written: None,
+            position: None,
+            used_as_variable: false,
+            spelling: Spelling::default(),
+        }
     }
 
     pub(super) fn extent(&self) -> Extent {

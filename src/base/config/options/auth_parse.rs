@@ -9,9 +9,10 @@ use super::oidc::OidcOptions;
 use crate::config::lang::{Kind, Value};
 use crate::config::load::{Loader, boolean, integer, string, table};
 use crate::config::permissions;
+use crate::config::quantity::has_time_unit;
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
-use crate::config::text::{self, quote, quote_list};
+use crate::config::text::{quote, quote_list};
 use crate::nkey::{self, KeyType};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,11 +65,12 @@ pub(super) struct SimpleAuthorization {
 impl Loader<'_> {
     pub(super) fn authorization(&mut self, block: &Value) -> Result<Authorization, Diagnostic> {
         let mut auth = Authorization::default();
+        self.check_login(table(block)?);
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "user" | "username" => auth.username = self.free_text(value)?,
-                "pass" | "password" => auth.password = self.free_text(value)?.into(),
-                "token" => auth.token = self.free_text(value)?.into(),
+                "pass" | "password" => auth.password = self.secret(value)?,
+                "token" => auth.token = self.secret(value)?,
                 "timeout" => {
                     auth.timeout = self.auth_timeout("authorization", key, value)?;
                 }
@@ -111,21 +113,13 @@ impl Loader<'_> {
         auth: &mut SimpleAuthorization,
         block: &Value,
     ) -> Result<(), Diagnostic> {
+        self.check_login(table(block)?);
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "user" | "username" => auth.username = self.free_text(value)?,
-                "pass" | "password" => auth.password = self.free_text(value)?.into(),
-                "token" => auth.token = self.free_text(value)?.into(),
-                "timeout" => {
-                    // A value that is not a number means one second.
-                    #[expect(clippy::cast_precision_loss)]
-                    let timeout = match value.kind {
-                        Kind::Integer(number) => number as f64,
-                        Kind::Float(number) => number,
-                        _ => 1.0,
-                    };
-                    auth.timeout = text::seconds(timeout);
-                }
+                "pass" | "password" => auth.password = self.secret(value)?,
+                "token" => auth.token = self.secret(value)?,
+                "timeout" => auth.timeout = self.listener_auth_timeout(key, value),
                 _ => self.unknown(key, value),
             }
         }
@@ -151,12 +145,13 @@ impl Loader<'_> {
         let mut user = User::default();
         let mut nkey = String::new();
         let mut last = entry;
+        self.check_login(table(entry)?);
         for (key, value) in table(entry)?.iter() {
             last = value;
             match key.to_lowercase().as_str() {
                 "nkey" => nkey = string(value)?,
                 "user" | "username" => user.username = self.free_text(value)?,
-                "pass" | "password" => user.password = self.free_text(value)?.into(),
+                "pass" | "password" => user.password = self.secret(value)?,
                 "permission" | "permissions" | "authorization" => {
                     user.permissions = self.permissions(value).map(Arc::new);
                 }
@@ -387,11 +382,11 @@ impl Loader<'_> {
                     }
                 }
                 "expires" | "expiration" | "ttl" => {
-                    let Some(text) = value.as_text() else {
+                    if !has_time_unit(value) {
                         let text = "error parsing expires, not a duration string";
                         return Err(Diagnostic::at(value, text));
-                    };
-                    let expires = text::parse_duration(&text).map_err(|error| {
+                    }
+                    let expires = self.duration_text(value)?.map_err(|error| {
                         Diagnostic::at(value, format!("error parsing expires: {error}"))
                     })?;
                     if expires.is_negative() {

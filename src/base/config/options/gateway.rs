@@ -4,6 +4,7 @@ use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::config::lang::Value;
+use crate::config::literal::url_text;
 use crate::config::load::{Loader, array, boolean, integer, port, string, table_or, url};
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
@@ -129,7 +130,7 @@ impl Loader<'_> {
                         self.tls(value, TlsUse::Peers, &mut remote.tls, &mut remote.tls_timeout)
                     }
                     "url" => {
-                        let parsed = url("gateway", &string(value)?);
+                        let parsed = url("gateway", &url_text(value)?);
                         remote.urls.extend(self.ok_at(value, parsed));
                     }
                     "urls" => {

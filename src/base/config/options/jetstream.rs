@@ -3,9 +3,8 @@
 use super::limits::StorageLimit;
 use super::{Options, defaults};
 use crate::config::lang::{Kind, Table, Value};
-use crate::config::load::{
-    Loader, boolean, duration_text, integer, storage_size, string, table_or,
-};
+use crate::config::literal::{check_not_empty, path};
+use crate::config::load::{Loader, boolean, integer, string, table_or};
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
 use crate::config::text::quote;
@@ -207,6 +206,9 @@ impl TpmOptions {
 /// The description of the values that the key `jetstream` accepts, for the server or an account.
 pub(super) const EXPECTED_JETSTREAM: &str = "Expected map, bool or string to define JetStream";
 
+/// The effect of an empty key.
+const UNENCRYPTED: &str = "the store would not be encrypted";
+
 /// Bounds of `max_concurrent_io`.
 const CONCURRENT_IO: std::ops::RangeInclusive<i64> = 4..=8192;
 
@@ -253,7 +255,7 @@ impl Loader<'_> {
                         let text = "Duplicate 'store_dir' configuration";
                         return Err(Diagnostic::at(value, text));
                     }
-                    options.store_dir = string(value)?;
+                    options.store_dir = self.store_dir(value)?;
                 }
                 "sync" | "sync_interval" => {
                     let is_always =
@@ -269,16 +271,24 @@ impl Loader<'_> {
                     };
                 }
                 "max_memory_store" | "max_mem_store" | "max_mem" => {
-                    jetstream.max_memory = StorageLimit::new(size("max_mem_store", value)?);
+                    jetstream.max_memory =
+                        StorageLimit::new(self.storage_size("max_mem_store", value)?);
                 }
                 "max_file_store" | "max_file" => {
-                    jetstream.max_store = StorageLimit::new(size("max_file_store", value)?);
+                    jetstream.max_store =
+                        StorageLimit::new(self.storage_size("max_file_store", value)?);
                 }
                 "domain" => jetstream.domain = self.free_text(value)?,
                 "enable" | "enabled" => enabled = boolean(value)?,
-                "key" | "ek" | "encryption_key" => jetstream.key = self.free_text(value)?.into(),
+                "key" | "ek" | "encryption_key" => {
+                    jetstream.key = self.secret(value)?;
+                    let has_tpm = fields.iter().any(|(key, _)| key.eq_ignore_ascii_case("tpm"));
+                    if !has_tpm {
+                        self.ok(check_not_empty(value, UNENCRYPTED));
+                    }
+                }
                 "prev_key" | "prev_ek" | "prev_encryption_key" => {
-                    jetstream.previous_key = self.free_text(value)?.into();
+                    jetstream.previous_key = self.secret(value)?;
                 }
                 "cipher" => jetstream.cipher = cipher(value)?,
                 "extension_hint" => jetstream.extension_hint = string(value)?,
@@ -287,16 +297,20 @@ impl Loader<'_> {
                 "unique_tag" => {
                     jetstream.unique_tag = self.free_text(value)?.trim().to_lowercase();
                 }
-                "max_outstanding_catchup" => jetstream.max_catchup = size(&name, value)?,
+                "max_outstanding_catchup" => {
+                    jetstream.max_catchup = self.storage_size(&name, value)?
+                }
                 "max_catchup_rate" => {
                     self.extension(key, value);
-                    let rate = usize::try_from(size(&name, value)?);
+                    let rate = usize::try_from(self.storage_size(&name, value)?);
                     jetstream.max_catchup_rate =
                         Some(rate.map_err(|_| not_absolute(key, value, ""))?);
                 }
                 "max_working_memory" | "max_cache_memory" => {
                     self.extension(key, value);
-                    let bytes = u64::try_from(size(&name, value)?).ok().filter(|bytes| *bytes > 0);
+                    let bytes = u64::try_from(self.storage_size(&name, value)?)
+                        .ok()
+                        .filter(|bytes| *bytes > 0);
                     let bytes = Some(bytes.ok_or_else(|| not_absolute(key, value, " above 0"))?);
                     if name == "max_cache_memory" {
                         jetstream.max_cache_memory = bytes;
@@ -304,7 +318,9 @@ impl Loader<'_> {
                         jetstream.max_working_memory = bytes;
                     }
                 }
-                "max_buffered_size" => jetstream.max_buffered_size = size(&name, value)?,
+                "max_buffered_size" => {
+                    jetstream.max_buffered_size = self.storage_size(&name, value)?
+                }
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,
                 "info_queue_limit" => jetstream.info_queue_limit = count(key, value)?,
@@ -332,7 +348,7 @@ impl Loader<'_> {
                     jetstream.meta_compact = number.ok_or_else(|| not_absolute(key, value, ""))?;
                 }
                 "meta_compact_size" => {
-                    let number = u64::try_from(size(&name, value)?);
+                    let number = u64::try_from(self.storage_size(&name, value)?);
                     jetstream.meta_compact_size =
                         number.map_err(|_| not_absolute(key, value, ""))?;
                 }
@@ -386,7 +402,7 @@ impl Loader<'_> {
 
     /// A duration whose error is reported without a position, as the Go server does here.
     fn bare_duration(&mut self, value: &Value) -> Result<Duration, Diagnostic> {
-        let duration = duration_text(value)?.map_err(Diagnostic::general);
+        let duration = self.duration_text(value)?.map_err(Diagnostic::general);
         Ok(self.ok(duration).unwrap_or_default().clamp_to_zero())
     }
 
@@ -400,9 +416,12 @@ impl Loader<'_> {
         *tpm = TpmOptions::default();
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
-                "keys_file" => tpm.keys_file = string(value)?,
-                "encryption_password" => tpm.key_password = self.free_text(value)?.into(),
-                "srk_password" => tpm.srk_password = self.free_text(value)?.into(),
+                "keys_file" => {
+                    tpm.keys_file = path(value)?;
+                    self.ok(check_not_empty(value, UNENCRYPTED));
+                }
+                "encryption_password" => tpm.key_password = self.secret(value)?,
+                "srk_password" => tpm.srk_password = self.secret(value)?,
                 "pcr" => tpm.pcr = integer(value)?,
                 "cipher" => jetstream.cipher = cipher(value)?,
                 _ => self.unknown(key, value),
@@ -432,10 +451,6 @@ fn cipher(value: &Value) -> Result<StoreCipher, Diagnostic> {
         "aes" => Ok(StoreCipher::Aes),
         _ => Err(Diagnostic::at(value, format!("Unknown cipher type: {}", quote(&name)))),
     }
-}
-
-fn size(prefix: &str, value: &Value) -> Result<i64, Diagnostic> {
-    storage_size(value).map_err(|error| Diagnostic::at(value, format!("{prefix} {error}")))
 }
 
 fn count(key: &str, value: &Value) -> Result<i64, Diagnostic> {

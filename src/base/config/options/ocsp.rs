@@ -1,7 +1,9 @@
 //! `ocsp` and `ocsp_cache`.
 
 use crate::config::lang::{Kind, Value};
-use crate::config::load::{Loader, SecondsError, boolean, seconds, string};
+use crate::config::literal::{check_expanded, path};
+use crate::config::load::{Loader, boolean, string};
+use crate::config::quantity::SecondsError;
 use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 use std::time::Duration;
@@ -80,7 +82,10 @@ impl Loader<'_> {
                                 self.error(value, text);
                             }
                         },
-                        "url" => options.override_urls = vec![text(value)?],
+                        "url" => {
+                            check_expanded(value)?;
+                            options.override_urls = vec![text(value)?];
+                        }
                         // The Go server knows this key, but accepts no value for it.
                         "urls" => {
                             let found = value.type_name();
@@ -106,7 +111,10 @@ impl Loader<'_> {
 }
 
 impl OcspCacheOptions {
-    pub(super) fn parse(value: &Value) -> Result<OcspCacheOptions, Diagnostic> {
+    pub(super) fn parse(
+        loader: &mut Loader<'_>,
+        value: &Value,
+    ) -> Result<OcspCacheOptions, Diagnostic> {
         let mut options = OcspCacheOptions::default();
         let fields = match &value.kind {
             Kind::Bool(local) => return Ok(OcspCacheOptions { local: *local, ..options }),
@@ -135,13 +143,14 @@ impl OcspCacheOptions {
                     };
                 }
                 "local_store" => {
-                    options.local_store = value.as_text().ok_or_else(unknown)?.into();
+                    value.as_text().ok_or_else(unknown)?;
+                    options.local_store = path(value)?;
                 }
                 "preserve_revoked" => {
                     options.preserve_revoked = boolean(value).map_err(|_| unknown())?;
                 }
                 "save_interval" => {
-                    let interval = seconds(value).map_err(|error| {
+                    let interval = loader.seconds(value).map_err(|error| {
                         // For a malformed duration, the error text says "tls peer" although the
                         // setting belongs to the cache.
                         let (block, error) = match &error {

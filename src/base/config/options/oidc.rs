@@ -5,7 +5,9 @@ use super::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
 use super::auth::Permissions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
+use crate::config::environment;
 use crate::config::lang::Value;
+use crate::config::literal::{self, url_text};
 use crate::config::load::{Loader, any_text, array, string, table};
 use crate::config::report::Diagnostic;
 use crate::config::text::quote;
@@ -105,14 +107,16 @@ impl Loader<'_> {
 
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
-                "issuer" => issuer = string(value)?,
+                "issuer" => issuer = url_text(value)?,
                 "audience" => audiences = texts(value)?,
-                "jwks_url" => locations.push(KeyLocation::Url(string(value)?)),
+                "jwks_url" => locations.push(KeyLocation::Url(url_text(value)?)),
                 "jwks_file" => {
-                    let path = string(value)?;
-                    let json = self.environment.read_file(&path).map_err(|e| e.to_string());
-                    let keys =
-                        json.and_then(|json| KeySet::parse(&json).map_err(|e| e.to_string()));
+                    let path = literal::path(value)?;
+                    let json = environment::read(self.environment, &path, crate::files::MAX_BYTES)
+                        .map_err(|e| e.to_string());
+                    let keys = json.and_then(|json| {
+                        KeySet::parse(json.text.as_bytes()).map_err(|e| e.to_string())
+                    });
                     let keys = keys.map_err(|error| {
                         Diagnostic::at(value, format!("oidc jwks_file {}: {error}", quote(&path)))
                     })?;

@@ -1,14 +1,15 @@
 //! Operator mode: operators, trusted keys and account resolvers.
 
 use super::{Options, defaults};
-use crate::config::claims::undecorate;
 use crate::config::environment;
 use crate::config::lang::{Kind, Table, Value};
-use crate::config::load::{Loader, boolean, duration_text, integer, string};
+use crate::config::literal::{self, url_text};
+use crate::config::load::{Loader, boolean, integer, string};
 use crate::config::report::Diagnostic;
 use crate::config::text::{SignedDuration, quote, system_error};
 use crate::config::url::Url;
 use crate::nkey::{self, KeyType};
+use crate::{credentials, files};
 use std::time::Duration;
 
 /// A configured operator.
@@ -87,8 +88,12 @@ impl Loader<'_> {
     /// `operator`: files or JWTs.
     pub(super) fn operators(&mut self, options: &mut Options, value: &Value) {
         options.operators.clear();
-        for source in self.leading_strings("operators", value) {
-            let operator = self.operator(&source);
+        let items = value.as_array().unwrap_or(std::slice::from_ref(value));
+        for (source, item) in self.leading_strings("operators", value).into_iter().zip(items) {
+            if !source.trim().starts_with(JWT_PREFIX) && self.ok(literal::path(item)).is_none() {
+                continue;
+            }
+            let operator = self.operator(&source, item);
             let operator = operator.map_err(|error| format!("error parsing operator JWT: {error}"));
             options.operators.extend(self.ok_at(value, operator));
         }
@@ -106,13 +111,18 @@ impl Loader<'_> {
         }
     }
 
-    fn operator(&self, source: &str) -> Result<Operator, String> {
-        let content = match environment::read(self.environment, source) {
-            Ok(content) => String::from_utf8_lossy(&content).into_owned(),
-            Err(_) if source.starts_with(JWT_PREFIX) => source.to_owned(),
-            Err(error) => return Err(error.to_string()),
-        };
-        let jwt = undecorate(&content).to_owned();
+    fn operator(&mut self, source: &str, value: &Value) -> Result<Operator, String> {
+        let (content, has_mark) =
+            match environment::read(self.environment, source, files::MAX_BYTES) {
+                Ok(file) => (file.text, file.has_byte_order_mark),
+                Err(_) if source.trim().starts_with(JWT_PREFIX) => (source.to_owned(), false),
+                Err(error) => return Err(error.to_string()),
+            };
+        let jwt = credentials::jwt(&content).to_owned();
+        if has_mark || !content.lines().any(|line| line == jwt) {
+            let text = "an operator JWT with blanks or a byte order mark";
+            self.report.extensions.push(Diagnostic::at(value, text));
+        }
         let claims = self.claims.operator(&jwt)?;
         Ok(Operator { jwt, claims })
     }
@@ -139,9 +149,8 @@ impl Loader<'_> {
         value: &Value,
     ) -> Result<(), Diagnostic> {
         options.account_resolver = match &value.kind {
-            Kind::String(_) => {
-                resolver_from_text(&string(value)?).map_err(|error| Diagnostic::at(value, error))?
-            }
+            Kind::String(_) => resolver_from_text(&url_text(value)?)
+                .map_err(|error| Diagnostic::at(value, error))?,
             Kind::Table(fields) => self.directory_resolver(value, fields)?,
             _ => {
                 let found = value.type_name();
@@ -167,13 +176,14 @@ impl Loader<'_> {
     ) -> Result<Option<AccountResolver>, Diagnostic> {
         let text = |key: &str| fields.get(key).map(string).transpose();
         let switch = |key: &str| fields.get(key).map(boolean).transpose();
-        let duration = |key: &str| match fields.get(key).map(duration_text).transpose()? {
-            Some(Ok(duration)) => Ok(Some(duration)),
-            Some(Err(error)) => Err(Diagnostic::at(value, error)),
-            None => Ok(None),
-        };
+        let mut duration =
+            |key: &str| match fields.get(key).map(|it| self.duration_text(it)).transpose()? {
+                Some(Ok(duration)) => Ok(Some(duration)),
+                Some(Err(error)) => Err(Diagnostic::at(value, error)),
+                None => Ok(None),
+            };
 
-        let directory = text("dir")?.unwrap_or_default();
+        let directory = fields.get("dir").map(literal::path).transpose()?.unwrap_or_default();
         let kind = text("type")?.unwrap_or_default().to_uppercase();
         let allow_delete = switch("allow_delete")?.unwrap_or_default();
         let hard_delete = switch("hard_delete")?;
@@ -276,12 +286,16 @@ impl Loader<'_> {
         };
         options.resolver_preload.clear();
         for (account, value) in entries.iter() {
-            let Some(jwt) = value.as_text() else {
+            let Some(written) = value.as_text() else {
                 self.error(value, "preload map value should be a string JWT");
                 continue;
             };
+            let jwt = credentials::jwt(&written);
+            if jwt != written {
+                self.report.extensions.push(Diagnostic::at(value, "text around a preloaded JWT"));
+            }
             // Expiry and other validity checks happen when the JWT is used.
-            if self.claims.account(&jwt).is_err() {
+            if self.claims.account(jwt).is_err() {
                 self.error(value, "invalid account JWT");
                 continue;
             }

@@ -1,7 +1,7 @@
 //! `rate_limit {}` of users and accounts, which the Go server does not have (docs/extensions.md).
 
 use crate::config::lang::Value;
-use crate::config::load::{Loader, integer, table};
+use crate::config::load::{Loader, table};
 use crate::config::report::Diagnostic;
 use jetstream_api::rate_limit::RateLimit;
 use std::num::NonZeroU64;
@@ -19,7 +19,7 @@ impl Loader<'_> {
                     continue;
                 }
             };
-            *field = u64::try_from(integer(value)?).ok().and_then(NonZeroU64::new);
+            *field = u64::try_from(self.size(value)?).ok().and_then(NonZeroU64::new);
             if field.is_none() {
                 self.error(value, format!("rate_limit {key} must be a positive number"));
             }

@@ -10,8 +10,9 @@ use super::tls::parse::TlsUse;
 use super::{LogFormat, Options};
 use crate::config::claims::{ClaimsDecoder, UnverifiedClaims};
 use crate::config::environment::Environment;
-use crate::config::lang::{self, Table, Value};
-use crate::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
+use crate::config::lang::{self, Document, Value};
+use crate::config::literal::{path, url_text};
+use crate::config::load::{Loader, boolean, integer, port, string};
 use crate::config::no_effect::{NoEffect, TPM_WITHOUT_FILE};
 use crate::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
 use crate::config::text::{SignedDuration, quote};
@@ -30,9 +31,9 @@ impl Options {
         path: &str,
     ) -> Result<Report, ConfigError> {
         path.clone_into(&mut self.config_file);
-        let (table, digest) = lang::parse_file(environment, path)?;
-        self.config_digest = digest;
-        self.load_table(environment, claims, path, &table)
+        let document = lang::parse_file(environment, path)?;
+        self.config_digest = lang::digest::of(&document.table);
+        self.load_document(environment, claims, path, document)
     }
 
     /// Reads a configuration from text, with JWTs decoded but not verified.
@@ -57,20 +58,24 @@ impl Options {
         claims: &dyn ClaimsDecoder,
         text: &str,
     ) -> Result<Report, ConfigError> {
-        let table = lang::parse_text(environment, text.as_bytes())?;
-        self.load_table(environment, claims, "", &table)
+        let document = lang::parse_text(environment, text.as_bytes())?;
+        self.load_document(environment, claims, "", document)
     }
 
-    fn load_table(
+    fn load_document(
         &mut self,
         environment: &dyn Environment,
         claims: &dyn ClaimsDecoder,
         path: &str,
-        table: &Table,
+        document: Document,
     ) -> Result<Report, ConfigError> {
+        let table = &document.table;
         let report = Report { places: KeyPositions::of(table), ..Report::default() };
         self.without_effect = NoEffect::in_configuration(&report.places);
         let mut loader = Loader { environment, claims, report };
+        for (novelty, position) in document.novelties {
+            loader.novelty(novelty, position);
+        }
         if table.is_empty() {
             let text = format!("{path}: config has no values or is empty");
             loader.report.warnings.push(Diagnostic::general(text));
@@ -98,6 +103,7 @@ impl Options {
             loader.accounts(self, value);
         }
 
+        loader.check_repeated_keys(table, self);
         loader.check_oidc(self);
         if let Some(callout) = &self.auth_callout {
             for name in &callout.allowed_accounts {
@@ -192,27 +198,27 @@ impl Loader<'_> {
                 if !options.store_dir.is_empty() {
                     return fail("Duplicate 'store_dir' configuration".to_owned());
                 }
-                options.store_dir = string(value)?;
+                options.store_dir = self.store_dir(value)?;
             }
             "jetstream" => self.jetstream(options, value)?,
-            "logfile" | "log_file" => options.log_file = string(value)?,
-            "logfile_size_limit" | "log_size_limit" => options.log_size_limit = integer(value)?,
+            "logfile" | "log_file" => options.log_file = path(value)?,
+            "logfile_size_limit" | "log_size_limit" => options.log_size_limit = self.size(value)?,
             "logfile_max_num" | "log_max_num" => options.log_max_files = integer(value)?,
             "syslog" => options.syslog = boolean(value)?,
-            "remote_syslog" => options.remote_syslog = string(value)?,
-            "pidfile" | "pid_file" => options.pid_file = string(value)?,
-            "unix_socket" => options.unix_socket = string(self.extension(key, value))?,
-            "ports_file_dir" => options.ports_file_dir = string(value)?,
+            "remote_syslog" => options.remote_syslog = url_text(value)?,
+            "pidfile" | "pid_file" => options.pid_file = path(value)?,
+            "unix_socket" => options.unix_socket = path(self.extension(key, value))?,
+            "ports_file_dir" => options.ports_file_dir = path(value)?,
             "prof_port" => options.prof_port = port(value)?,
             "prof_block_rate" => options.prof_block_rate = integer(value)?,
-            "max_control_line" => options.max_control_line = size32(key, value)?,
-            "max_payload" => options.max_payload = size32(key, value)?,
-            "max_pending" => options.max_pending = integer(value)?,
+            "max_control_line" => options.max_control_line = size32(self, key, value)?,
+            "max_payload" => options.max_payload = size32(self, key, value)?,
+            "max_pending" => options.max_pending = self.size(value)?,
             "proxy_protocol" => options.proxy_protocol = boolean(value)?,
             "max_connections" | "max_conn" => {
                 options.max_connections = ConnectionLimit::new(integer(value)?);
             }
-            "max_traced_msg_len" => options.max_traced_msg_len = integer(value)?,
+            "max_traced_msg_len" => options.max_traced_msg_len = self.size(value)?,
             "max_subscriptions" | "max_subs" => options.max_subscriptions = integer(value)?,
             "max_sub_tokens" | "max_subscription_tokens" => {
                 let number = integer(value)?;
@@ -226,14 +232,14 @@ impl Loader<'_> {
             "ping_max" => options.ping_max = integer(value)?,
             "tls" => self.tls(value, TlsUse::Plain, &mut options.tls, &mut options.tls_timeout),
             "ocsp" => self.ocsp(&mut options.ocsp, value)?,
-            "ocsp_cache" => options.ocsp_cache = Some(OcspCacheOptions::parse(value)?),
+            "ocsp_cache" => options.ocsp_cache = Some(OcspCacheOptions::parse(self, value)?),
             "allow_non_tls" => options.allow_non_tls = boolean(value)?,
             "write_deadline" => {
                 options.write_deadline = self.duration("write_deadline", value)?;
             }
             "write_timeout" => options.write_timeout = self.write_timeout(value)?,
             "lame_duck_duration" => {
-                let duration = plain_duration("lame_duck_duration", value)?;
+                let duration = plain_duration(self, "lame_duck_duration", value)?;
                 if duration < SignedDuration::from_secs(30) {
                     return fail(format!(
                         "invalid lame_duck_duration of {duration}, minimum is 30 seconds"
@@ -242,7 +248,7 @@ impl Loader<'_> {
                 options.lame_duck_duration = duration.clamp_to_zero();
             }
             "lame_duck_grace_period" => {
-                let duration = plain_duration("lame_duck_grace_period", value)?;
+                let duration = plain_duration(self, "lame_duck_grace_period", value)?;
                 if duration.is_negative() {
                     let text = "invalid lame_duck_grace_period, needs to be positive";
                     return fail(text.to_owned());
@@ -375,14 +381,17 @@ fn feature_flags(options: &mut Options, value: &Value) -> Result<(), Diagnostic>
 }
 
 /// A size that has to fit into 32 bits.
-fn size32(key: &str, value: &Value) -> Result<i32, Diagnostic> {
-    if integer(value)? > i64::from(i32::MAX) {
-        return Err(Diagnostic::at(value, format!("{key} value is too big")));
-    }
-    integer32(value)
+fn size32(loader: &mut Loader<'_>, key: &str, value: &Value) -> Result<i32, Diagnostic> {
+    let bytes = loader.size(value)?.max(i64::from(i32::MIN));
+    bytes.try_into().map_err(|_| Diagnostic::at(value, format!("{key} value is too big")))
 }
 
-fn plain_duration(field: &str, value: &Value) -> Result<SignedDuration, Diagnostic> {
-    duration_text(value)?
+fn plain_duration(
+    loader: &mut Loader<'_>,
+    field: &str,
+    value: &Value,
+) -> Result<SignedDuration, Diagnostic> {
+    loader
+        .duration_text(value)?
         .map_err(|error| Diagnostic::at(value, format!("error parsing {field}: {error}")))
 }

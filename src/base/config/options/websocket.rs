@@ -4,7 +4,8 @@ use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::config::lang::{Kind, Value};
-use crate::config::load::{Loader, boolean, duration_text, port, string, table_or};
+use crate::config::load::{Loader, boolean, port, string, table_or};
+use crate::config::quantity::has_time_unit;
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
 use crate::config::text::SignedDuration;
@@ -78,7 +79,8 @@ impl Loader<'_> {
                 "advertise" => websocket.advertise = string(value)?,
                 "no_tls" => websocket.no_tls = boolean(value)?,
                 "tls" => {
-                    if let Some(tls) = self.ok(TlsOptions::load(self, value, TlsUse::Plain)) {
+                    let loaded = TlsOptions::load(self, value, TlsUse::Plain);
+                    if let Some(tls) = self.ok(loaded) {
                         websocket.tls = Some(tls);
                     }
                 }
@@ -91,10 +93,10 @@ impl Loader<'_> {
                 "handshake_timeout" => {
                     // Unlike elsewhere, a bare number gets no warning here.
                     let timeout = match &value.kind {
-                        Kind::Integer(number) => Ok(SignedDuration::from_secs(*number)),
-                        Kind::String(_) => {
-                            duration_text(value)?.map_err(|e| Diagnostic::at(value, e))
+                        _ if has_time_unit(value) => {
+                            self.duration_text(value)?.map_err(|e| Diagnostic::at(value, e))
                         }
+                        Kind::Integer(number) => Ok(SignedDuration::from_secs(*number)),
                         _ => Err(Diagnostic::unsupported(value, "handshake timeout")),
                     };
                     if let Some(timeout) = self.ok(timeout) {

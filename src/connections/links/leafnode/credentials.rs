@@ -21,7 +21,7 @@ pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) 
     }
 
     let path = &remote.credentials;
-    let content = std::fs::read_to_string(path).unwrap_or_default();
+    let content = nats_base::files::read_text(path).unwrap_or_default();
     let claims = credentials(&content).and_then(|(token, _)| decode_user(token).ok());
     if claims.is_some_and(|claims| claims.user.permissions != Permissions::default()) {
         let account = if is_system {

@@ -7,11 +7,12 @@ use nats_base::config::options::Options;
 use nats_base::config::options::account::{ServiceImport, StreamImport};
 use nats_base::config::options::auth::{ConnectionType, Permissions as Configured};
 use nats_base::config::options::operator::AccountResolver;
-use nats_base::credentials::credentials;
+use nats_base::credentials::{credentials, jwt};
+use nats_base::files;
 use nats_base::jwt::{AccountClaims, decode_account, decode_activation, decode_user};
 use nats_core::auth::jwt_user::permissions;
 use nats_core::auth::permissions::Permissions;
-use nats_services::operator::claims::definition;
+use nats_services::operator::claims::{definition, mappings};
 use std::collections::BTreeMap;
 use std::path::Path;
 use sublist::subject::is_subset_match;
@@ -87,12 +88,13 @@ fn check_remotes(options: &Options, notes: &mut Notes) {
     let files = options.leafnode.remotes.iter().map(|remote| &remote.credentials);
     for file in files.filter(|file| !file.is_empty()) {
         let read = || -> Result<Option<Configured>, String> {
-            let content = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+            let content = files::read_text(file).map_err(|error| error.to_string())?;
             let (token, _) = credentials(&content).ok_or("no credentials found")?;
             let claims = decode_user(token).map_err(|error| error.to_string())?;
             Ok(permissions(&claims.user.permissions))
         };
         let who = format!("the user of {file}");
+        check_credentials_file(file, notes);
         match read() {
             Ok(Some(lists)) => {
                 check_size(&who, &lists, notes);
@@ -101,6 +103,18 @@ fn check_remotes(options: &Options, notes: &mut Notes) {
             Ok(None) => {}
             Err(error) => notes.not_checked(&who, error),
         }
+    }
+}
+
+/// Reports a credentials file in which a Go server would not find the JWT.
+fn check_credentials_file(file: &str, notes: &mut Notes) {
+    // A file that cannot be read is reported with its user.
+    let Ok(content) = files::read_bytes(file, files::MAX_BYTES) else { return };
+    let text = files::decode(&content);
+    let Some((token, _)) = credentials(&text) else { return };
+    if !String::from_utf8_lossy(&content).lines().any(|line| line == token) {
+        let text = format!("a Go server needs {file} in UTF-8, without blanks around its lines");
+        notes.add(NoteKind::WayBack, "leafnodes.remotes", &text);
     }
 }
 
@@ -116,8 +130,14 @@ fn account_tokens(options: &Options, notes: &mut Notes) -> BTreeMap<String, Stri
             });
             for file in files {
                 let Some(account) = file.name.strip_suffix(".jwt") else { continue };
-                match std::fs::read_to_string(dir.join(&file.name)) {
-                    Ok(token) => {
+                match files::read_bytes(dir.join(&file.name), files::MAX_BYTES) {
+                    Ok(content) => {
+                        let token = jwt(&files::decode(&content)).to_owned();
+                        if String::from_utf8_lossy(&content).trim_end_matches(['\r', '\n']) != token
+                        {
+                            let text = format!("a Go server needs the JWT alone in {}", file.name);
+                            notes.add(NoteKind::WayBack, "resolver", &text);
+                        }
                         tokens.insert(account.to_owned(), token);
                     }
                     Err(error) => notes.not_checked(&file.name, error),
@@ -137,6 +157,10 @@ fn check_claims(claims: &AccountClaims, options: &Options, notes: &mut Notes) ->
     let name = &claims.base.subject;
     let account = &claims.account;
     let who = format!("account {name}");
+    let _usable = mappings(claims, &options.cluster.name, |source, error| {
+        let text = format!("the mapping for {source:?} of {who} is ignored: {error}");
+        notes.add(NoteKind::Unwise, "", &text);
+    });
     let scopes = account.signing_keys.values().flatten().map(|scope| &scope.template.permissions);
     for lists in scopes.chain([&account.default_permissions]).filter_map(permissions) {
         check_subscriptions(&who, &lists, notes);

@@ -16,6 +16,7 @@ use nats_base::config::options::operator::{DeleteMode, DirectoryResolver};
 use nats_base::jwt::{Base, decode_account, decode_generic};
 use nats_base::nkey::{self, KeyType};
 use nats_base::process::errno::error_text;
+use nats_base::{credentials, files};
 use parser::compat::quote::quote;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,7 +128,7 @@ impl Directory {
 
     fn read(&self, account: &str) -> Option<String> {
         let content = self.disk.read(&self.file(account)?).ok()?;
-        String::from_utf8(content).ok()
+        Some(credentials::jwt(&files::decode(&content)).to_owned())
     }
 
     /// Decodes a JWT's base claims. Returns `None` for an untrusted issuer, so that the file counts

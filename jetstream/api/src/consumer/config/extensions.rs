@@ -8,7 +8,7 @@ use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
 use crate::destination::{Destination, Purpose};
 use crate::error::{ApiError, ErrorKind};
 use crate::stream::config::transform_of;
-use parser::compat::duration;
+use parser::units::{self, Letter};
 use sublist::gsl::SimpleSublist;
 use sublist::subject::{self, Tokenized};
 use sublist::transform::SubjectTransform;
@@ -81,7 +81,8 @@ impl ConsumerConfig {
 }
 
 fn count(text: &str) -> Option<u32> {
-    text.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count))
+    let count = units::size(text, Letter::Decimal).ok()?;
+    u32::try_from(count).ok().filter(|count| (1..=MAX_COUNT).contains(count))
 }
 
 /// Parses the value of [`NAK_BACKOFF`] into nanoseconds.
@@ -90,7 +91,7 @@ fn nak_delays(text: &str) -> Option<Vec<i64>> {
         return None;
     }
     let parse = |entry: &str| {
-        let nanos = duration::parse(entry.trim().as_bytes()).ok()?;
+        let nanos = units::duration(entry).ok()?;
         (1..=MAX_NAK_DELAY_NANOS).contains(&nanos).then_some(nanos)
     };
     text.split(',').map(parse).collect()

@@ -536,6 +536,18 @@ fn check_placement(config: &mut StreamConfig) -> CheckResult {
     )
 }
 
+/// Describes each transform of a stored configuration that cannot be applied, and is skipped.
+pub fn unusable_transforms(config: &StreamConfig) -> impl Iterator<Item = String> {
+    let origins = config.mirror.iter().chain(&config.sources);
+    let transforms =
+        config.subject_transform.iter().chain(origins.flat_map(|it| it.subject_transforms.iter()));
+    let republish = config.republish.iter().map(|it| (&it.source, &it.destination));
+    transforms.map(|it| (&it.source, &it.destination)).chain(republish).filter_map(|(from, to)| {
+        let error = SubjectTransform::new(from.as_bytes(), to.as_bytes()).err()?;
+        Some(format!("the transform from {from:?} to {to:?} is ignored: {error}"))
+    })
+}
+
 /// The transform of incoming subjects a valid configuration asks for.
 pub fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
     let transform = config.subject_transform.as_ref()?;

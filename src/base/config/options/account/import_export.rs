@@ -9,6 +9,7 @@ use super::{
 };
 use crate::config::lang::{Kind, Table, Value};
 use crate::config::load::{Loader, array, boolean, integer, string, table_or};
+use crate::config::quantity::has_time_unit;
 use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 
@@ -65,8 +66,8 @@ impl Loader<'_> {
                         self.error(value, "Duplicate response threshold detected");
                         continue;
                     }
-                    threshold =
-                        Some(Directive { value: self.ok(response_threshold(value)), at: value });
+                    let time = response_threshold(self, value);
+                    threshold = Some(Directive { value: self.ok(time), at: value });
                 }
                 "accounts" => {
                     for name in array(value)? {
@@ -270,14 +271,20 @@ fn response_type(value: &Value) -> Result<ResponseType, Diagnostic> {
     }
 }
 
-fn response_threshold(value: &Value) -> Result<std::time::Duration, Diagnostic> {
+fn response_threshold(
+    loader: &mut Loader<'_>,
+    value: &Value,
+) -> Result<std::time::Duration, Diagnostic> {
     let fail = |got: String| {
         let text =
             format!("Expected response threshold to be a parseable time duration, got {got}");
         Diagnostic::at(value, text)
     };
-    let written = string(value).map_err(|_| fail(value.type_name().to_owned()))?;
-    let time = text::parse_duration(&written).map_err(|_| fail(quote(&written)))?;
+    if !has_time_unit(value) {
+        return Err(fail(value.type_name().to_owned()));
+    }
+    let written = value.as_free_text().unwrap_or_default();
+    let time = loader.duration_text(value)?.map_err(|_| fail(quote(&written)))?;
     Ok(time.clamp_to_zero())
 }
 

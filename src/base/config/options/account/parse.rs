@@ -2,7 +2,7 @@
 
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
 use crate::config::lang::{Kind, Table, Value};
-use crate::config::load::{Loader, integer, integer32, string};
+use crate::config::load::{Loader, integer32, string};
 use crate::config::options::Options;
 use crate::config::options::auth_parse::UserList;
 use crate::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
@@ -188,7 +188,10 @@ impl Loader<'_> {
                 "max_subscriptions" | "max_subs" => {
                     limits.max_subscriptions = Limit::new(integer32(value)?)
                 }
-                "max_payload" | "max_pay" => limits.max_payload = Limit::new(integer32(value)?),
+                "max_payload" | "max_pay" => {
+                    let bytes = self.size(value)?.clamp(i32::MIN.into(), i32::MAX.into());
+                    limits.max_payload = Limit::new(bytes);
+                }
                 "max_leafnodes" | "max_leafs" => {
                     limits.max_leafnodes = Limit::new(integer32(value)?)
                 }
@@ -227,7 +230,8 @@ impl Loader<'_> {
                 let text = format!("Expected {what} for {}, got {value}", quote(key));
                 Diagnostic::at(value, text)
             };
-            let size = || integer(value).map(Limit::new).map_err(|_| expected("a parseable size"));
+            let mut size =
+                || self.size(value).map(Limit::new).map_err(|_| expected("a parseable size"));
             match key.to_lowercase().as_str() {
                 "max_memory" | "max_mem" | "mem" | "memory" => limits.max_memory = size()?,
                 "max_store" | "max_file" | "max_disk" | "store" | "disk" => {

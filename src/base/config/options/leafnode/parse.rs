@@ -75,10 +75,11 @@ impl Loader<'_> {
         leafnode: &mut LeafNodeOptions,
         block: &Value,
     ) -> Result<(), Diagnostic> {
+        self.check_login(table(block)?);
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "user" | "username" => leafnode.username = self.free_text(value)?,
-                "pass" | "password" => leafnode.password = self.free_text(value)?.into(),
+                "pass" | "password" => leafnode.password = self.secret(value)?,
                 "nkey" => {
                     leafnode.nkey = string(value)?;
                     if !nkey::is_public(KeyType::User, &leafnode.nkey) {
@@ -113,11 +114,12 @@ impl Loader<'_> {
                 continue;
             };
 
+            self.check_login(fields);
             let mut user = LeafUser::default();
             for (key, value) in fields.iter() {
                 match key.to_lowercase().as_str() {
                     "user" | "username" => user.username = self.free_text(value)?,
-                    "pass" | "password" => user.password = self.free_text(value)?.into(),
+                    "pass" | "password" => user.password = self.secret(value)?,
                     "account" => user.account = Some(self.free_text(value)?),
                     "proxy_required" => user.proxy_required = boolean(value)?,
                     _ => self.unknown(key, value),

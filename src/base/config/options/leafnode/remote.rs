@@ -3,6 +3,7 @@
 use super::{HttpProxyOptions, RemoteLeafOptions};
 use crate::config::environment::Environment;
 use crate::config::lang::{Kind, Value};
+use crate::config::literal::url_text;
 use crate::config::load::{Loader, boolean, string, url};
 use crate::config::options::account::GLOBAL_ACCOUNT;
 use crate::config::options::compression::CompressionMode;
@@ -88,7 +89,8 @@ impl Loader<'_> {
                     }
                 }
                 "tls" => {
-                    if let Some(tls) = self.ok(TlsOptions::load(self, value, TlsUse::Plain)) {
+                    let loaded = TlsOptions::load(self, value, TlsUse::Plain);
+                    if let Some(tls) = self.ok(loaded) {
                         remote.tls_timeout = if tls.timeout.is_zero() {
                             defaults::LEAFNODE_TLS_TIMEOUT
                         } else {
@@ -155,7 +157,8 @@ impl Loader<'_> {
                 }
             }
             Kind::String(_) => {
-                let parsed = url("leafnode", &value.as_text().unwrap_or_default());
+                let Some(text) = self.ok(url_text(value)) else { return };
+                let parsed = url("leafnode", &text);
                 remote.urls.extend(self.ok_at(value, parsed));
             }
             _ => {
@@ -206,9 +209,9 @@ impl Loader<'_> {
         for (key, value) in block.as_table().into_iter().flat_map(|fields| fields.iter()) {
             last = value;
             match key.to_lowercase().as_str() {
-                "url" => proxy.url = string(value)?.into(),
+                "url" => proxy.url = url_text(value)?.into(),
                 "username" => proxy.username = self.free_text(value)?,
-                "password" => proxy.password = self.free_text(value)?.into(),
+                "password" => proxy.password = self.secret(value)?,
                 "timeout" => proxy.timeout = self.signed_duration("proxy timeout", value)?,
                 _ => self.unknown(key, value),
             }
@@ -365,7 +368,7 @@ mod tests {
     struct Variables(Option<&'static str>);
 
     impl Environment for Variables {
-        fn read_file(&self, _: &str) -> io::Result<Vec<u8>> {
+        fn read_file(&self, _: &str, _: u64) -> io::Result<Vec<u8>> {
             Err(io::ErrorKind::NotFound.into())
         }
         fn variable(&self, name: &str) -> Option<Vec<u8>> {

@@ -2,8 +2,9 @@
 //! An unusable file is a configuration error.
 
 use super::{CertificatePair, TlsOptions};
-use crate::config::environment::{self, Environment};
+use crate::config::environment::{self, Environment, ReadError};
 use crate::config::secret::Secret;
+use crate::files::{self, UNDECODABLE};
 use crate::tls::{KeyPairError, TlsError, TrustError, certificates};
 use data_encoding::BASE64;
 
@@ -40,11 +41,11 @@ pub(in crate::config) fn read(
     }
 
     if !options.ca_file.is_empty() {
-        let ca = environment::read(environment, &options.ca_file).map_err(TlsError::CaFile)?;
+        let ca = read_pem(environment, &options.ca_file).map_err(TlsError::CaFile)?;
         if !block_types(&ca).iter().any(|kind| kind == CERTIFICATE) {
             return Err(TrustError::MalformedCaFile.into());
         }
-        options.ca = Some(ca);
+        options.ca = Some(ca.into_bytes());
     }
     Ok(())
 }
@@ -55,13 +56,37 @@ fn read_pair(
     environment: &dyn Environment,
     pair: &mut CertificatePair,
 ) -> Result<(), KeyPairError> {
-    pair.chain = environment::read(environment, &pair.cert_file)?;
-    let key = environment::read(environment, &pair.key_file)?;
-    check_chain(&block_types(&pair.chain))?;
+    let chain = read_pem(environment, &pair.cert_file)?;
+    let key = read_pem(environment, &pair.key_file)?;
+    check_chain(&block_types(&chain))?;
     check_key(&block_types(&key))?;
-    certificates::load(&pair.chain, &key)?;
-    pair.key = Secret::new(String::from_utf8_lossy(&key));
+    certificates::load(chain.as_bytes(), key.as_bytes())?;
+    pair.chain = chain.into_bytes();
+    pair.key = Secret::new(key);
     Ok(())
+}
+
+/// Reads a PEM file, and returns the lines of its blocks without padding.
+fn read_pem(environment: &dyn Environment, path: &str) -> Result<String, ReadError> {
+    let text = environment::read(environment, path, files::MAX_BYTES)?.text;
+    let mut pem = String::with_capacity(text.len());
+    let mut is_in_block = false;
+    for (index, padded) in text.split('\n').enumerate() {
+        for line in files::trimmed_lines(padded) {
+            if line.starts_with("-----") {
+                is_in_block = line.starts_with("-----BEGIN ");
+            } else if !is_in_block {
+                continue;
+            }
+            // The PEM parser would skip this block without an error.
+            if is_in_block && line.contains(UNDECODABLE) {
+                return Err(ReadError::undecodable(path, index + 1));
+            }
+            pem.push_str(line);
+            pem.push('\n');
+        }
+    }
+    Ok(pem)
 }
 
 fn is_key(kind: &str) -> bool {
@@ -83,11 +108,10 @@ fn check_key(kinds: &[String]) -> Result<(), KeyPairError> {
 }
 
 /// The types of the PEM blocks in a file, in order. Blocks that are not well formed do not count.
-fn block_types(content: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(content);
+fn block_types(text: &str) -> Vec<String> {
     let mut kinds = Vec::new();
     let mut open: Option<(String, String)> = None;
-    for line in text.lines().map(str::trim_end) {
+    for line in text.lines() {
         let label = |prefix: &str| line.strip_prefix(prefix)?.strip_suffix("-----");
         if let Some(kind) = label("-----BEGIN ") {
             open = Some((kind.to_owned(), String::new()));
@@ -101,7 +125,7 @@ fn block_types(content: &[u8]) -> Vec<String> {
         } else if let Some((_, body)) = &mut open
             && !line.contains(':')
         {
-            body.push_str(line.trim());
+            body.push_str(line);
         }
     }
     kinds
@@ -118,16 +142,16 @@ mod tests {
     #[test]
     fn pem_block_types_are_listed_and_malformed_blocks_are_skipped() {
         let both = format!("{}{}", pem("EC PARAMETERS"), pem("EC PRIVATE KEY"));
-        assert_eq!(block_types(both.as_bytes()), ["EC PARAMETERS", "EC PRIVATE KEY"]);
+        assert_eq!(block_types(&both), ["EC PARAMETERS", "EC PRIVATE KEY"]);
         let broken = "-----BEGIN CERTIFICATE-----\n***\n-----END CERTIFICATE-----\n";
-        assert!(block_types(broken.as_bytes()).is_empty());
-        assert!(block_types(b"-----BEGIN CERTIFICATE-----\nAQID\n").is_empty());
+        assert!(block_types(broken).is_empty());
+        assert!(block_types("-----BEGIN CERTIFICATE-----\nAQID\n").is_empty());
     }
 
     #[test]
     fn swapped_certificate_and_key_files_are_reported() {
-        let certificate = block_types(pem("CERTIFICATE").as_bytes());
-        let key = block_types(pem("PRIVATE KEY").as_bytes());
+        let certificate = block_types(&pem("CERTIFICATE"));
+        let key = block_types(&pem("PRIVATE KEY"));
         assert!(check_chain(&certificate).is_ok() && check_key(&key).is_ok());
         assert!(
             check_chain(&key)

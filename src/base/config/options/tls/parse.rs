@@ -3,8 +3,10 @@
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
 use crate::config::hints;
 use crate::config::lang::{Kind, Table, Value};
-use crate::config::load::{Loader, SecondsError, array, boolean, integer, seconds, string, table};
+use crate::config::literal::{check_not_empty, path};
+use crate::config::load::{Loader, array, boolean, integer, string, table};
 use crate::config::options::defaults;
+use crate::config::quantity::{SecondsError, has_time_unit};
 use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 use std::fmt::Display;
@@ -21,11 +23,11 @@ pub(in crate::config) enum TlsUse {
 impl TlsOptions {
     /// Reads the block and the files it names.
     pub(in crate::config) fn load(
-        loader: &Loader<'_>,
+        loader: &mut Loader<'_>,
         value: &Value,
         purpose: TlsUse,
     ) -> Result<TlsOptions, Diagnostic> {
-        let mut options = TlsOptions::parse(value, purpose)?;
+        let mut options = TlsOptions::parse(loader, value, purpose)?;
         files::read(loader.environment, &mut options)
             .map_err(|error| Diagnostic::at(value, error.to_string()))?;
         if purpose == TlsUse::Peers {
@@ -34,15 +36,23 @@ impl TlsOptions {
         Ok(options)
     }
 
-    fn parse(block: &Value, purpose: TlsUse) -> Result<TlsOptions, Diagnostic> {
+    fn parse(
+        loader: &mut Loader<'_>,
+        block: &Value,
+        purpose: TlsUse,
+    ) -> Result<TlsOptions, Diagnostic> {
         let mut options = TlsOptions::default();
+        let mut ca_file = None;
         let fail = |value: &Value, text: String| Err(Diagnostic::at(value, text));
         for (key, value) in table(block)?.iter() {
             let name = key.to_lowercase();
             match name.as_str() {
                 "cert_file" => options.cert_file = file_name(&name, value)?,
                 "key_file" => options.key_file = file_name(&name, value)?,
-                "ca_file" => options.ca_file = file_name(&name, value)?,
+                "ca_file" => {
+                    options.ca_file = file_name(&name, value)?;
+                    ca_file = Some(value);
+                }
                 "insecure" => options.insecure = switch(&name, value)?,
                 "verify" => match value.kind {
                     Kind::Bool(on) => options.verify |= on,
@@ -84,8 +94,9 @@ impl TlsOptions {
                     })?;
                 }
                 "timeout" => {
-                    let timeout =
-                        seconds(value).map_err(|e| invalid(value, format!("'timeout' {e}")))?;
+                    let timeout = loader
+                        .seconds(value)
+                        .map_err(|e| invalid(value, format!("'timeout' {e}")))?;
                     options.timeout = text::seconds(timeout);
                 }
                 "connection_rate_limit" => {
@@ -125,7 +136,7 @@ impl TlsOptions {
                     }
                 }
                 "handshake_first" | "first" | "immediate" => {
-                    handshake_first(&mut options, key, value)?;
+                    handshake_first(loader, &mut options, key, value)?;
                 }
                 "ocsp_peer" => {
                     options.ocsp_peer = Some(match &value.kind {
@@ -134,7 +145,7 @@ impl TlsOptions {
                         }
                         // Wrap an error inside `ocsp_peer` in a second error, at the position of
                         // the `ocsp_peer` block.
-                        Kind::Table(fields) => ocsp_peer(fields)
+                        Kind::Table(fields) => ocsp_peer(loader, fields)
                             .map_err(|error| Diagnostic::at(value, error.to_string()))?,
                         _ => {
                             let found = block.type_name();
@@ -156,6 +167,11 @@ impl TlsOptions {
             }
         }
 
+        if let Some(value) = ca_file
+            && (options.verify || options.verify_optional || purpose == TlsUse::Peers)
+        {
+            check_not_empty(value, "a certificate of any public authority would log in")?;
+        }
         if options.verify_optional && options.verify {
             let text =
                 "cannot combine 'verify: optional' with options requiring client certificates";
@@ -187,7 +203,8 @@ fn invalid(value: &Value, reason: impl Display) -> Diagnostic {
 }
 
 fn file_name(key: &str, value: &Value) -> Result<String, Diagnostic> {
-    string(value).map_err(|_| invalid(value, format!("expected '{key}' to be filename")))
+    string(value).map_err(|_| invalid(value, format!("expected '{key}' to be filename")))?;
+    path(value)
 }
 
 fn switch(key: &str, value: &Value) -> Result<bool, Diagnostic> {
@@ -239,12 +256,17 @@ fn certificate_store(value: &Value) -> String {
     .to_owned()
 }
 
-fn handshake_first(options: &mut TlsOptions, key: &str, value: &Value) -> Result<(), Diagnostic> {
+fn handshake_first(
+    loader: &mut Loader<'_>,
+    options: &mut TlsOptions,
+    key: &str,
+    value: &Value,
+) -> Result<(), Diagnostic> {
     let fail = |text: String| Err(Diagnostic::at(value, text));
     match &value.kind {
         Kind::Bool(on) => options.handshake_first = *on,
-        Kind::String(_) => {
-            let written = string(value)?;
+        _ if has_time_unit(value) => {
+            let written = value.as_free_text().unwrap_or_default();
             match written.to_lowercase().as_str() {
                 "true" | "on" => options.handshake_first = true,
                 "false" | "off" => options.handshake_first = false,
@@ -252,7 +274,7 @@ fn handshake_first(options: &mut TlsOptions, key: &str, value: &Value) -> Result
                     options.handshake_first = true;
                     options.handshake_first_fallback = defaults::HANDSHAKE_FIRST_FALLBACK;
                 }
-                _ => match text::parse_duration(&written) {
+                _ => match loader.duration_text(value)? {
                     Ok(delay) => {
                         options.handshake_first = true;
                         options.handshake_first_fallback = delay.clamp_to_zero();
@@ -287,7 +309,8 @@ fn certificates(block: &Value, value: &Value) -> Result<Vec<CertificatePair>, Di
         let mut last = item;
         for (key, value) in fields.iter() {
             last = value;
-            let file = string(value).map_err(|_| unsupported(value, value.type_name()))?;
+            string(value).map_err(|_| unsupported(value, value.type_name()))?;
+            let file = path(value)?;
             match key {
                 "cert_file" => pair.cert_file = file,
                 "key_file" => pair.key_file = file,
@@ -321,12 +344,12 @@ fn min_version(value: &Value) -> Result<TlsVersion, Diagnostic> {
 }
 
 /// `ocsp_peer {}`. Negative numbers leave the default.
-fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
+fn ocsp_peer(loader: &mut Loader<'_>, fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
     let mut options = OcspPeerOptions::default();
     for (key, value) in fields.iter() {
         let switch = || boolean(value).map_err(|_| unknown_peer_field(key, value));
-        let seconds = || {
-            seconds(value).map_err(|error| {
+        let mut seconds = || {
+            loader.seconds(value).map_err(|error| {
                 let error = match &error {
                     SecondsError::WrongType => "unexpected type",
                     SecondsError::Malformed(text) => text.as_str(),

@@ -197,7 +197,7 @@ impl Leaf {
             options.nkey.expose()
         } else {
             let path = &options.credentials;
-            content = std::fs::read_to_string(path)
+            content = nats_base::files::read_text(path)
                 .map_err(|e| format!("Unable to read credentials {path:?}: {e}"))?;
             let found = credentials(&content);
             let (token, seed) = found.ok_or_else(|| format!("No credentials in {path:?}"))?;

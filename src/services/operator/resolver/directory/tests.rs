@@ -286,3 +286,16 @@ fn listing_and_hashing_accounts_reads_no_file() {
     assert_ne!(directory.hash(), [0; 32]);
     assert_eq!((disk.calls(), disk.bytes_read()), before);
 }
+
+#[test]
+fn a_file_with_armour_and_a_byte_order_mark_is_read_as_its_jwt() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = KeyPair::new_account();
+    let claims = token(&a, NOW, 0);
+    let content = format!(
+        "\u{feff}-----BEGIN NATS ACCOUNT JWT-----\r\n{claims} \r\n------END NATS ACCOUNT JWT------\r\n"
+    );
+    fs::write(dir.path().join(format!("{}.jwt", a.public_key())), content).unwrap();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    assert_eq!(directory.load(&a.public_key(), NOW), Some(claims));
+}

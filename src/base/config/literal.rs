@@ -1,0 +1,186 @@
+//! Secrets, URLs and paths, which are refused if their text cannot be what the operator means: a
+//! variable that nothing expands or that is empty, a `~`, or the backslashes of Windows.
+//!
+//! Each refusal stops a server that a Go server would start, so the rules are narrow, and single
+//! quotes switch them off (docs/values.md).
+
+use super::environment::Environment;
+use super::lang::{Table, Value};
+use super::load::{Loader, string};
+use super::report::Diagnostic;
+use super::secret::Secret;
+use super::text::quote;
+
+/// The reason why a text is not taken as it stands.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LiteralError {
+    /// The text refers to the variable with this name.
+    #[error("the variable {0} is not expanded here")]
+    Placeholder(String),
+    /// A path begins with `~`.
+    #[error(
+        "\"~\" is not expanded here: write the whole path, or ./~ for a directory of that name"
+    )]
+    Tilde,
+    /// A path has a tab, a line end or the like.
+    #[error("the path has the control character {0:?}")]
+    Control(char),
+}
+
+/// Checks a path that is given on the command line, and converts it.
+///
+/// # Errors
+/// The path has something that a shell should have replaced.
+pub fn written_path<T: From<String>>(text: &str) -> Result<T, LiteralError> {
+    if let Some(name) = placeholder(text, |_| false) {
+        return Err(LiteralError::Placeholder(name.to_owned()));
+    }
+    check_path(text).map(|()| text.to_owned().into())
+}
+
+pub(super) fn check_path(text: &str) -> Result<(), LiteralError> {
+    if text.starts_with('~') {
+        return Err(LiteralError::Tilde);
+    }
+    text.chars().find(char::is_ascii_control).map_or(Ok(()), |c| Err(LiteralError::Control(c)))
+}
+
+/// Returns the name in the first `${NAME}` of a text, or in the first `$NAME` that is defined.
+pub(super) fn placeholder(text: &str, is_defined: impl Fn(&str) -> bool) -> Option<&str> {
+    if text.strip_prefix('$').is_some_and(begins_bcrypt_hash) {
+        return None;
+    }
+    text.split('$').skip(1).find_map(|after| {
+        let braced = after.strip_prefix('{');
+        let name = leading_name(braced.unwrap_or(after));
+        // Shells define `_`, which a generated password may well have after a dollar sign.
+        if !name.contains(|c: char| c.is_ascii_alphabetic()) {
+            return None;
+        }
+        let is_placeholder = match braced.and_then(|braced| braced.strip_prefix(name)) {
+            Some(rest) => rest.starts_with(['}', ':', '-']) && rest.contains('}'),
+            None => is_defined(name),
+        };
+        is_placeholder.then_some(name)
+    })
+}
+
+/// Returns whether the text after a dollar sign begins as a bcrypt hash does.
+pub(super) fn begins_bcrypt_hash(text: &str) -> bool {
+    ["2a$", "2b$", "2x$", "2y$"].iter().any(|version| text.starts_with(version))
+}
+
+/// Returns the name of a variable with which `text` begins, or an empty text.
+pub(super) fn leading_name(text: &str) -> &str {
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        return "";
+    }
+    text.split(|c: char| c != '_' && !c.is_ascii_alphanumeric()).next().unwrap_or_default()
+}
+
+pub(super) fn placeholder_advice(name: &str) -> String {
+    format!(
+        "A variable must be the whole value, without quotes or braces: put the whole text into it, \
+         and write ${name}. For the literal text, use single quotes"
+    )
+}
+
+/// Returns a warning for a refusal of `directory`, if a server has already stored streams there.
+pub(super) fn existing_store(environment: &dyn Environment, directory: &str) -> Option<String> {
+    environment.is_writable_directory(&format!("{directory}/jetstream"))?;
+    let directory = quote(directory);
+    Some(format!("A store exists in {directory}: move it to the new path before the next start"))
+}
+
+fn refusal(value: &Value, error: &LiteralError) -> Diagnostic {
+    let hint = match error {
+        LiteralError::Placeholder(name) => Some(placeholder_advice(name)),
+        LiteralError::Tilde => None,
+        LiteralError::Control(_) => Some(
+            "A backslash begins an escape, such as \\t or \\n: write the path with slashes"
+                .to_owned(),
+        ),
+    };
+    Diagnostic::at(value, error.to_string()).with_hint(hint)
+}
+
+/// Refuses a value that has a placeholder.
+pub(super) fn check_expanded(value: &Value) -> Result<(), Diagnostic> {
+    match &value.spelling.placeholder {
+        Some(name) => Err(refusal(value, &LiteralError::Placeholder(name.to_string()))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a value that comes from an empty environment variable; `effect` says what would happen.
+pub(super) fn check_not_empty(value: &Value, effect: &str) -> Result<(), Diagnostic> {
+    match (&value.spelling.variable, value.as_text()) {
+        (Some(name), Some(text)) if text.is_empty() => {
+            let text = format!("the environment variable {name} is empty, so {effect}");
+            let hint = "Set the variable. If that effect is meant, write \"\" in the file";
+            Err(Diagnostic::at(value, text).with_hint(Some(hint.to_owned())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The text of a URL.
+pub(super) fn url_text(value: &Value) -> Result<String, Diagnostic> {
+    check_expanded(value)?;
+    string(value)
+}
+
+/// The path of a file or a directory.
+pub(super) fn path(value: &Value) -> Result<String, Diagnostic> {
+    check_expanded(value)?;
+    let text = string(value)?;
+    if !value.spelling.is_literal {
+        check_path(&text).map_err(|error| refusal(value, &error))?;
+    }
+    Ok(text)
+}
+
+impl Loader<'_> {
+    /// A password, a token or a key.
+    pub(super) fn secret(&mut self, value: &Value) -> Result<Secret, Diagnostic> {
+        self.ok(check_expanded(value));
+        self.free_text(value).map(Secret::new)
+    }
+
+    /// `store_dir`. A refusal is reported at the key itself, and does not end the block.
+    pub(super) fn store_dir(&mut self, value: &Value) -> Result<String, Diagnostic> {
+        let directory = string(value)?;
+        self.ok(check_not_empty(value, "the store would be in the default directory"));
+        if let Err(error) = path(value) {
+            self.refuse(error);
+            if let Some(warning) = existing_store(self.environment, &directory) {
+                self.error(value, warning);
+            }
+        }
+        Ok(directory)
+    }
+
+    /// Refuses an `authorization` block or a user in which an empty variable switches off the
+    /// password, or the whole login. A block may leave one way to log in empty if it has another.
+    pub(super) fn check_login(&mut self, fields: &Table) {
+        const USER: [&str; 2] = ["user", "username"];
+        const PASSWORD: [&str; 2] = ["pass", "password"];
+        const OTHERS: [&str; 6] = ["token", "users", "nkey", "auth_callout", "auth_hook", "oidc"];
+        let values = |names: &'static [&str]| {
+            let is_named = |key: &str| names.iter().any(|name| key.eq_ignore_ascii_case(name));
+            fields.iter().filter(move |(key, _)| is_named(key)).map(|(_, value)| value)
+        };
+        let is_set =
+            |names| values(names).any(|it| it.as_text().is_none_or(|text| !text.is_empty()));
+
+        if is_set(&USER) {
+            for value in values(&PASSWORD) {
+                self.ok(check_not_empty(value, "the user would need no password"));
+            }
+        } else if !is_set(&OTHERS) {
+            for value in values(&USER).chain(values(&OTHERS)) {
+                self.ok(check_not_empty(value, "no login would be required"));
+            }
+        }
+    }
+}
