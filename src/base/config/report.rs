@@ -9,6 +9,7 @@ use super::hints;
 use super::lang::{LanguageError, Position, Table, Value};
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 
 /// An error or a warning about a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,7 +158,7 @@ impl fmt::Display for Report {
 
 /// The positions of a configuration's keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyPositions(HashMap<String, Position>);
+pub struct KeyPositions(Arc<HashMap<String, Position>>);
 
 impl KeyPositions {
     /// Collects the keys of a table, the keys of its blocks as `block.key`, and one key of each
@@ -186,7 +187,7 @@ impl KeyPositions {
                 tables.extend(elements.chain([value]).filter_map(Value::as_table));
             }
         }
-        KeyPositions(places)
+        KeyPositions(Arc::new(places))
     }
 
     /// The position of the first of `keys` that is present; `|` separates the keys.
