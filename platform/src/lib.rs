@@ -33,6 +33,7 @@ pub use linux::*;
 pub use portable::*;
 #[cfg(all(target_os = "linux", debug_assertions))]
 pub use switch::*;
+pub use tree::{sync_dir, sync_dir_if_supported};
 pub use usage::{ProcessStat, TICKS_PER_SECOND};
 
 use nix::sys::statvfs::{Statvfs, statvfs};

@@ -12,7 +12,9 @@ pub use scheduling::set_time_slice;
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, TMPFS_MAGIC, statfs};
 use nix::sys::sysinfo::sysinfo;
+use nix::sys::utsname::uname;
 use std::ffi::c_void;
 use std::fs::{self, File};
 use std::io;
@@ -48,16 +50,35 @@ pub fn evict(file: &File) {
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
 }
 
-/// Makes everything below `dir` durable, by syncing its file system.
+/// Makes everything below `dir` durable: by syncing its file system where that is known to work,
+/// and otherwise file by file.
 ///
 /// # Errors
 /// The directory cannot be opened, or the disk reports an error.
 pub fn sync_tree(dir: &Path) -> io::Result<()> {
+    if !has_bulk_sync(dir) {
+        return crate::tree::sync_each(dir);
+    }
     match nix::unistd::syncfs(File::open(dir)?) {
         // A sandbox may lack the call, or forbid it.
         Err(Errno::ENOSYS | Errno::EPERM) => crate::tree::sync_each(dir),
         synced => synced.map_err(io::Error::from),
     }
+}
+
+/// Whether [`sync_tree`] can use `syncfs`. On FUSE, that call reports success without syncing
+/// anything, and before Linux 5.8 it reports no write errors (syncfs(2)).
+pub fn has_bulk_sync(dir: &Path) -> bool {
+    // `nix` lacks this constant on musl.
+    const XFS: FsType = FsType(0x5846_5342);
+    let trusted = [EXT4_SUPER_MAGIC, XFS, BTRFS_SUPER_MAGIC, TMPFS_MAGIC];
+    statfs(dir).is_ok_and(|found| trusted.contains(&found.filesystem_type()))
+        && uname().is_ok_and(|it| reports_write_errors(&it.release().to_string_lossy()))
+}
+
+fn reports_write_errors(release: &str) -> bool {
+    let mut numbers = release.split(|it: char| !it.is_ascii_digit()).map(|it| it.parse().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()) >= Some((5_u32, 8))
 }
 
 /// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot
@@ -121,4 +142,30 @@ pub unsafe fn interrupted_at(context: *mut c_void) -> Option<usize> {
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let at = None;
     at
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syncfs_is_trusted_only_on_listed_file_systems_and_from_linux_5_8() {
+        assert!(!has_bulk_sync(Path::new("/proc")));
+        for release in ["5.8.0", "5.10.0-28-amd64", "6.1", "10.0-rc1"] {
+            assert!(reports_write_errors(release), "{release}");
+        }
+        for release in ["5.7.19", "4.18.0-553.el8_10.x86_64", "6", ""] {
+            assert!(!reports_write_errors(release), "{release}");
+        }
+    }
+
+    #[test]
+    fn a_file_system_without_directory_sync_is_named_as_the_cause() {
+        let dir = Path::new("/proc");
+        let error = crate::sync_dir(dir).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+        assert_eq!(error.to_string(), "the file system cannot sync a directory");
+        crate::sync_dir_if_supported(dir).unwrap();
+        assert!(crate::sync_dir_if_supported(&dir.join("missing")).is_err());
+    }
 }

@@ -40,6 +40,12 @@ pub fn sync_tree(dir: &Path) -> io::Result<()> {
     crate::tree::sync_each(dir)
 }
 
+/// Returns `true`, because [`sync_tree`] flushes the drive's cache once, and a sync of each file
+/// would flush it each time.
+pub fn has_bulk_sync(_dir: &Path) -> bool {
+    true
+}
+
 /// The machine's memory in bytes.
 pub fn memory_bytes() -> Option<u64> {
     // SAFETY: `sysconf` only returns a number.

@@ -230,6 +230,10 @@ impl Disk for ExactNamesDisk {
         self.disk.sync_file_system(dir)
     }
 
+    fn has_bulk_sync(&self, dir: &Path) -> bool {
+        self.disk.has_bulk_sync(dir)
+    }
+
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
         Ok(!self.is_alias(path)? && self.disk.is_mount_point(path)?)
     }

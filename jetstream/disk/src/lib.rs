@@ -197,9 +197,15 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes everything below `dir` durable, whichever process wrote it (`syncfs` on Linux). It
-    /// may stop at [mount points](Disk::is_mount_point).
+    /// Makes everything below `dir` durable, whichever process wrote it. It may stop at
+    /// [mount points](Disk::is_mount_point).
     fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
+
+    /// Whether [`Disk::sync_file_system`] is cheaper than syncing many single paths. Otherwise it
+    /// syncs every file below `dir`, also the unchanged ones.
+    fn has_bulk_sync(&self, _dir: &Path) -> bool {
+        true
+    }
 
     /// Whether `path` is a directory on another file system than its parent, or a symbolic link to
     /// a directory. False if it does not exist.

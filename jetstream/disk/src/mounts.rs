@@ -41,19 +41,20 @@ pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Syncs the file systems whose mount points lie on the path from `root` to any of `dirs`.
-pub(super) fn sync_mounts<'a>(
+/// Returns the mount points on the path from `root` to any of `dirs`.
+pub(super) fn mount_points<'a>(
     disk: &dyn Disk,
     root: &Path,
     dirs: impl Iterator<Item = &'a Path>,
-) -> io::Result<()> {
+) -> io::Result<Vec<&'a Path>> {
+    let mut found = Vec::new();
     let mut seen = BTreeSet::from_iter(root.ancestors());
     for dir in dirs {
         for above in dir.ancestors().take_while(|above| seen.insert(*above)) {
             if disk.is_mount_point(above)? {
-                disk.sync_file_system(above)?;
+                found.push(above);
             }
         }
     }
-    Ok(())
+    Ok(found)
 }

@@ -154,6 +154,10 @@ impl Disk for RealDisk {
         platform::sync_tree(dir)
     }
 
+    fn has_bulk_sync(&self, dir: &Path) -> bool {
+        platform::has_bulk_sync(dir)
+    }
+
     fn file_id(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
         Ok(super::if_exists(fs::metadata(path))?.map(|found| (found.dev(), found.ino())))
     }
@@ -173,7 +177,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        platform::sync_dir_if_supported(dir)
     }
 
     fn cache_id(&self, dir: &Path) -> Option<String> {

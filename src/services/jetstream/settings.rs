@@ -55,6 +55,9 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         }
     };
     prepare_store_dir(&store_dir)?;
+    if let Some(warning) = check_directory_sync(platform::sync_dir(&store_dir), commit(o))? {
+        log_warn!(server.log, "{warning}");
+    }
     super::relocation::relocate_accounts(server, &store_dir)?;
 
     let info = server.info();
@@ -335,10 +338,26 @@ fn create_durably(dir: &Path) -> std::io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|above| !above.exists()).count();
     std::fs::create_dir_all(&dir)?;
-    dir.ancestors()
-        .skip(1)
-        .take(missing)
-        .try_for_each(|above| std::fs::File::open(above)?.sync_all())
+    dir.ancestors().skip(1).take(missing).try_for_each(platform::sync_dir_if_supported)
+}
+
+/// Refuses a file system that cannot sync a directory, unless the configuration accepts losses. In
+/// that case, returns a warning. The stores report other errors when they meet them.
+fn check_directory_sync(
+    synced: std::io::Result<()>,
+    commit: Commit,
+) -> Result<Option<&'static str>, StartError> {
+    if !synced.is_err_and(|error| error.kind() == std::io::ErrorKind::Unsupported) {
+        return Ok(None);
+    }
+    let text = "the file system of the storage directory cannot sync a directory, so a power loss \
+                may lose whole files";
+    match commit {
+        Commit::Lazy(_) => Ok(Some(text)),
+        Commit::Durable => Err(StartError(format!(
+            "{text}: choose another `store_dir`, or accept that risk with `sync_interval: \"2m\"`"
+        ))),
+    }
 }
 
 fn three_quarters(bytes: i64) -> i64 {
@@ -457,6 +476,16 @@ mod tests {
     use super::*;
     use nats_base::config::options::gateway::RemoteGatewayOptions;
     use nats_base::config::url::Url;
+
+    #[test]
+    fn a_store_that_cannot_sync_directories_needs_a_sync_interval() {
+        let unsupported = || Err(std::io::ErrorKind::Unsupported.into());
+        let StartError(text) = check_directory_sync(unsupported(), Commit::Durable).unwrap_err();
+        assert!(text.contains("cannot sync a directory") && text.contains("sync_interval"));
+        let lazy = Commit::Lazy(std::time::Duration::from_secs(120));
+        assert!(check_directory_sync(unsupported(), lazy).unwrap().is_some());
+        assert_eq!(check_directory_sync(Ok(()), Commit::Durable).unwrap(), None);
+    }
 
     #[test]
     fn only_a_positive_sync_interval_allows_acks_before_fsync() {

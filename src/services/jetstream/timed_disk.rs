@@ -1,5 +1,6 @@
 //! A disk wrapper that measures sync durations and detects stalled calls.
 
+use jetstream_api::guarantees::Commit;
 use jetstream_disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
 use nats_base::histogram::{FIRST_NANOS, Histogram, Snapshot};
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ const STALLED_FACTOR: u32 = 10;
 pub(super) struct TimedDisk {
     disk: RealDisk,
     times: Arc<DiskTimes>,
+    commit: Commit,
 }
 
 #[derive(Debug)]
@@ -34,8 +36,8 @@ struct TimedFile {
 }
 
 impl TimedDisk {
-    pub fn new(times: &Arc<DiskTimes>) -> TimedDisk {
-        TimedDisk { disk: RealDisk, times: times.clone() }
+    pub fn new(times: &Arc<DiskTimes>, commit: Commit) -> TimedDisk {
+        TimedDisk { disk: RealDisk, times: times.clone(), commit }
     }
 }
 
@@ -168,8 +170,16 @@ impl Disk for TimedDisk {
         self.disk.sync_file_system(dir)
     }
 
+    fn has_bulk_sync(&self, dir: &Path) -> bool {
+        self.disk.has_bulk_sync(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.times.sync(|| self.disk.sync_dir(dir))
+        // Startup has checked the store directory, but an account may be on another file system.
+        self.times.sync(|| match self.commit {
+            Commit::Durable => platform::sync_dir(dir),
+            Commit::Lazy(_) => self.disk.sync_dir(dir),
+        })
     }
 
     fn cache_id(&self, dir: &Path) -> Option<String> {
@@ -237,7 +247,7 @@ mod tests {
     fn file_and_directory_syncs_are_counted_but_writes_are_not() {
         let dir = tempfile::tempdir().expect("a directory");
         let times = Arc::new(DiskTimes::new());
-        let (disk, syncs) = (TimedDisk::new(&times), times.syncs());
+        let (disk, syncs) = (TimedDisk::new(&times, Commit::Durable), times.syncs());
         let file = disk.open(&dir.path().join("f"), OpenMode::CreateTruncate).expect("opens");
         file.write_at(b"x", 0).expect("writes");
         assert_eq!(syncs.snapshot().count, 0);

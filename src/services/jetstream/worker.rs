@@ -227,7 +227,7 @@ pub(super) fn start(
     let seed = server.core().random_below(u64::MAX);
     let times = Arc::new(DiskTimes::new());
     let store_dir = settings.store_dir.clone();
-    let mut disk: SharedDisk = Arc::new(TimedDisk::new(&times));
+    let mut disk: SharedDisk = Arc::new(TimedDisk::new(&times, settings.guarantees.commit));
     let ignores_case = jetstream_disk::ignores_case(&*disk, &store_dir)
         .map_err(|error| StartError(format!("could not read storage directory - {error}")))?;
     if ignores_case {

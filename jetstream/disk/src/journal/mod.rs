@@ -45,7 +45,7 @@ use self::live::{LivePaths, UnsyncedPaths};
 use self::open_files::OpenFiles;
 pub use self::replay::ReplayReport;
 use self::writer::Writer;
-use super::mounts::sync_mounts;
+use super::mounts::mount_points;
 use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
 
 /// The maximum size of a job that goes through the journal. For a larger job, writing the data
@@ -72,7 +72,8 @@ const MIN_CHECKPOINT_BYTES: u64 = 512 << 10;
 /// If checkpoints fall behind by this factor, jobs sync their own files.
 const MAX_CHECKPOINT_LAG: u64 = 2;
 /// The maximum number of files and directories that a checkpoint syncs individually, which leaves
-/// the disk available for other work. With more paths, the checkpoint syncs the whole file system.
+/// the disk available for other work. With more paths, the checkpoint syncs the whole file system,
+/// if that [is cheaper](super::Disk::has_bulk_sync).
 const MAX_SINGLE_SYNCS: usize = 1_024;
 /// Replaces [`MAX_SINGLE_SYNCS`] in a checkpoint that a client waits for.
 const MAX_AWAITED_SYNCS: usize = 64;
@@ -520,16 +521,17 @@ impl Journal {
     /// The process lacks descriptors or memory, which is not the fault of a path.
     fn sync(&self, unsynced: UnsyncedPaths, max_single: usize) -> io::Result<PathErrors> {
         if unsynced.files.len() + unsynced.dirs.len() > max_single {
-            return match self.sync_file_systems(&unsynced) {
-                Ok(()) => Ok(PathErrors::new()),
-                Err(error) if is_exhausted(&error) => Err(error),
+            match self.sync_file_systems(&unsynced) {
+                Ok(true) => return Ok(PathErrors::new()),
+                Ok(false) => {}
+                Err(error) if is_exhausted(&error) => return Err(error),
                 Err(error) => {
                     // The error may belong to any of the files.
                     let mut live = self.live();
                     unsynced.files.iter().for_each(|path| live.failures.add_suspect(path, 0));
-                    Ok([(self.root.clone(), error)].into())
+                    return Ok([(self.root.clone(), error)].into());
                 }
-            };
+            }
         }
 
         let UnsyncedPaths { mut files, mut dirs } = unsynced;
@@ -564,11 +566,17 @@ impl Journal {
         if self.live().failures.is_suspect(path) { Err(earlier_failure()) } else { Ok(()) }
     }
 
-    fn sync_file_systems(&self, UnsyncedPaths { files, dirs }: &UnsyncedPaths) -> io::Result<()> {
-        self.disk.sync_file_system(&self.root)?;
+    /// Returns `false`, and syncs nothing, if any of the file systems has no bulk sync.
+    fn sync_file_systems(&self, UnsyncedPaths { files, dirs }: &UnsyncedPaths) -> io::Result<bool> {
         let parents = files.iter().filter_map(|file| file.parent());
-        sync_mounts(&*self.disk, &self.root, parents.chain(dirs.iter().map(PathBuf::as_path)))?;
+        let dirs = parents.chain(dirs.iter().map(PathBuf::as_path));
+        let mut mounts = vec![self.root.as_path()];
+        mounts.extend(mount_points(&*self.disk, &self.root, dirs)?);
+        if !mounts.iter().all(|mount| self.disk.has_bulk_sync(mount)) {
+            return Ok(false);
+        }
+        mounts.iter().try_for_each(|mount| self.disk.sync_file_system(mount))?;
         let is_sound = self.live().failures.suspects().is_disjoint(files);
-        if is_sound { Ok(()) } else { Err(earlier_failure()) }
+        if is_sound { Ok(true) } else { Err(earlier_failure()) }
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::directory::Contents;
 use super::failures::PathErrors;
 use super::format::{ANCHOR_LEN, Kind, Record};
-use crate::mounts::sync_mounts;
+use crate::mounts::mount_points;
 use crate::{
     Disk, OpenMode, is_exhausted, is_full, read_full_at, remove_file_if_exists, staging_path,
 };
@@ -68,7 +68,9 @@ pub(super) fn replay(
         return Err(io::Error::new(error.kind(), format!("restore {}: {error}", path.display())));
     }
 
-    sync_mounts(disk, root, done.iter().filter_map(|path| path.parent()))?;
+    for mount in mount_points(disk, root, done.iter().filter_map(|path| path.parent()))? {
+        disk.sync_file_system(mount)?;
+    }
     let unrestored = errors.into_iter().map(|(path, error)| (path, error.to_string())).collect();
     Ok(ReplayReport { restored, is_damaged, was_stale: false, unrestored })
 }

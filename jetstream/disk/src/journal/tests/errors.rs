@@ -12,6 +12,8 @@ struct Plan {
     /// The number of matching calls that succeed first, and the number that then fail.
     skipped: u64,
     failing: u64,
+    /// The file system on which `sync_file_system` does nothing, like `syncfs` on FUSE.
+    without_bulk_sync: Option<PathBuf>,
 }
 
 /// A failed sync drops the unsynced writes. The directory `M` is a mount point once it exists.
@@ -119,7 +121,14 @@ impl Disk for FailingDisk {
         Ok(path == dir("M") && self.sim.metadata(path).is_ok())
     }
 
+    fn has_bulk_sync(&self, dir: &Path) -> bool {
+        self.plan.lock().without_bulk_sync.as_deref() != Some(dir)
+    }
+
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        if !self.has_bulk_sync(dir) {
+            return Ok(());
+        }
         let mut result = self.sim.sync_dir(dir);
         for entry in self.sim.list(dir)? {
             let path = dir.join(entry.name);
@@ -148,6 +157,7 @@ fn errors_in_one_directory_fail_no_other_directory_and_lose_no_data() {
             only_syncs: random.below(2) == 0,
             skipped: random.below(8),
             failing: [1, 3, u64::MAX][random.below(3) as usize],
+            ..Plan::default()
         };
 
         // Like a stream, each directory stops at its first error. `before` is its last known
@@ -237,7 +247,7 @@ fn with_two_blocks() -> (FailingDisk, Store, [PathBuf; 2]) {
 }
 
 fn failing_syncs(path: &Path, failing: u64) -> Plan {
-    Plan { below: path.into(), only_syncs: true, skipped: 0, failing }
+    Plan { below: path.into(), only_syncs: true, failing, ..Plan::default() }
 }
 
 #[test]
@@ -305,6 +315,25 @@ fn startup_syncs_files_that_a_killed_server_left_on_a_separate_mount() {
     write_new(&disk, &path, b"of a killed server").expect("written");
     disk.start();
     assert!(!disk.sim.has_unsynced(&path));
+}
+
+#[test]
+fn a_checkpoint_of_many_paths_syncs_each_on_a_file_system_without_bulk_sync() {
+    for (mount, name) in [(PathBuf::from(ROOT), "A"), (dir("M"), "M")] {
+        let disk = FailingDisk::new(1);
+        let paths = (0..=MAX_SINGLE_SYNCS).map(|number| dir(&format!("{name}/{number}")));
+        disk.create_dir_all(&dir(name)).expect("made");
+        paths.clone().for_each(|path| write_new(&disk, &path, b"").expect("written"));
+        let (store, _) = disk.start();
+        disk.set(Plan { without_bulk_sync: Some(mount), ..Plan::default() });
+
+        for path in paths.clone() {
+            run(&store.append(&path, b"acknowledged").expect("written")).expect("synced");
+        }
+        assert!(paths.clone().all(|path| disk.sim.has_unsynced(&path)));
+        store.journal().checkpoint().expect("a checkpoint");
+        assert!(!paths.clone().any(|path| disk.sim.has_unsynced(&path)), "{name}");
+    }
 }
 
 #[test]
