@@ -1,10 +1,12 @@
-//! Parses OCSP responses (RFC 6960, 4.2). A response has one status, signed by the certificate's
-//! issuer or by a delegate with a certificate from that issuer.
+//! Parses OCSP responses (RFC 6960, 4.2). A response is signed by the certificate's issuer, or by a
+//! delegate with a certificate from that issuer.
 //!
-//! A response must be about the certificate that was asked for.
+//! A response must have a status of the certificate that was asked for, and may have others
+//! (RFC 5019, 2.2.1).
 
 use super::certificate::Certificate;
 use super::signature::{self, SignatureError, SignatureKind};
+use aws_lc_rs::digest::{self, Algorithm};
 use jiff::Timestamp;
 use x509_parser::der_parser::asn1_rs::{Any, Class};
 use x509_parser::prelude::FromDer;
@@ -14,11 +16,11 @@ use x509_parser::x509::AlgorithmIdentifier;
 /// The identifier of the basic response type, the only type that exists.
 const BASIC: [u8; 9] = [0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x30, 0x01, 0x01];
 /// The hash algorithms that may identify an issuer: SHA-1, and SHA-2 in three sizes.
-const ISSUER_HASHES: [&[u8]; 4] = [
-    &[0x2b, 0x0e, 0x03, 0x02, 0x1a],
-    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01],
-    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x02],
-    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x03],
+static ISSUER_HASHES: [(&[u8], &Algorithm); 4] = [
+    (&[0x2b, 0x0e, 0x03, 0x02, 0x1a], &digest::SHA1_FOR_LEGACY_USE_ONLY),
+    (&[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01], &digest::SHA256),
+    (&[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x02], &digest::SHA384),
+    (&[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x03], &digest::SHA512),
 ];
 
 const BOOLEAN: u32 = 1;
@@ -83,7 +85,7 @@ pub enum ResponseError {
     /// The responder is identified neither by name nor by key.
     #[error("invalid responder id tag")]
     ResponderId,
-    /// The response does not contain exactly one status.
+    /// The response contains no status.
     #[error("OCSP response contains bad number of responses")]
     ResponseCount,
     /// The status has a critical extension.
@@ -119,7 +121,7 @@ impl Response {
     #[must_use]
     pub fn has_authorized_signer(&self, issuer: &Certificate, now: i64) -> bool {
         self.signer.as_ref().is_none_or(|signer| {
-            signer.der == issuer.der || (signer.signs_responses && signer.is_valid_at(now))
+            signer.key == issuer.key || (signer.signs_responses && signer.is_valid_at(now))
         })
     }
 
@@ -164,26 +166,33 @@ impl Response {
             None => None,
         };
 
-        let single = SingleResponse::of(signed.content)?;
-        let kind = SignatureKind::of(&algorithm);
+        let statuses = SingleResponse::all(signed.content)?;
+        let kind = SignatureKind::of_response(&algorithm);
         let check =
             |signer: &Certificate| signature::check(kind, &signer.key, signed.raw, signature);
         match &embedded {
             Some(signer) => {
                 check(signer).map_err(ResponseError::EmbeddedSignature)?;
-                signer.check_signed_by(issuer).map_err(ResponseError::Signature)?;
+                // An intermediate authority may embed its own certificate.
+                if signer.key != issuer.key {
+                    signer.check_signed_by(issuer).map_err(ResponseError::Signature)?;
+                }
             }
             None => check(issuer).map_err(ResponseError::Signature)?,
         }
 
+        // A responder may serve several authorities, whose serial numbers can be equal. Like the Go
+        // server, take the only status of a response by its serial number alone.
+        let is_wanted = |single: &&SingleResponse<'_>| {
+            trimmed(single.serial) == trimmed(&certificate.serial)
+                && (statuses.len() == 1 || single.is_of(issuer))
+        };
+        let single = statuses.iter().find(is_wanted).ok_or(ResponseError::OtherCertificate)?;
         if single.critical {
             return Err(ResponseError::CriticalExtension);
         }
-        if !ISSUER_HASHES.contains(&single.issuer_hash) {
+        if single.issuer_hash.is_none() {
             return Err(ResponseError::IssuerHash);
-        }
-        if trimmed(single.serial) != trimmed(&certificate.serial) {
-            return Err(ResponseError::OtherCertificate);
         }
 
         Ok(Response {
@@ -243,7 +252,9 @@ fn refusal(status: &[u8]) -> String {
 
 /// The status of one certificate.
 struct SingleResponse<'a> {
-    issuer_hash: &'a [u8],
+    /// `None` for an unsupported algorithm.
+    issuer_hash: Option<&'static Algorithm>,
+    issuer_key: &'a [u8],
     serial: &'a [u8],
     status: Status,
     this_update: Timestamp,
@@ -253,7 +264,7 @@ struct SingleResponse<'a> {
 
 impl<'a> SingleResponse<'a> {
     /// Parses the content of the signed data.
-    fn of(signed: &'a [u8]) -> Result<SingleResponse<'a>, ResponseError> {
+    fn all(signed: &'a [u8]) -> Result<Vec<SingleResponse<'a>>, ResponseError> {
         let mut data = Elements(signed);
         // The version is omitted, because only one version exists.
         data.optional_context(0)?;
@@ -268,17 +279,25 @@ impl<'a> SingleResponse<'a> {
         if responses.is_empty() {
             return Err(ResponseError::ResponseCount);
         }
-        let mut single = Elements(responses.sequence()?.content);
-        if !responses.is_empty() {
-            return Err(ResponseError::ResponseCount);
+        let mut all = Vec::new();
+        while !responses.is_empty() {
+            all.push(SingleResponse::parse(Elements(responses.sequence()?.content))?);
         }
+        Ok(all)
+    }
 
+    fn is_of(&self, issuer: &Certificate) -> bool {
+        let hash = self.issuer_hash.map(|hash| digest::digest(hash, &issuer.key.bits));
+        hash.is_some_and(|hash| hash.as_ref() == self.issuer_key)
+    }
+
+    fn parse(mut single: Elements<'a>) -> Result<SingleResponse<'a>, ResponseError> {
         let mut id = Elements(single.sequence()?.content);
-        let mut hash = Elements(id.sequence()?.content);
-        let issuer_hash = hash.next()?.content;
-        // Skip the hashes of the issuer's name and key.
+        let named = Elements(id.sequence()?.content).next()?.content;
+        let issuer_hash = ISSUER_HASHES.iter().find(|(id, _)| *id == named).map(|(_, hash)| *hash);
+        // Skip the hash of the issuer's name.
         id.tagged(OCTETS)?;
-        id.tagged(OCTETS)?;
+        let issuer_key = id.tagged(OCTETS)?.content;
         let serial = id.tagged(INTEGER)?.content;
 
         let status = match single.next()?.context() {
@@ -296,7 +315,15 @@ impl<'a> SingleResponse<'a> {
             Some(extensions) => has_critical(Elements(extensions.content).sequence()?.content)?,
             None => false,
         };
-        Ok(SingleResponse { issuer_hash, serial, status, this_update, next_update, critical })
+        Ok(SingleResponse {
+            issuer_hash,
+            issuer_key,
+            serial,
+            status,
+            this_update,
+            next_update,
+            critical,
+        })
     }
 }
 
@@ -443,6 +470,38 @@ mod tests {
         }
         let requested = super::super::request::request(&leaf, &issuer);
         assert_eq!(requested, include_bytes!("../../../fuzz/ocsp/request.der"));
+    }
+
+    /// `openssl ocsp` has written these responses. The issuer is an intermediate authority.
+    fn status_in(response: &[u8]) -> Result<Status, ResponseError> {
+        let issuer = Certificate::parse(include_bytes!("data/issuer.der")).unwrap();
+        let leaf = Certificate::parse(include_bytes!("data/leaf.der")).unwrap();
+        let response = Response::parse(response, &leaf, &issuer)?;
+        assert!(response.has_authorized_signer(&issuer, response.this_update.as_second()));
+        Ok(response.status)
+    }
+
+    #[test]
+    fn the_status_is_selected_by_issuer_and_serial_number() {
+        // Another certificate is good, and the same number of another issuer is unknown.
+        assert_eq!(status_in(include_bytes!("data/third_is_revoked.der")), Ok(Status::Revoked));
+        let others = status_in(include_bytes!("data/two_others.der"));
+        assert_eq!(others, Err(ResponseError::OtherCertificate));
+    }
+
+    #[test]
+    fn an_intermediate_authority_may_embed_its_own_certificate() {
+        assert_eq!(status_in(include_bytes!("data/issuer_embedded.der")), Ok(Status::Revoked));
+    }
+
+    #[test]
+    fn sha_1_may_sign_a_response_but_no_certificate() {
+        let mut response = *include_bytes!("data/sha1.der");
+        assert_eq!(status_in(&response), Ok(Status::Revoked));
+        *response.last_mut().unwrap() ^= 1;
+        assert_eq!(status_in(&response), Err(ResponseError::Signature(SignatureError::Rsa)));
+        let delegated = status_in(include_bytes!("data/delegate_with_sha1.der"));
+        assert_eq!(delegated, Err(ResponseError::Signature(SignatureError::Algorithm)));
     }
 
     #[test]

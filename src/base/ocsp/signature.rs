@@ -33,7 +33,7 @@ pub(crate) enum SignatureKind {
     Ecdsa(u16),
     /// Ed25519.
     Ed25519,
-    /// Any other algorithm, such as one with SHA-1. No such signature is accepted.
+    /// Any other algorithm, such as a certificate's with SHA-1. No such signature is accepted.
     Other,
 }
 
@@ -69,7 +69,7 @@ impl PublicKey {
 }
 
 impl SignatureKind {
-    /// The algorithm as certificates and responses name it.
+    /// The algorithm of a certificate.
     #[must_use]
     pub(crate) fn of(algorithm: &AlgorithmIdentifier<'_>) -> SignatureKind {
         let hash = |oid: &str| match oid {
@@ -93,6 +93,16 @@ impl SignatureKind {
             "1.2.840.10045.4.3.4" => SignatureKind::Ecdsa(512),
             "1.3.101.112" => SignatureKind::Ed25519,
             _ => SignatureKind::Other,
+        }
+    }
+
+    /// The algorithm of an OCSP response, which may also use SHA-1 (RFC 6960, 4.3).
+    #[must_use]
+    pub(crate) fn of_response(algorithm: &AlgorithmIdentifier<'_>) -> SignatureKind {
+        match algorithm.algorithm.to_id_string().as_str() {
+            "1.2.840.113549.1.1.5" => SignatureKind::Rsa(160),
+            "1.2.840.10045.4.1" => SignatureKind::Ecdsa(160),
+            _ => SignatureKind::of(algorithm),
         }
     }
 }
@@ -125,12 +135,17 @@ pub(crate) fn check(
     signature: &[u8],
 ) -> Result<(), SignatureError> {
     let algorithm: &'static dyn VerificationAlgorithm = match (kind, key.kind) {
+        (SignatureKind::Rsa(160), KeyKind::Rsa) => {
+            &lc::RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY
+        }
         (SignatureKind::Rsa(256), KeyKind::Rsa) => &lc::RSA_PKCS1_2048_8192_SHA256,
         (SignatureKind::Rsa(384), KeyKind::Rsa) => &lc::RSA_PKCS1_2048_8192_SHA384,
         (SignatureKind::Rsa(512), KeyKind::Rsa) => &lc::RSA_PKCS1_2048_8192_SHA512,
         (SignatureKind::RsaPss(256), KeyKind::Rsa) => &lc::RSA_PSS_2048_8192_SHA256,
         (SignatureKind::RsaPss(384), KeyKind::Rsa) => &lc::RSA_PSS_2048_8192_SHA384,
         (SignatureKind::RsaPss(512), KeyKind::Rsa) => &lc::RSA_PSS_2048_8192_SHA512,
+        (SignatureKind::Ecdsa(160), KeyKind::P256) => &lc::ECDSA_P256_SHA1_ASN1,
+        (SignatureKind::Ecdsa(160), KeyKind::P521) => &lc::ECDSA_P521_SHA1_ASN1,
         (SignatureKind::Ecdsa(256), KeyKind::P256) => &lc::ECDSA_P256_SHA256_ASN1,
         (SignatureKind::Ecdsa(384), KeyKind::P256) => &lc::ECDSA_P256_SHA384_ASN1,
         (SignatureKind::Ecdsa(512), KeyKind::P256) => &lc::ECDSA_P256_SHA512_ASN1,
