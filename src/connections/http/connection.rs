@@ -30,9 +30,11 @@ use std::sync::atomic::Ordering;
 const TIMER_DEADLINE: u8 = 20;
 const TIMER_POLL: u8 = 21;
 
-/// Timeouts for the first request head, and for later ones on a keep-alive connection.
+/// The timeout for the first request head.
 const FIRST_HEAD_MS: u64 = 10_000;
-const IDLE_MS: u64 = 60_000;
+/// The timeout for later heads. A load balancer reports an error if it reuses a connection just as
+/// the server closes it, so this exceeds the usual idle times of load balancers, 1 to 10 minutes.
+const IDLE_MS: u64 = 620_000;
 /// Timeout for the login and the request body.
 const BODY_MS: u64 = 60_000;
 /// The interval of heartbeat comments on an event stream.
@@ -188,6 +190,8 @@ impl Connection {
                 // Avoid parsing the head again for each byte when it arrives byte by byte.
                 let new = rest.get(*searched..).unwrap_or_default();
                 *searched = rest.len();
+                let is_head = rest.trim_ascii_start().starts_with(b"HEAD ");
+                self.responder.lock().omit_body(is_head);
                 if !new.contains(&b'\n') && rest.len() < super::request::MAX_HEAD_BYTES {
                     return Ok(false);
                 }

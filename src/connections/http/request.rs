@@ -63,7 +63,7 @@ pub enum Action {
     Publish(String),
     /// `POST /req/SUBJECT`.
     Request(String),
-    /// `GET /kv/BUCKET/KEY`.
+    /// `GET` or `HEAD /kv/BUCKET/KEY`.
     ReadKey {
         /// The bucket.
         bucket: String,
@@ -118,7 +118,7 @@ pub struct Head {
     pub action: Action,
     /// The requester's credentials.
     pub credentials: Credentials,
-    /// The `Host` header, or empty.
+    /// The host of an absolute target, or else the `Host` header, or empty.
     pub host: String,
     /// The origin of the web page that sent the request.
     pub origin: Option<String>,
@@ -165,7 +165,7 @@ impl Head {
             }
         };
 
-        let target = request.path.unwrap_or_default();
+        let (authority, target) = split_absolute(request.path.unwrap_or_default());
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = Query::parse(query);
         let action = match request.method.unwrap_or_default() {
@@ -188,8 +188,7 @@ impl Head {
         };
 
         let is_http11 = request.version == Some(1);
-        let is_close = |option: &str| option.trim().eq_ignore_ascii_case("close");
-        let closes = field("Connection")?.is_some_and(|options| options.split(',').any(is_close));
+        let closes = Headers(request.headers).lists("Connection", "close");
         let expects_continue =
             field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
 
@@ -211,7 +210,7 @@ impl Head {
         Ok(Head {
             action,
             credentials: credentials(field("Authorization")?, query.get("access_token"))?,
-            host: field("Host")?.unwrap_or_default().to_lowercase(),
+            host: authority.or(field("Host")?).unwrap_or_default().to_lowercase(),
             origin: field("Origin")?.map(str::to_owned),
             header,
             timeout,
@@ -221,6 +220,14 @@ impl Head {
             body: body(field("Content-Length")?, field("Transfer-Encoding")?)?,
         })
     }
+}
+
+/// Splits a target such as `http://host/path` into its host and the rest (RFC 9112, 3.2.2).
+fn split_absolute(target: &str) -> (Option<&str>, &str) {
+    let rest = strip_prefix(target, "http://").or_else(|| strip_prefix(target, "https://"));
+    let Some(rest) = rest else { return (None, target) };
+    let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    (Some(authority), path)
 }
 
 fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
@@ -240,7 +247,7 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
             let queue = queue.map(|queue| subject(queue, is_valid_publish_subject)).transpose()?;
             Action::Subscribe { subject: subject(&rest, is_valid_subject)?, queue }
         }
-        ("GET" | "PUT" | "DELETE", "kv") => {
+        ("GET" | "HEAD" | "PUT" | "DELETE", "kv") => {
             let (bucket, key) = rest.split_once('/').unwrap_or_default();
             let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
             if !(1..=255).contains(&bucket.len()) || !bucket.bytes().all(is_of_name) {
@@ -248,7 +255,7 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
             }
             let key = subject(key, is_valid_publish_subject)?;
             match method {
-                "GET" => Action::ReadKey { bucket: bucket.into(), key },
+                "GET" | "HEAD" => Action::ReadKey { bucket: bucket.into(), key },
                 _ => Action::WriteKey(format!("$KV.{bucket}.{key}")),
             }
         }

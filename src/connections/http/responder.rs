@@ -48,6 +48,8 @@ pub struct Responder {
     /// messages.
     sid: u64,
     keep_alive: bool,
+    /// The request's method is `HEAD`.
+    omits_body: bool,
     /// The origin of the web page that may read the response.
     origin: Option<String>,
     /// Buffered NATS output that is not a complete operation yet.
@@ -62,6 +64,11 @@ impl Responder {
         self.awaited = Some(AwaitedEvent::Commands);
         self.keep_alive = keep_alive;
         self.origin = origin;
+    }
+
+    /// Sets whether the next response answers a `HEAD`, and therefore has no body.
+    pub(crate) fn omit_body(&mut self, omits_body: bool) {
+        self.omits_body = omits_body;
     }
 
     /// Sets the event that the request waits for. Called when the request's commands are passed to
@@ -99,7 +106,7 @@ impl Responder {
         let json = json!({"error": {"code": failure.status, "description": failure.text}});
         let extra = match failure.status {
             401 => "WWW-Authenticate: Basic realm=\"nats\", Bearer\r\n",
-            405 => "Allow: GET, POST, PUT, DELETE\r\n",
+            405 => "Allow: GET, HEAD, POST, PUT, DELETE\r\n",
             _ => "",
         };
         match self.awaited {
@@ -297,7 +304,9 @@ impl Responder {
             self.output.extend_from_slice(format!("Content-Length: {}\r\n", body.len()).as_bytes());
         }
         self.output.extend_from_slice(b"\r\n");
-        self.output.extend_from_slice(body);
+        if !self.omits_body {
+            self.output.extend_from_slice(body);
+        }
         self.awaited = None;
     }
 

@@ -12,6 +12,8 @@ const END: [u8; 9] = [0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
 /// The number of inflaters that a thread caches. More are in use only while more connections are
 /// paused in the middle of a message.
 const INFLATERS_KEPT: usize = 4;
+/// The bytes of input that a reset of the inflater counts as, because a reset clears the window.
+const RESET_COST: usize = 1024;
 
 thread_local! {
     static COMPRESSOR: RefCell<Option<Compress>> = const { RefCell::new(None) };
@@ -124,6 +126,12 @@ impl CompressedMessage {
             filled += usize::try_from(good).unwrap_or(0);
             match result {
                 _ if written > good => self.error = Some(InflateError::TooLong),
+                // Further blocks may follow a final block (RFC 7692, 7.2.1). A single byte is only the
+                // start of the empty block that ends every message.
+                Ok(Status::StreamEnd) if self.used + 1 + END.len() < self.message.len() => {
+                    inflater.reset(false);
+                    *budget = budget.saturating_sub(RESET_COST);
+                }
                 Ok(Status::StreamEnd) => self.ended = true,
                 Ok(_) if used > 0 || written > 0 => {}
                 _ => self.error = Some(InflateError::Corrupt(inflater.total_in())),
@@ -182,6 +190,17 @@ mod tests {
             }
         }
         assert!(compressed(&[&[b'x'; 100_000]]).len() < 2_000);
+    }
+
+    #[test]
+    fn blocks_after_a_final_block_are_inflated() {
+        let first = [&[1, 2, 0, 0xfd, 0xff][..], b"PI"].concat();
+        let both = [&first[..], &compressed(&[b"NG"])].concat();
+        assert_eq!(inflated(&both, 4, 100).unwrap(), b"PING");
+        assert_eq!(inflated(&both, 3, 100), Err(InflateError::TooLong));
+        for ending in [&[][..], &[0]] {
+            assert_eq!(inflated(&[&first[..], ending].concat(), 4, 100).unwrap(), b"PI");
+        }
     }
 
     #[test]

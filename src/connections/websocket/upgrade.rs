@@ -244,8 +244,13 @@ impl Rules {
             response.push_str(NO_MASKING);
             response.push_str(": true\r\n");
         }
-        if protocol == Protocol::Mqtt {
-            response.push_str("Sec-Websocket-Protocol: mqtt\r\n");
+        // A client must fail if the reply names a subprotocol that it has not offered, and a browser
+        // also fails if the reply names none of its offers (RFC 6455, 4.1).
+        let is_offered = |name: &&str| headers.lists("Sec-WebSocket-Protocol", name);
+        if protocol == Protocol::Mqtt
+            && let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered)
+        {
+            response.push_str(&format!("Sec-Websocket-Protocol: {name}\r\n"));
         }
         response.push_str(&self.headers);
         response.push_str("\r\n");

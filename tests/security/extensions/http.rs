@@ -107,6 +107,32 @@ fn a_publish_arrives_with_its_headers_however_the_body_is_sent() {
 }
 
 #[test]
+fn head_an_absolute_target_and_several_connection_lines_are_accepted() {
+    let (server, _store) = start();
+    let bucket = r#"{"name":"KV_b","subjects":["$KV.b.>"]}"#;
+    admin_request(&mut user(&server, "admin"), "$JS.API.STREAM.CREATE.KV_b", bucket);
+    let (mut wire, admin) = (connect(&server), basic("admin"));
+    let fields = format!("{admin}Connection: keep-alive\r\nConnection: TE\r\n");
+    wire.send(request("PUT HTTP://h:1/kv/b/k", &fields, "value"));
+    assert_eq!(response(&mut wire).0, 204);
+
+    for (key, line) in [("k", "Content-Length: 5"), ("missing", "HTTP/1.1 404 Not Found")] {
+        wire.send(request(&format!("HEAD /kv/b/{key}"), &admin, ""));
+        let head =
+            Vec::from_iter(std::iter::repeat_with(|| wire.line()).take_while(|l| !l.is_empty()));
+        assert!(head[0].starts_with("HTTP/1.1 ") && head.iter().any(|it| it == line), "{head:?}");
+    }
+    wire.send(request("GET /kv/b/k", &format!("{fields}Connection: close\r\n"), ""));
+    assert_eq!(response(&mut wire).2, "value");
+    wire.expect_close();
+
+    // The target's host replaces the header, also in the check against DNS rebinding.
+    let mut wire = connect(&server);
+    wire.send(request("GET http://evil.example/kv/b/k", "", ""));
+    assert_eq!(response(&mut wire).0, 403);
+}
+
+#[test]
 fn pipelined_requests_are_answered_in_order_and_each_with_its_own_users_permissions() {
     let (server, _store) = start();
     let (mut reader, mut wire) = (subscriber(&server, "a"), connect(&server));

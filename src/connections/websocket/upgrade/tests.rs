@@ -160,9 +160,18 @@ fn the_request_path_selects_the_protocol() {
     assert_eq!(of("GET /a/leafnode").protocol, Protocol::Leafnode);
     let mqtt = of("GET /mqtt?token=1");
     assert_eq!(mqtt.protocol, Protocol::Mqtt);
-    assert!(
-        String::from_utf8_lossy(&mqtt.response).contains("\r\nSec-Websocket-Protocol: mqtt\r\n")
-    );
+    assert!(!String::from_utf8_lossy(&mqtt.response).contains("Protocol:"));
+    for (offer, named) in
+        [("mqttv3.1, mqtt", Some("mqtt")), ("mqttv3.1", Some("mqttv3.1")), ("x", None)]
+    {
+        let offer = format!("Sec-WebSocket-Protocol: {offer}");
+        let response = rules.validate(&request("GET /mqtt", &[&offer])).unwrap().response;
+        let response = String::from_utf8_lossy(&response);
+        assert_eq!(
+            response.lines().find_map(|it| it.strip_prefix("Sec-Websocket-Protocol: ")),
+            named
+        );
+    }
 }
 
 #[test]
