@@ -33,12 +33,25 @@ impl Requester for NoRequester {
     }
 }
 
-/// A client's info, recorded when its message arrived.
-pub(crate) struct RequesterInfo(pub serde_json::Value);
+/// A client's info, recorded when its message arrived. It is kept as JSON text, because the parsed
+/// value takes several times the memory of a typical request.
+#[derive(Default)]
+pub(crate) struct RequesterInfo(Box<str>);
+
+impl RequesterInfo {
+    pub(crate) fn of(requester: &dyn Requester) -> RequesterInfo {
+        RequesterInfo(requester.info().to_string().as_str().into())
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+}
 
 impl Requester for RequesterInfo {
     fn info(&self) -> serde_json::Value {
-        self.0.clone()
+        // The default is no JSON, and stands for no info.
+        serde_json::from_str(&self.0).unwrap_or_default()
     }
 }
 
@@ -253,9 +266,6 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The approximate size of a waiting request's client info.
-const REQUESTER_BYTES: usize = 1 << 10;
-
 /// A request that is answered in a later turn.
 pub(crate) struct PendingRequest {
     account: String,
@@ -268,7 +278,7 @@ impl PendingRequest {
         PendingRequest {
             account: request.account.to_owned(),
             message: request.message.clone(),
-            requester: RequesterInfo(request.requester.info()),
+            requester: RequesterInfo::of(request.requester),
         }
     }
 
@@ -277,7 +287,7 @@ impl PendingRequest {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        size(&self.message) + REQUESTER_BYTES
+        size(&self.message) + self.account.len() + self.requester.bytes()
     }
 
     pub(crate) fn request(&self) -> Request<'_> {

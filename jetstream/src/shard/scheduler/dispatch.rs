@@ -16,7 +16,6 @@ use crate::shard::{
 };
 use jetstream_api::message::Incoming;
 use jetstream_util::time::Timestamp;
-use serde_json::Value;
 
 /// The maximum number of a stream's waiting inputs that are dispatched in one turn.
 const MAX_DISPATCHED_PER_TURN: usize = 256;
@@ -28,7 +27,11 @@ impl Input {
         message: Incoming,
         requester: &dyn Requester,
     ) -> Input {
-        let requester = if target == Target::Api { requester.info() } else { Value::Null };
+        let requester = if target == Target::Api {
+            RequesterInfo::of(requester)
+        } else {
+            RequesterInfo::default()
+        };
         Input::Message { target, account: account.to_owned(), message, requester }
     }
 }
@@ -99,7 +102,7 @@ impl Shard {
     fn dispatch(&mut self, waiting: WaitingInput, now: Timestamp, out: &mut dyn Host) {
         match waiting.into_input() {
             Input::Message { target, account, message, requester } => {
-                self.receive(target, &account, message, &RequesterInfo(requester), now, out);
+                self.receive(target, &account, message, &requester, now, out);
             }
             Input::Publish { stream, message, trace } => {
                 self.with_stream(stream, now, out, |it, cx| it.publish(message, trace, cx));

@@ -3,12 +3,12 @@
 
 use super::job::Continuation;
 use super::run_queue::{RunQueue, RunnableTask};
+use crate::shard::api::request::RequesterInfo;
 use crate::shard::entry::retention::{FailedReleases, Release};
 use crate::shard::exchange::stream_of_request;
 use crate::shard::{AssetId, ConsumerId, StreamId, StreamKey, Target, Trace};
 use jetstream_api::message::Incoming;
 use jetstream_util::meter::{Charge, Meter};
-use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum total size of the waiting input. Above this size, the shard takes nothing more from
@@ -25,12 +25,12 @@ pub(crate) fn size(message: &Incoming) -> usize {
 
 /// Something for a stream that must keep its place in the order of arrival.
 pub(crate) enum Input {
-    /// A message. `requester` is null unless the message is an API request.
+    /// A message. `requester` is empty unless the message is an API request.
     Message {
         target: Target,
         account: String,
         message: Incoming,
-        requester: Value,
+        requester: RequesterInfo,
     },
     Publish {
         stream: StreamId,
@@ -75,7 +75,10 @@ impl Backlog {
 
     pub(crate) fn admit(&self, input: Input) -> WaitingInput {
         let bytes = match &input {
-            Input::Message { message, .. } | Input::Publish { message, .. } => size(message),
+            Input::Message { account, message, requester, .. } => {
+                size(message) + account.len() + requester.bytes()
+            }
+            Input::Publish { message, .. } => size(message),
             Input::Resume(_) => 0,
         };
         WaitingInput { input, _charge: self.charge(bytes) }
@@ -413,7 +416,7 @@ mod tests {
 
     fn input(payload: &'static str) -> Input {
         let message = Incoming { payload: payload.into(), ..Incoming::default() };
-        let (account, requester) = (String::new(), Value::Null);
+        let (account, requester) = (String::new(), RequesterInfo::default());
         Input::Message { target: Target::Api, account, message, requester }
     }
 
@@ -431,6 +434,19 @@ mod tests {
             _ => panic!("only messages were queued"),
         };
         all.into_iter().map(payload).collect()
+    }
+
+    #[test]
+    fn a_waiting_request_counts_with_its_client_info() {
+        struct Named;
+        impl crate::shard::Requester for Named {
+            fn info(&self) -> serde_json::Value {
+                serde_json::json!({"name": "n".repeat(4000)})
+            }
+        }
+        let backlog = Backlog::default();
+        let _waiting = backlog.admit(Input::message(Target::Api, "A", Incoming::default(), &Named));
+        assert!(backlog.bytes() > 4000 + size_of::<WaitingInput>() as u64);
     }
 
     #[test]
