@@ -20,7 +20,7 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          securityContext: { runAsNonRoot: true, fsGroup: 10001 }
+          securityContext: { runAsNonRoot: true, fsGroup: 10001, seccompProfile: { type: RuntimeDefault } }
           containers:
             - name: backup
               image: YOUR.REGISTRY/nats-server:latest

@@ -26,6 +26,27 @@ container:
       readOnlyRootFilesystem: true
       capabilities: { drop: [ALL] }
 
+# With these contexts, every pod meets the Pod Security Standard "restricted".
+reloader:
+  merge:
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities: { drop: [ALL] }
+
+natsBox:
+  container:
+    # The image's own directories belong to root.
+    env: { HOME: /tmp, XDG_CONFIG_HOME: /tmp/.config, XDG_DATA_HOME: /tmp/nsc, NKEYS_PATH: /tmp/nsc/nkeys }
+    merge:
+      workingDir: /tmp
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        allowPrivilegeEscalation: false
+        capabilities: { drop: [ALL] }
+        seccompProfile: { type: RuntimeDefault }
+
 config:
   # For `nats server ...`, such as `peer-remove`. Other clients need no login.
   merge:
