@@ -20,7 +20,7 @@ jobs:
         with: { go-version: stable, cache-dependency-path: "tests/**/go.sum" }
       - uses: actions/setup-node@v4
         with: { node-version: 20, cache: npm, cache-dependency-path: "**/package-lock.json" }
-      # tests/s3/run installs SeaweedFS with it.
+      # tests/s3/run installs SeaweedFS and MinIO with it.
       - uses: mamba-org/setup-micromamba@v2
       - run: dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
       # The scripts would install these, but only root may. The runner comes with Chrome.

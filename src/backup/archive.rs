@@ -1,6 +1,7 @@
 //! Reads a backup message by message: a server's snapshot, a segment, or a joined point.
 
 use crate::error::{Error, Result};
+use crate::json::{self, MAX_STRUCTURE_BYTES};
 use jetstream::backup::{BackupItem, BackupMessage, BackupReader, BackupState};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -41,7 +42,8 @@ impl<'a> Archive<'a> {
             return Err("the state is missing".into());
         };
         let mut state_json: Map<String, Value> =
-            serde_json::from_slice(&archive.reader.take_json()).map_err(|it| it.to_string())?;
+            json::parse(&archive.reader.take_json(), MAX_STRUCTURE_BYTES)
+                .map_err(|it| it.to_string())?;
         state_json.remove("position");
         state_json.remove("omitted");
 

@@ -32,7 +32,7 @@ pub(crate) struct Arguments {
     /// Encrypt and decrypt with the key in FILE
     #[arg(long, value_name = "FILE", global = true)]
     pub key_file: Option<PathBuf>,
-    /// The longest wait for the server, and for one request to S3
+    /// The longest wait for the server, and for one request to S3 or its retries
     #[arg(long, value_name = "DURATION", global = true, default_value = "1m")]
     #[arg(value_parser = positive_duration)]
     pub timeout: Duration,

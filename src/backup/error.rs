@@ -9,6 +9,9 @@ pub(crate) enum Error {
     /// An object of the repository is missing, corrupt or forged.
     #[error("object {object}: {reason}")]
     Damaged { object: String, reason: String },
+    /// A later release has written this object.
+    #[error("object {0}: it has an unknown version")]
+    UnknownVersion(String),
     /// Access to the directory or bucket has failed. This does not mean that its objects are
     /// damaged.
     #[error("{0}")]

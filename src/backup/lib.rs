@@ -35,6 +35,7 @@ mod arguments;
 mod commands;
 mod error;
 mod join;
+mod json;
 mod nats;
 mod output;
 mod point;

@@ -6,6 +6,7 @@
 //!   contain messages that the stream has since removed; a restore ignores them.
 
 use crate::archive::Archive;
+use crate::json::{self, MAX_STRUCTURE_BYTES};
 use jetstream::backup::{EntryWriter, SequenceRanges};
 use jetstream_api::stream::config::is_valid_asset_name;
 use jetstream_api::types::StreamState;
@@ -105,7 +106,7 @@ impl Point {
     /// The point is too large to be decoded again.
     pub fn encode(&self) -> Result<Vec<u8>, PointError> {
         let json = serde_json::to_vec(self)?;
-        if json.len() > MAX_JSON_BYTES {
+        if json.len() > MAX_JSON_BYTES || json::structure_bytes(&json) > MAX_STRUCTURE_BYTES {
             return Err(PointError::TooLargeToEncode);
         }
         let mut encoder = StreamEncoder::default();
@@ -129,7 +130,8 @@ impl Point {
             }
             json.extend_from_slice(&chunk);
         }
-        let point: Point = serde_json::from_slice(&json)?;
+        let point: Point = json::parse(&json, MAX_STRUCTURE_BYTES)?;
+        drop(json);
         point.check()?;
         Ok(point)
     }

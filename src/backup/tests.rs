@@ -2,12 +2,14 @@
 //! fault or a concurrent run injected at every access. `tests/jetstream_cluster/backup_tool.rs`
 //! uses real servers.
 
+mod faults;
+
 use crate::archive::temporary_file;
 use crate::error::{Error, Result};
 use crate::join::each_message;
 use crate::output::Output;
 use crate::point::Point;
-use crate::prune::prune;
+use crate::prune::{prune, remove_abandoned};
 use crate::repository::envelope::Key;
 use crate::repository::names::{Kind, PointName, stream_folder};
 use crate::repository::{Repository, Storage};
@@ -40,6 +42,8 @@ struct State {
     /// The stream's contents at each snapshot.
     history: BTreeMap<Timestamp, Messages>,
     objects: BTreeMap<String, Vec<u8>>,
+    /// A short listing returns the last name instead of the first.
+    lists_backwards: bool,
 }
 
 #[derive(Clone, Default)]
@@ -97,12 +101,21 @@ impl Storage for Memory {
         self.access(|objects| drop(objects.remove(object)))
     }
 
-    fn list(&self, folder: &str, after: &str, limit: usize) -> Result<Vec<String>> {
+    fn contains(&self, object: &str) -> Result<bool> {
+        self.access(|objects| objects.contains_key(object))
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<String>> {
         self.access(|objects| {
             let below = objects.keys().filter_map(|it| it.strip_prefix(folder)?.split('/').nth(1));
-            let names: BTreeSet<&str> = below.filter(|name| *name > after).collect();
-            names.into_iter().take(limit).map(str::to_owned).collect()
+            BTreeSet::from_iter(below).into_iter().map(str::to_owned).collect()
         })
+    }
+
+    fn list_first(&self, folder: &str) -> Result<Vec<String>> {
+        let mut names = self.list(folder)?.into_iter();
+        let lists_backwards = self.0.0.borrow().lists_backwards;
+        Ok(Vec::from_iter(if lists_backwards { names.next_back() } else { names.next() }))
     }
 
     fn finish_deleting(&self, _: &str) -> Result<()> {
@@ -154,7 +167,10 @@ impl World {
 
     fn prune(&self, repository: &Repository, keep_seconds: u64) -> Result<usize> {
         let now = Timestamp::from_seconds(self.0.borrow().seconds);
-        prune(repository, "S", Duration::from_secs(keep_seconds), now, &Output::new(true))
+        let chains = repository.chains(&stream_folder("S"))?;
+        let period_start = now.saturating_sub(Duration::from_secs(keep_seconds));
+        let abandoned = remove_abandoned(repository, &chains, now)?;
+        Ok(abandoned + prune(repository, "S", &chains, period_start, &Output::new(true))?)
     }
 
     fn points(&self) -> Vec<PointName> {
@@ -335,7 +351,7 @@ fn a_backup_point_added_during_pruning_keeps_its_segments() {
                 let time = other.clone().snapshot("S", None, &Output::new(true))?.time;
                 let name = PointName::new(&old.chain, time, 2, Kind::Complete)?;
                 repository.write(&name.object, &point.encode().expect("encoded"))?;
-                if !repository.has_point(&old)? {
+                if !repository.storage.contains(&old.object)? {
                     repository.storage.delete(&name.object)?;
                 }
             }
@@ -395,12 +411,13 @@ fn pruning_keeps_the_chains_needed_to_restore_within_the_retention_period() {
 fn a_chain_without_points_is_removed_only_after_a_day() {
     let world = World::with_messages(2);
     let upload = world.save(FULL).name;
-    world.0.borrow_mut().objects.remove(&upload.object);
     world.save(FULL);
+    world.0.borrow_mut().objects.remove(&upload.object);
     for (seconds, chains) in [(80_000, 2), (90_000, 1)] {
         world.0.borrow_mut().seconds = seconds;
         let repository = world.repository();
-        world.prune(&repository, 0).expect("pruned");
+        // No point is old enough to be the anchor.
+        world.prune(&repository, 30 * 86_400).expect("pruned");
         assert_eq!(repository.take_traffic(), (0, 0));
         assert_eq!(repository.chains(&stream_folder("S")).expect("listed").len(), chains);
     }
@@ -431,7 +448,9 @@ fn a_restore_error_names_the_corrupt_missing_or_swapped_object() {
         let objects = world.0.borrow().objects.clone();
         assert!(objects.len() > 8);
 
-        for (name, bytes) in objects.iter().filter(|(name, _)| !name.ends_with("fingerprints")) {
+        let is_read =
+            |name: &str| !name.ends_with("fingerprints") && name != point.chain.start_marker();
+        for (name, bytes) in objects.iter().filter(|(name, _)| is_read(name)) {
             let mut flipped = bytes.clone();
             flipped[bytes.len() - 40] ^= 1;
             let other = objects.values().find(|other| *other != bytes).cloned();

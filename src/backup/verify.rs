@@ -12,7 +12,7 @@ use crate::repository::Repository;
 use crate::repository::names::PointName;
 use crate::save::Source;
 use crate::{StartServer, join};
-use jetstream::backup::read_consumer_state;
+use jetstream::backup::ConsumerBackup;
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::time::Duration;
@@ -108,9 +108,9 @@ fn compare(
     }
 
     for (name, json) in &saved.consumers {
-        let expected = Position::of(json, point)?;
+        let expected = Position::of(name, json, point)?;
         let is_same = match restored.consumers.get(name) {
-            Some(json) => Position::of(json, point)?.continues(&expected),
+            Some(json) => Position::of(name, json, point)?.continues(&expected),
             None => expected.is_temporary,
         };
         if !is_same {
@@ -134,20 +134,19 @@ struct Position {
 }
 
 impl Position {
-    fn of(json: &str, point: &Point) -> std::result::Result<Position, String> {
-        let consumer: Value = serde_json::from_str(json).map_err(|error| error.to_string())?;
-        let state =
-            read_consumer_state(consumer["state"].to_string().as_bytes()).map_err(|it| it.0)?;
+    fn of(name: &str, json: &str, point: &Point) -> std::result::Result<Position, String> {
+        let ConsumerBackup { config, state, .. } =
+            ConsumerBackup::read(name, json.as_bytes()).map_err(|it| it.0)?;
+        state.check().map_err(|error| error.to_string())?;
         let mut live = Cursor::new(&point.live);
         let pending = state.pending.keys().map(|sequence| sequence.get());
         let pending = pending.filter(|sequence| live.contains(*sequence..=*sequence)).collect();
-        let is_positive = |key: &str| consumer["config"][key].as_i64().is_some_and(|it| it > 0);
         Ok(Position {
             next: Cursor::new(&point.live)
                 .next_from(state.delivered.stream.get().saturating_add(1)),
             pending,
-            has_max_deliver: is_positive("max_deliver"),
-            is_temporary: is_positive("inactive_threshold"),
+            has_max_deliver: config.max_deliver > 0,
+            is_temporary: config.inactive_threshold > 0,
         })
     }
 

@@ -33,6 +33,7 @@ pub mod closed;
 pub mod config;
 pub mod credentials;
 pub mod encoding;
+pub mod files;
 pub mod format;
 pub mod histogram;
 pub mod http;

@@ -196,7 +196,11 @@ impl ConsumerBackup {
         gojson::to_vec(&form).unwrap_or_default()
     }
 
-    pub(super) fn read(name: &str, json: &[u8]) -> Result<ConsumerBackup, BackupError> {
+    /// Decodes the JSON of a consumer.
+    ///
+    /// # Errors
+    /// The JSON is malformed, or lacks the configuration or the state.
+    pub fn read(name: &str, json: &[u8]) -> Result<ConsumerBackup, BackupError> {
         let shown = parser::compat::quote::quote(name);
         let form: ConsumerForm = serde_json::from_slice(json).map_err(|error| {
             BackupError(format!("failed to decode consumer {shown} state: {error}"))

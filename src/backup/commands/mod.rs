@@ -13,7 +13,7 @@ use crate::repository::directory::Directory;
 use crate::repository::names::PointName;
 use crate::verify::{TrialServer, private_directory};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The state that all commands share.
 struct Context<'a> {
@@ -68,11 +68,12 @@ fn rehearse(
     for stream in &streams {
         let dir = private_directory()?;
         let repository = Repository::new(Box::new(Directory(dir.path().into())), None);
-        let status = save::once(cx, &repository, &mut client, stream, None).and_then(|saved| {
-            let choice = Choice { allow_incomplete: true, ..Choice::default() };
-            let point = read::choose(cx, &repository, &choice, stream)?;
-            Ok(saved.and(read::verify_point(cx, &repository, &point, &mut trial)?))
-        });
+        let status =
+            save::once(cx, &repository, &mut client, stream, None).and_then(|(saved, _)| {
+                let choice = Choice { allow_incomplete: true, ..Choice::default() };
+                let point = read::choose(cx, &repository, &choice, stream)?;
+                Ok(saved.and(read::verify_point(cx, &repository, &point, &mut trial)?))
+            });
         statuses.push(status.unwrap_or_else(|error| cx.output.failed(stream, error)));
     }
 
@@ -98,17 +99,22 @@ fn row(stream: &str, status: &str, name: &PointName) -> Value {
     json!({"stream": stream, "status": status, "time": time, "messages": messages, "object": object})
 }
 
+/// The streams that a stream with this configuration mirrors or sources.
+fn origins(config: &Value) -> BTreeSet<String> {
+    let sources = config["sources"].as_array().into_iter().flatten();
+    sources
+        .chain([&config["mirror"]])
+        .filter_map(|it| Some(it["name"].as_str()?.to_owned()))
+        .collect()
+}
+
 /// Orders streams so that each origin precedes its mirrors and sources.
-fn origins_first(configs: &BTreeMap<String, Value>) -> Vec<String> {
-    let mut left: Vec<&String> = configs.keys().collect();
+fn origins_first(origins: &BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
+    let mut left: Vec<&String> = origins.keys().collect();
     let mut ordered = Vec::new();
     while !left.is_empty() {
         let waits = |stream: &&String| {
-            let config = &configs[*stream];
-            let sources = config["sources"].as_array().into_iter().flatten();
-            let mut origins =
-                sources.chain([&config["mirror"]]).filter_map(|it| it["name"].as_str());
-            origins.any(|origin| origin != *stream && left.iter().any(|other| *other == origin))
+            origins[*stream].iter().any(|origin| origin != *stream && left.contains(&origin))
         };
         let (waiting, ready): (Vec<&String>, Vec<&String>) = left.iter().copied().partition(waits);
         if ready.is_empty() {
@@ -135,7 +141,8 @@ mod tests {
             "X": {"sources": [{"name": "Y"}]},
             "Y": {"sources": [{"name": "X"}]},
         });
-        let configs = serde_json::from_value(configs).expect("a map");
-        assert_eq!(origins_first(&configs), ["C", "B", "A", "X", "Y"]);
+        let configs = configs.as_object().expect("a map").iter();
+        let origins = configs.map(|(name, config)| (name.clone(), origins(config))).collect();
+        assert_eq!(origins_first(&origins), ["C", "B", "A", "X", "Y"]);
     }
 }

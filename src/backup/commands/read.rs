@@ -1,9 +1,10 @@
 //! The commands that read a repository: `list`, `verify`, `export` and `restore`.
 
-use super::{Context, origins_first, row};
+use super::{Context, origins, origins_first, row};
 use crate::arguments::{Choice, ServerArguments};
 use crate::error::{Error, Result};
 use crate::join;
+use crate::json::{self, MAX_CONSUMER_STRUCTURE_BYTES};
 use crate::nats::Client;
 use crate::output::Status;
 use crate::point::Point;
@@ -12,7 +13,7 @@ use crate::repository::names::{Kind, PointName, readable_stream, stream_folder};
 use crate::verify::TrialServer;
 use jetstream_disk::{Disk, Durability, FileName, RealDisk};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 
@@ -162,7 +163,10 @@ fn set_replicas(point: &mut Point, replicas: u8) {
     // The Go server refuses a consumer with more replicas than its stream. A value of 0 makes the
     // consumer use the stream's number of replicas.
     for json in point.consumers.values_mut() {
-        let Ok(mut consumer) = serde_json::from_str::<Value>(json) else { continue };
+        let Ok(mut consumer) = json::parse::<Value>(json.as_bytes(), MAX_CONSUMER_STRUCTURE_BYTES)
+        else {
+            continue;
+        };
         if let Some(own) = consumer.pointer_mut("/config/num_replicas")
             && (Some(&*own) == saved.as_ref() || own.as_u64() > Some(replicas.into()))
         {
@@ -218,22 +222,28 @@ fn each_point(
 ) -> Result<Status> {
     let mut status = Status::Success;
     let mut names = BTreeMap::new();
-    let mut configs = BTreeMap::new();
-    for (folder, label) in selected_folders(cx, repository)? {
-        match choose_in(cx, repository, choice, &folder, &label) {
+    let mut origins_by_stream = BTreeMap::new();
+    let folders = selected_folders(cx, repository)?;
+    let selected = BTreeSet::from_iter(folders.iter().map(|(folder, _)| folder));
+    for (folder, label) in &folders {
+        match choose_in(cx, repository, choice, folder, label) {
             Ok(Some(Chosen { name, point })) => {
                 names.insert(point.stream().to_owned(), name);
-                configs.insert(point.stream().to_owned(), Value::Object(point.config));
+                // A forged configuration may name any number of origins.
+                let stream = point.stream().to_owned();
+                let mut origins = origins(&Value::Object(point.config));
+                origins.retain(|origin| selected.contains(&stream_folder(origin)));
+                origins_by_stream.insert(stream, origins);
             }
             Ok(None) => {}
-            Err(error) => status = cx.output.failed(&label, error),
+            Err(error) => status = cx.output.failed(label, error),
         }
     }
     if names.is_empty() && status == Status::Success {
         return Err(Error::Refused("no stream existed at that time: use --at or --stream".into()));
     }
 
-    for stream in origins_first(&configs) {
+    for stream in origins_first(&origins_by_stream) {
         let Some(name) = names.remove(&stream) else { continue };
         let done = repository.read_point(&name).and_then(|point| each(&Chosen { name, point }));
         status = status.and(done.unwrap_or_else(|error| cx.output.failed(&stream, error)));

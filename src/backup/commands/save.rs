@@ -1,15 +1,15 @@
 //! The command `save`: its schedule, its selection of streams, and its metric.
 
-use super::{Context, origins_first, row};
+use super::{Context, origins, origins_first, row};
 use crate::arguments::SaveArguments;
 use crate::error::{Error, Result};
 use crate::nats::Client;
 use crate::now;
 use crate::output::Status;
-use crate::prune::prune;
+use crate::prune::{prune, remove_abandoned};
 use crate::repository::Repository;
 use crate::repository::names::{Kind, PointName, readable_stream, stream_folder};
-use crate::save::Saver;
+use crate::save::{Saved, Saver};
 use jetstream_util::text::friendly_bytes;
 use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,14 +47,14 @@ pub(super) fn selected_streams(cx: &Context<'_>, client: &mut Client) -> Result<
         [] => client.stream_names()?,
         names => names.iter().cloned().collect(),
     };
-    let mut configs = BTreeMap::new();
+    let mut origins_by_stream = BTreeMap::new();
     let has_order = names.len() > 1;
     for name in names {
         // If the error persists, it is reported when the stream is saved.
         let config = if has_order { client.stream_config(&name).ok().flatten() } else { None };
-        configs.insert(name, config.unwrap_or_default());
+        origins_by_stream.insert(name, origins(&config.unwrap_or_default()));
     }
-    Ok(origins_first(&configs).into_iter().rev().collect())
+    Ok(origins_first(&origins_by_stream).into_iter().rev().collect())
 }
 
 /// Saves all selected streams once. Each run reads the key and all credentials again.
@@ -108,25 +108,53 @@ fn save_and_prune(
     stream: &str,
 ) -> Result<Status> {
     let chains_since = (!wanted.full).then(|| now().saturating_sub(wanted.full_every));
-    let status = once(cx, repository, client, stream, chains_since)?;
-    if status != Status::Success {
-        return Ok(status);
-    }
+    let (status, saved) = once(cx, repository, client, stream, chains_since)?;
     let Some(keep) = wanted.keep else { return Ok(status) };
-    match prune(repository, stream, keep, now(), &cx.output) {
-        Ok(0) => Ok(status),
-        Ok(chains) => {
-            let row = serde_json::json!({"stream": stream, "status": "pruned", "chains": chains});
-            cx.output.result(format!("{stream}: removed {chains} expired chains"), row);
+    let mut chains = saved.earlier_chains;
+    if !chains.contains(&saved.name.chain) {
+        chains.insert(0, saved.name.chain);
+    }
+
+    // This costs a listing for each chain, which an idle stream is spared until its next chain.
+    let abandoned =
+        if saved.is_unchanged { 0 } else { remove_abandoned(repository, &chains, now())? };
+    let expired = match status {
+        Status::Success => {
+            prune(repository, stream, &chains, now().saturating_sub(keep), &cx.output)
+        }
+        _ => Ok(0),
+    };
+    match expired {
+        Ok(expired) => {
+            report_pruning(cx, repository, stream, abandoned + expired);
             Ok(status)
         }
         Err(damage @ Error::Damaged { .. }) => {
             cx.output
                 .warn(stream, format!("{damage}; keeping all chains, and beginning a new chain"));
-            once(cx, repository, client, stream, None)
+            Ok(once(cx, repository, client, stream, None)?.0)
         }
         Err(error) => Err(error),
     }
+}
+
+fn report_pruning(cx: &Context<'_>, repository: &Repository, stream: &str, chains: usize) {
+    if chains == 0 {
+        return;
+    }
+    let row = serde_json::json!({"stream": stream, "status": "pruned", "chains": chains});
+    cx.output.result(format!("{stream}: removed {chains} expired chains"), row);
+
+    let Some(kept) = repository.storage.take_kept_bytes(&stream_folder(stream)) else { return };
+    let size = match kept {
+        Ok(bytes) => friendly_bytes(bytes.try_into().unwrap_or(i64::MAX)),
+        Err(error) => format!("an unknown size ({error})"),
+    };
+    let text = format!(
+        "the bucket keeps this stream's removed objects as versions of {size}; \
+         only a lifecycle rule for noncurrent versions frees that space"
+    );
+    cx.output.warn(stream, text);
 }
 
 /// Saves one stream, and reports the result.
@@ -136,7 +164,7 @@ pub(super) fn once(
     client: &mut Client,
     stream: &str,
     chains_since: Option<Timestamp>,
-) -> Result<Status> {
+) -> Result<(Status, Saved)> {
     repository.take_traffic();
     let saved = Saver { repository, output: &cx.output, stream, chains_since }.save(client)?;
     let (read_bytes, written_bytes) = repository.take_traffic();
@@ -161,11 +189,11 @@ pub(super) fn once(
     row["received_bytes"] = saved.received_bytes.into();
     row["read_bytes"] = read_bytes.into();
     row["written_bytes"] = written_bytes.into();
-    if let Some(defect) = saved.defect {
-        row["error"] = defect.into();
+    if let Some(defect) = &saved.defect {
+        row["error"] = defect.as_str().into();
     }
     cx.output.result(format!("{stream}: {text}"), row);
-    Ok(status)
+    Ok((status, saved))
 }
 
 /// Records that a saved stream no longer exists, so that a restore of all streams leaves it out.
@@ -175,7 +203,13 @@ fn record_deletion(
     client: &mut Client,
     folder: &str,
 ) -> Result<()> {
-    let last = repository.last_point(&repository.chains(folder)?, None, &Kind::ALL)?;
+    let chains = repository.chains(folder)?;
+    // Every later run comes here too, so first try the short listing.
+    let newest = chains.first().map(|chain| repository.newest_point(chain)).transpose()?.flatten();
+    if newest.is_some_and(|point| point.kind == Kind::Deleted) {
+        return Ok(());
+    }
+    let last = repository.last_point(&chains, None, &Kind::ALL)?;
     let Some(last) = last.filter(|last| last.kind != Kind::Deleted) else { return Ok(()) };
     let point = repository.read_point(&last)?;
     let stream = point.stream();

@@ -2,6 +2,7 @@
 
 use super::{MAX_LISTED, MAX_OBJECT_BYTES, Storage};
 use crate::error::{Error, Result};
+use jetstream_disk::{Disk, RealDisk};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -42,6 +43,10 @@ impl Storage for Directory {
         Ok(Some(bytes))
     }
 
+    fn contains(&self, object: &str) -> Result<bool> {
+        self.0.join(object).try_exists().map_err(|it| self.failed("read", object, it))
+    }
+
     fn delete(&self, object: &str) -> Result<()> {
         match fs::remove_file(self.0.join(object)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -51,7 +56,7 @@ impl Storage for Directory {
         }
     }
 
-    fn list(&self, folder: &str, after: &str, limit: usize) -> Result<Vec<String>> {
+    fn list(&self, folder: &str) -> Result<Vec<String>> {
         let failed = |error| self.failed("list", folder, error);
         let entries = match fs::read_dir(self.0.join(folder)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -60,19 +65,18 @@ impl Storage for Directory {
         let mut names = Vec::new();
         for entry in entries {
             let name = entry.map_err(failed)?.file_name().into_string();
-            names.extend(name.ok().filter(|name| name.as_str() > after));
+            names.extend(name.ok());
             if names.len() > MAX_LISTED {
                 return Err(failed(io::Error::other("too many files")));
             }
         }
         names.sort();
-        names.truncate(limit);
         Ok(names)
     }
 
     fn finish_deleting(&self, folder: &str) -> Result<()> {
         let path = self.0.join(folder);
-        match File::open(&path).and_then(|dir| dir.sync_all()).and_then(|()| fs::remove_dir(path)) {
+        match RealDisk.sync_dir(&path).and_then(|()| fs::remove_dir(path)) {
             Err(error)
                 if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) =>
             {
@@ -92,7 +96,7 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(&path)?;
-    File::open(dir)?.sync_all()
+    RealDisk.sync_dir(dir)
 }
 
 fn create_durably(dir: &Path) -> io::Result<()> {
@@ -102,5 +106,5 @@ fn create_durably(dir: &Path) -> io::Result<()> {
     let Some(parent) = dir.parent() else { return Ok(()) };
     create_durably(parent)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    File::open(parent)?.sync_all()
+    RealDisk.sync_dir(parent)
 }

@@ -58,14 +58,36 @@ pub(super) fn seal(key: Option<&Key>, object: &str, content: &[u8]) -> Result<Ve
     Ok([MAGIC, &[VERSION, ENCRYPTED], &key.id, &nonce, &sealed].concat())
 }
 
+/// Like [`open`], but reports one flipped bit in the version or the key id as damage. Neither is
+/// covered by the checksum, so the bit would otherwise pass for a later format or another key, and
+/// stop every `save`. A later format must therefore cover its version by its checksum.
+pub(super) fn open_checked(key: Option<&Key>, object: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>> {
+    let error = match open(key, object, &bytes) {
+        Err(error @ (Error::UnknownVersion(_) | Error::Refused(_))) => error,
+        opened => return opened,
+    };
+    let version = MAGIC.len()..MAGIC.len() + 1;
+    let key_id = version.end + 1..version.end + 9;
+    let suspects = if matches!(error, Error::UnknownVersion(_)) { version } else { key_id };
+    for (at, bit) in suspects.flat_map(|at| (0..8).map(move |bit| (at, 1 << bit))) {
+        let flip = |bytes: &mut [u8]| bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= bit);
+        flip(&mut bytes);
+        if open(key, object, &bytes).is_ok() {
+            return Err(Error::damaged(object, "it is corrupt"));
+        }
+        flip(&mut bytes);
+    }
+    Err(error)
+}
+
 /// Returns the content of an object. A wrong key or a newer format version is not reported as
 /// [`Error::Damaged`], because `save` would react to that error by starting a new chain.
-pub(super) fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<u8>> {
+fn open(key: Option<&Key>, object: &str, bytes: &[u8]) -> Result<Vec<u8>> {
     let corrupt = || Error::damaged(object, "it is corrupt");
     let refused = |reason: &str| Err(Error::Refused(format!("object {object}: {reason}")));
     let Some([version, mode, rest @ ..]) = bytes.strip_prefix(MAGIC) else { return Err(corrupt()) };
     if *version != VERSION {
-        return refused("it has an unknown version");
+        return Err(Error::UnknownVersion(object.to_owned()));
     }
 
     match (*mode, key) {

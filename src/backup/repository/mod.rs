@@ -2,6 +2,7 @@
 //!
 //! Invariants, which make locks unnecessary:
 //! * An object is written once, under a random name, and appears whole or not at all.
+//! * Only `save` takes the start of a listing for the newest points, and it checks that afterwards.
 //! * A point is written after the objects that it refers to, and deleted before those objects.
 
 pub(crate) mod directory;
@@ -23,8 +24,6 @@ use std::time::Duration;
 const MAX_OBJECT_BYTES: usize = 80 << 20;
 /// The maximum number of names in one folder.
 const MAX_LISTED: usize = 2_000_000;
-/// The number of names that a search for one point lists first.
-const FIRST_PAGE: usize = 4;
 
 /// A directory or a bucket. Names are relative to the repository, with slashes between folders.
 pub(crate) trait Storage {
@@ -34,15 +33,29 @@ pub(crate) trait Storage {
     /// Reads an object; `None` only if the object is known not to exist.
     fn get(&self, object: &str) -> Result<Option<Vec<u8>>>;
 
+    /// Whether an object exists, without reading all of it.
+    fn contains(&self, object: &str) -> Result<bool>;
+
     /// Deletes an object, unless the object is gone already.
     fn delete(&self, object: &str) -> Result<()>;
 
-    /// Lists the objects and folders in a folder in ascending order, and returns the first `limit`
-    /// names after `after`.
-    fn list(&self, folder: &str, after: &str, limit: usize) -> Result<Vec<String>>;
+    /// Lists all objects and folders in a folder, in ascending order.
+    fn list(&self, folder: &str) -> Result<Vec<String>>;
+
+    /// Returns the start of [`Storage::list`], if that is cheaper than all of it. A bucket that
+    /// only seems to list in order may return other names.
+    fn list_first(&self, folder: &str) -> Result<Vec<String>> {
+        self.list(folder)
+    }
 
     /// Makes the deletions in a folder durable, and removes the folder if it is empty.
     fn finish_deleting(&self, folder: &str) -> Result<()>;
+
+    /// If a deletion since the last call has freed no space, returns the bytes that deleted objects
+    /// still take below `folder`.
+    fn take_kept_bytes(&self, _folder: &str) -> Option<Result<u64>> {
+        None
+    }
 }
 
 pub(crate) struct Repository {
@@ -57,6 +70,11 @@ impl Repository {
     pub(crate) fn open(location: &str, key: Option<&Path>, timeout: Duration) -> Result<Self> {
         let storage: Box<dyn Storage> = match location.split_once("://") {
             Some(("s3", bucket)) => Box::new(s3::S3::open(bucket, timeout)?),
+            None if resembles_url(location) => {
+                return Err(Error::Refused(format!(
+                    "write a bucket like s3://BUCKET/PREFIX, or a directory of this name like ./{location}"
+                )));
+            }
             None if !location.is_empty() => Box::new(directory::Directory(location.into())),
             _ => {
                 return Err(Error::Refused(
@@ -89,7 +107,7 @@ impl Repository {
         let bytes = self.storage.get(object)?;
         let bytes = bytes.ok_or_else(|| Error::damaged(object, "it is missing"))?;
         self.read_bytes.update(|sum| sum + bytes.len() as u64);
-        envelope::open(self.key.as_ref(), object, &bytes)
+        envelope::open_checked(self.key.as_ref(), object, bytes)
     }
 
     pub(crate) fn read_point(&self, name: &PointName) -> Result<Point> {
@@ -107,28 +125,30 @@ impl Repository {
 
     /// The folders of all streams.
     pub(crate) fn stream_folders(&self) -> Result<Vec<String>> {
-        let mut folders = self.storage.list("", "", usize::MAX)?;
+        let mut folders = self.storage.list("")?;
         folders.retain(|folder| names::readable_stream(folder).is_some());
         Ok(folders)
     }
 
     /// The chains of a stream, newest first.
     pub(crate) fn chains(&self, stream_folder: &str) -> Result<Vec<Chain>> {
-        let names = self.storage.list(stream_folder, "", usize::MAX)?;
+        let names = self.storage.list(stream_folder)?;
         Ok(names.iter().filter_map(|name| Chain::parse(stream_folder, name)).collect())
     }
 
     /// All points of a chain, newest first.
     pub(crate) fn points(&self, chain: &Chain) -> Result<Vec<PointName>> {
-        let names = self.storage.list(&chain.points_folder(), "", usize::MAX)?;
+        let names = self.storage.list(&chain.points_folder())?;
         Ok(names.iter().filter_map(|name| PointName::parse(chain, name)).collect())
     }
 
-    /// Whether a point still exists. A listing is cheaper than reading a large point.
-    pub(crate) fn has_point(&self, point: &PointName) -> Result<bool> {
-        let listed =
-            self.storage.list(&point.chain.points_folder(), &names::age(point.time), FIRST_PAGE)?;
-        Ok(listed.iter().any(|name| PointName::parse(&point.chain, name).as_ref() == Some(point)))
+    /// The newest point of a chain, from the start of a listing. A chain has thousands of points.
+    pub(crate) fn newest_point(&self, chain: &Chain) -> Result<Option<PointName>> {
+        let names = self.storage.list_first(&chain.points_folder())?;
+        match names.iter().find_map(|name| PointName::parse(chain, name)) {
+            None if !names.is_empty() => Ok(self.points(chain)?.into_iter().next()),
+            point => Ok(point),
+        }
     }
 
     /// The last point in these chains that has one of these kinds, and is not later than `at`.
@@ -138,22 +158,23 @@ impl Repository {
         at: Option<Timestamp>,
         kinds: &[Kind],
     ) -> Result<Option<PointName>> {
-        let after = at.map(names::age).unwrap_or_default();
+        let is_wanted =
+            |point: &PointName| kinds.contains(&point.kind) && at.is_none_or(|at| point.time <= at);
         let mut found = Vec::new();
         for chain in chains.iter().filter(|chain| at.is_none_or(|at| chain.began <= at)) {
-            // A chain has thousands of points, and the first listed point usually matches.
-            for limit in [FIRST_PAGE, usize::MAX] {
-                let names = self.storage.list(&chain.points_folder(), &after, limit)?;
-                let mut points = names.iter().filter_map(|name| PointName::parse(chain, name));
-                let point = points.find(|point| kinds.contains(&point.kind));
-                if point.is_some() || names.len() < limit {
-                    found.extend(point);
-                    break;
-                }
-            }
+            found.extend(self.points(chain)?.into_iter().find(is_wanted));
         }
         Ok(found.into_iter().min_by_key(|point| Reverse(point.time)))
     }
+}
+
+/// Whether a directory's name is more likely a mistyped URL, such as `s3:/bucket`. A backup in such
+/// a directory would be lost with the machine that it should outlive.
+fn resembles_url(location: &str) -> bool {
+    let text = location.trim_start().to_ascii_lowercase();
+    let starts = ["s3:", "s3;", "s3//"];
+    let has_scheme = text.split('/').next().is_some_and(|first| first.ends_with(':'));
+    has_scheme || starts.iter().any(|start| text.starts_with(start))
 }
 
 /// Finds the segments of a point in ascending order, and reads only the lists that lead to them.

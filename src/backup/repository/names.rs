@@ -3,9 +3,10 @@
 //! STREAM.HASH/CHAIN/points/AGE-ID-MESSAGES.KIND
 //! STREAM.HASH/CHAIN/data/ID              a segment or a list
 //! STREAM.HASH/CHAIN/data/ID.fingerprints
+//! STREAM.HASH/CHAIN/data/000…0           the start marker, which is empty
 //! ```
 //! `CHAIN` is `AGE-ID`. `AGE` counts nanoseconds backwards, so that a listing begins with the newest
-//! point: S3 lists only in ascending order. `ID` is random, so no name is written twice.
+//! point in most buckets. `ID` is random, so no name is written twice.
 
 use crate::error::Result;
 use crate::{is_unique_id, unique_id};
@@ -29,7 +30,7 @@ pub(crate) fn readable_stream(folder: &str) -> Option<&str> {
 }
 
 /// Returns the name prefix for a time. Later times sort first.
-pub(super) fn age(time: Timestamp) -> String {
+fn age(time: Timestamp) -> String {
     format!("{:019}", i64::MAX - time.nanos().max(0))
 }
 
@@ -65,6 +66,12 @@ impl Chain {
 
     pub(crate) fn part(&self, id: &str) -> String {
         format!("{}/data/{id}", self.folder)
+    }
+
+    /// The first object of a chain, which pruning deletes first. Its name has the form of a
+    /// segment's, so that every release prunes it.
+    pub(crate) fn start_marker(&self) -> String {
+        self.part("000000000000000000000000")
     }
 
     pub(crate) fn fingerprints(&self, id: &str) -> String {

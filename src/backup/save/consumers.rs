@@ -3,13 +3,15 @@
 //! After a purge or a rollup, a Go server can have an unacknowledged message below the consumer's
 //! ack floor.
 
+use crate::json::MAX_CONSUMER_STRUCTURE_BYTES;
 use jetstream::backup::read_consumer_state;
 use serde_json::Value;
 
 /// Returns the consumer's JSON with an ack floor below all unacknowledged messages, which are then
 /// delivered again. Returns `None` if the state has another defect.
 pub(super) fn lower_ack_floor(json: &str) -> Option<String> {
-    let mut consumer: Value = serde_json::from_str(json).ok()?;
+    let mut consumer: Value =
+        crate::json::parse(json.as_bytes(), MAX_CONSUMER_STRUCTURE_BYTES).ok()?;
     let state = consumer.get_mut("state")?;
     let pending = state.get("pending")?.as_object()?;
     let stream = pending.keys().filter_map(|sequence| sequence.parse::<u64>().ok()).min()?;

@@ -20,6 +20,23 @@ pub(super) fn of(message: &BackupMessage) -> [u8; 16] {
     (u128::from(hash.digest()) << 64 | u128::from(message.sequence.get())).to_le_bytes()
 }
 
+/// Whether the fingerprints of a segment include this message.
+pub(super) fn contains(fingerprints: &[u8], message: &BackupMessage) -> bool {
+    let (all, _) = fingerprints.as_chunks::<16>();
+    all.get(all.partition_point(|it| sequence(it) < message.sequence.get())) == Some(&of(message))
+}
+
+/// The first and last sequence in the fingerprints of a segment.
+pub(super) fn range(fingerprints: &[u8]) -> Option<(u64, u64)> {
+    let (all, _) = fingerprints.as_chunks::<16>();
+    let (first, last) = (sequence(all.first()?), sequence(all.last()?));
+    (1..=last).contains(&first).then_some((first, last))
+}
+
+fn sequence(fingerprint: &[u8; 16]) -> u64 {
+    u128::from_le_bytes(*fingerprint) as u64
+}
+
 /// The fingerprints of a point's messages. Only the fingerprints of one segment are in memory at a
 /// time.
 pub(super) struct Fingerprints<'a> {
@@ -49,8 +66,6 @@ impl<'a> Fingerprints<'a> {
             self.loaded = self.repository.read(&self.chain.fingerprints(&segment.id))?;
             self.loaded_through = segment.last;
         }
-        let (all, _) = self.loaded.as_chunks::<16>();
-        let index = all.partition_point(|it| (u128::from_le_bytes(*it) as u64) < sequence);
-        Ok(all.get(index) == Some(&of(message)))
+        Ok(contains(&self.loaded, message))
     }
 }

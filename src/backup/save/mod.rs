@@ -1,17 +1,19 @@
 //! Saves one stream: spools a snapshot, surveys it, uploads the new messages, and writes the point.
 //!
 //! A new point continues the *base*, which is the last point of the newest chain. If the stream has
-//! other messages under the base's sequences, the new point begins a new chain.
+//! other messages under the base's sequences, the new point begins a new chain. If a failed run
+//! has left a chain without points, the new point takes that chain and its segments.
 
 mod consumers;
 mod fingerprints;
+mod resume;
 mod segments;
 mod survey;
 
 use crate::archive::Archive;
 use crate::error::{Error, Result};
 use crate::output::Output;
-use crate::point::{Cursor, Point};
+use crate::point::{Cursor, Part, Point};
 use crate::repository::Repository;
 use crate::repository::names::{Chain, Kind, PointName, stream_folder};
 use jetstream_util::time::Timestamp;
@@ -27,6 +29,9 @@ use survey::Survey;
 const MIN_ATTEMPTS: u32 = 3;
 const MAX_ATTEMPTS: u32 = 20;
 const CHEAP_BYTES: u64 = 32 << 20;
+/// The newest chains with points, which may have the latest point. A run that overlaps the start of
+/// a new chain adds its point to the chain before.
+const CURRENT_CHAINS: usize = 2;
 
 /// A server's snapshot in a temporary file.
 pub(crate) struct Snapshot {
@@ -69,6 +74,8 @@ pub(crate) struct Saved {
     pub defect: Option<String>,
     /// The bytes of the server's snapshots.
     pub received_bytes: u64,
+    /// The stream's chains before this run, newest first.
+    pub earlier_chains: Vec<Chain>,
 }
 
 pub(crate) struct Saver<'a> {
@@ -84,23 +91,31 @@ impl Saver<'_> {
     pub(crate) fn save(&self, source: &mut dyn Source) -> Result<Saved> {
         let chains = self.repository.chains(&stream_folder(self.stream))?;
         let mut last_points = Vec::new();
-        for chain in chains.chunks(1) {
-            last_points.extend(self.repository.last_point(chain, None, &Kind::ALL)?);
+        let mut unfinished = None;
+        for chain in &chains {
+            last_points.extend(self.repository.newest_point(chain)?);
+            if last_points.is_empty() && self.chains_since.is_none_or(|since| chain.began >= since)
+            {
+                unfinished.get_or_insert(chain);
+            }
+            if last_points.len() == CURRENT_CHAINS {
+                break;
+            }
         }
         let previous = last_points.iter().map(|name| name.time).max();
         let base = self.read_base(last_points.into_iter().next())?;
 
-        let first = self.add_point(source, base, previous)?;
-        if first.defect.is_none() || !first.begins_chain {
-            return Ok(first);
+        let mut saved = self.add_point(source, base, unfinished, previous)?;
+        if saved.defect.is_some() && saved.begins_chain {
+            // The first point of the new chain is incomplete, so save once more with that point as
+            // the base. The base may supply the messages that the second snapshot omits.
+            let base = Base { point: self.repository.read_point(&saved.name)?, name: saved.name };
+            let previous = Some(base.name.time);
+            let second = self.add_point(source, Some(base), None, previous)?;
+            let received_bytes = saved.received_bytes + second.received_bytes;
+            saved = Saved { begins_chain: true, received_bytes, ..second };
         }
-        // The first point of the new chain is incomplete, so save once more with that point as the
-        // base. The base may supply the messages that the second snapshot omits.
-        let base = Base { point: self.repository.read_point(&first.name)?, name: first.name };
-        let previous = Some(base.name.time);
-        let second = self.add_point(source, Some(base), previous)?;
-        let received_bytes = first.received_bytes + second.received_bytes;
-        Ok(Saved { begins_chain: true, received_bytes, ..second })
+        Ok(Saved { earlier_chains: chains, ..saved })
     }
 
     fn read_base(&self, newest: Option<PointName>) -> Result<Option<Base>> {
@@ -124,6 +139,7 @@ impl Saver<'_> {
         &self,
         source: &mut dyn Source,
         mut base: Option<Base>,
+        unfinished: Option<&Chain>,
         previous: Option<Timestamp>,
     ) -> Result<Saved> {
         let mut received_bytes = 0;
@@ -175,7 +191,7 @@ impl Saver<'_> {
             return Err(survey::unreadable("it belongs to another stream".into()));
         }
 
-        // Skip the new point only if the base is equal and is also the latest point of all chains.
+        // Skip the new point only if the base is equal and is also the latest point.
         // A concurrent run may have added a later point to an older chain, and a restore would use
         // that point.
         let is_unchanged =
@@ -191,9 +207,18 @@ impl Saver<'_> {
         let begins_chain = base.is_none();
         let name = match base {
             Some(base) if is_unchanged => base.name,
-            base => self.write(&mut point, &file, base, self.point_time(time, previous))?,
+            base => {
+                self.write(&mut point, &file, base, unfinished, self.point_time(time, previous))?
+            }
         };
-        Ok(Saved { name, is_unchanged, begins_chain, defect, received_bytes })
+        Ok(Saved {
+            name,
+            is_unchanged,
+            begins_chain,
+            defect,
+            received_bytes,
+            earlier_chains: Vec::new(),
+        })
     }
 
     /// Returns a description of the data that a snapshot lacks. The Go server omits the messages
@@ -242,19 +267,27 @@ impl Saver<'_> {
         point: &mut Point,
         snapshot: &File,
         base: Option<Base>,
+        unfinished: Option<&Chain>,
         time: Timestamp,
     ) -> Result<PointName> {
-        let (chain, saved_through) = match &base {
-            Some(base) => (base.name.chain.clone(), base.point.last_sequence()),
-            None => (Chain::new(&stream_folder(self.stream), time)?, 0),
+        let (chain, uploaded) = match &base {
+            Some(base) => (base.name.chain.clone(), Vec::new()),
+            None => self.begin_chain(unfinished, snapshot, point.last_sequence(), time)?,
         };
-        let base = base.map(|base| base.name);
+        let saved_through = match &base {
+            Some(base) => base.point.last_sequence(),
+            None => uploaded.last().map_or(0, |segment| segment.last),
+        };
+        // A first copy needs fingerprints to be resumed, even if later points do not use them.
+        let has_fingerprints = point.has_fingerprints || base.is_none();
+        let guard = base.map_or_else(|| chain.start_marker(), |base| base.name.object);
 
         self.output.begin(self.stream, "uploading");
         let mut live = Cursor::new(&point.live);
         let parts = point.parts.iter().filter(|part| live.overlaps(part)).cloned().collect();
         drop(live);
-        let mut writer = SegmentWriter::new(self.repository, &chain, parts, point.has_fingerprints);
+        let mut writer = SegmentWriter::new(self.repository, &chain, parts, has_fingerprints);
+        uploaded.into_iter().try_for_each(|segment| writer.add_uploaded(segment))?;
         if point.live.last() > saved_through {
             let (_, mut messages) = Archive::open_file(snapshot).map_err(survey::unreadable)?;
             while let Some(message) = messages.next_message().map_err(survey::unreadable)? {
@@ -270,15 +303,39 @@ impl Saver<'_> {
         self.repository.write(&name.object, &point.encode().map_err(Error::refused)?)?;
 
         // Delete the new point again if a concurrent run is pruning this chain. Pruning deletes a
-        // chain's points before its segments, so the base point is then missing; see
-        // `prune::remove_chain`.
-        if let Some(base) = base
-            && !self.repository.has_point(&base)?
-        {
+        // chain's start marker and points before its segments; see `prune::remove_chain`.
+        if !self.repository.storage.contains(&guard)? {
             self.repository.storage.delete(&name.object)?;
             return Err(Error::Refused("another run has pruned this chain meanwhile".into()));
         }
+        // The next run must find this point, or it could report a changed stream as unchanged.
+        if self.repository.newest_point(&chain)?.is_none_or(|newest| newest.time < time) {
+            return Err(Error::Refused(format!(
+                "the point at {time} is saved, but the repository does not list it as the newest; \
+                 such a repository needs --full"
+            )));
+        }
         Ok(name)
+    }
+
+    /// Returns the chain for a copy of all messages, and the usable segments that it has already.
+    fn begin_chain(
+        &self,
+        unfinished: Option<&Chain>,
+        snapshot: &File,
+        last_sequence: u64,
+        time: Timestamp,
+    ) -> Result<(Chain, Vec<Part>)> {
+        if let Some(chain) = unfinished.filter(|chain| chain.began <= time) {
+            let uploaded =
+                resume::uploaded_segments(self.repository, chain, snapshot, last_sequence)?;
+            if !uploaded.is_empty() {
+                return Ok((chain.clone(), uploaded));
+            }
+        }
+        let chain = Chain::new(&stream_folder(self.stream), time)?;
+        self.repository.write(&chain.start_marker(), b"")?;
+        Ok((chain, Vec::new()))
     }
 }
 

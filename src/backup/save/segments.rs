@@ -76,8 +76,14 @@ impl<'a> SegmentWriter<'a> {
         if self.has_fingerprints {
             self.repository.write(&self.chain.fingerprints(&id), &fingerprints)?;
         }
-        self.parts.push(Part { id, first, last, level: 0 });
+        self.add_uploaded(Part { id, first, last, level: 0 })?;
+        Ok(writer.output.len())
+    }
 
+    /// Adds a segment that is in the repository.
+    pub(super) fn add_uploaded(&mut self, segment: Part) -> Result<()> {
+        let last = segment.last;
+        self.parts.push(segment);
         while let Some(list) = self.parts.last_chunk::<LIST_PARTS>()
             && list.iter().all(|part| part.level == list[0].level)
         {
@@ -89,6 +95,6 @@ impl<'a> SegmentWriter<'a> {
             self.parts.truncate(self.parts.len() - LIST_PARTS);
             self.parts.push(part);
         }
-        Ok(writer.output.len())
+        Ok(())
     }
 }

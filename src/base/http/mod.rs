@@ -4,4 +4,6 @@
 pub mod body;
 pub mod client;
 pub mod head;
+pub mod proxy;
 pub mod query;
+mod transport;

@@ -2,24 +2,22 @@
 
 use super::responder_limiter::ResponderLimiter;
 use crate::config::url::Url;
-use crate::http::client;
-use crate::http::client::{Request, Response};
+use crate::http::client::{Client, Request, Response};
+use crate::http::proxy::Proxies;
 use crate::tls;
 use data_encoding::BASE64;
-use eventloop::rustls::ClientConfig;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// The maximum size of a response, including its head. Typical responses have a few hundred bytes,
+/// The maximum size of a response. Typical responses have a few hundred bytes,
 /// plus one or two certificates.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// The HTTP client for OCSP responders.
 #[derive(Debug, Default)]
 pub struct Fetcher {
-    /// The TLS configuration for responders that use or redirect to `https`. It is created on first
-    /// use.
-    tls: OnceLock<Option<Arc<ClientConfig>>>,
+    /// Created on first use, because it reads the system's root certificates.
+    client: OnceLock<Client>,
     /// Limits the requests about clients' certificates, where one slow responder could delay other
     /// clients.
     limiter: ResponderLimiter,
@@ -104,21 +102,22 @@ impl Fetcher {
     }
 
     fn ask(&self, request: &Request<'_>) -> Result<Response, String> {
-        let tls = self.tls.get_or_init(|| tls::client::config(None).ok());
+        let create = || Client::new(tls::client::config(None).ok(), Proxies::of_process());
         let verb = if request.method == "POST" { "Post" } else { "Get" };
-        client::send(request, tls.as_ref())
+        self.client
+            .get_or_init(create)
+            .send(request)
             .map_err(|e| format!("{verb} {}: {e}", parser::compat::quote::quote(request.url)))
     }
 }
 
 fn get(url: &str, timeout: Duration) -> Request<'_> {
-    let max_response_bytes = MAX_RESPONSE_BYTES;
-    Request { method: "GET", url, headers: "", body: b"", timeout, max_response_bytes }
+    Request::get(url, timeout, MAX_RESPONSE_BYTES)
 }
 
 fn post<'a>(url: &'a str, body: &'a [u8], timeout: Duration) -> Request<'a> {
-    let headers = "Content-Type: application/ocsp-request\r\n\
-                   Accept: application/ocsp-response\r\n";
+    let headers =
+        &[("Content-Type", "application/ocsp-request"), ("Accept", "application/ocsp-response")];
     Request { method: "POST", headers, body, ..get(url, timeout) }
 }
 

@@ -68,22 +68,28 @@ pub enum KeySetError {
 }
 
 impl KeySet {
-    /// Reads a key set. Keys for encryption and keys of unknown types are passed over.
+    /// Reads a key set that must have a usable key.
     ///
     /// # Errors
     /// The text is not a JSON object with `keys`, or it has no usable key.
     pub fn parse(json: &[u8]) -> Result<KeySet, KeySetError> {
+        let keys = KeySet::parse_published(json)?;
+        if keys.0.is_empty() { Err(KeySetError::NoSigningKey) } else { Ok(keys) }
+    }
+
+    /// Reads a key set, which is empty if the provider has withdrawn all usable keys. Keys for
+    /// encryption and keys of unknown types are passed over.
+    ///
+    /// # Errors
+    /// The text is not a JSON object with `keys`.
+    pub fn parse_published(json: &[u8]) -> Result<KeySet, KeySetError> {
         #[derive(Deserialize)]
         struct Document {
             keys: Vec<serde_json::Value>,
         }
         let document: Document = serde_json::from_slice(json)?;
         let keys = document.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
-        let keys: Vec<ProviderKey> = keys.filter_map(ProviderKey::of).collect();
-        if keys.is_empty() {
-            return Err(KeySetError::NoSigningKey);
-        }
-        Ok(KeySet(keys))
+        Ok(KeySet(keys.filter_map(ProviderKey::of).collect()))
     }
 
     /// Returns the number of keys.

@@ -23,7 +23,7 @@ fn verify(
     let keys = KeySet::parse(keys.to_string().as_bytes()).expect("a key set");
     let signed = format!("{}.{}", base64(header.to_string()), base64(claims.to_string()));
     let token = format!("{signed}.{}", base64(sign(signed.as_bytes())));
-    UnverifiedToken::parse(&token).expect("a token").verify(&keys, &["nats".to_owned()], NOW)
+    UnverifiedToken::parse(&token).expect("a token").verify(&keys, "aud", &["nats".to_owned()], NOW)
 }
 
 /// Verifies a token that has these headers and claims in addition to valid defaults.
@@ -106,6 +106,39 @@ fn audience_and_times_are_checked() {
     assert!(verify_with(&json!({"kid": null}), &none).is_ok());
     assert_eq!(verify_with(&json!({"kid": "new"}), &none), Err(TokenError::UnknownKey));
     assert!(verify_with(&json!({"crit": ["b64"]}), &none).is_err());
+}
+
+#[test]
+fn tokens_for_other_purposes_are_refused() {
+    let (none, refused) = (json!({}), Err(TokenError::Invalid("it is no access token")));
+    for kind in ["JWT", "at+jwt", "application/okta-internal-at+jwt", "JOSE"] {
+        assert!(verify_with(&json!({"typ": kind}), &none).is_ok(), "{kind}");
+    }
+    for kind in ["logout+jwt", "Application/Logout+JWT", "secevent+jwt"] {
+        assert_eq!(verify_with(&json!({"typ": kind}), &none), refused, "{kind}");
+    }
+    let logout = json!({"events": {"http://schemas.openid.net/event/backchannel-logout": {}}});
+    assert_eq!(verify_with(&json!({"typ": "JWT"}), &logout), refused);
+    assert!(verify_with(&none, &json!({"events": ["concert"]})).is_ok());
+}
+
+#[test]
+fn a_claim_path_takes_the_longest_key_that_leads_to_a_value() {
+    let claims = json!({
+        "kubernetes.io": {"namespace": "shop", "pod": {"name": "p"}},
+        "a.b": {"c": "long"}, "a": {"b": {"c": "short", "d": "only"}, "x.y": "inner"},
+    });
+    let claims = verify_with(&json!({}), &claims).expect("a valid token");
+    for (path, value) in [
+        ("kubernetes.io.namespace", "shop"),
+        ("kubernetes.io.pod.name", "p"),
+        ("a.b.c", "long"),
+        ("a.b.d", "only"),
+        ("a.x.y", "inner"),
+    ] {
+        assert_eq!(claims.values(path), [value]);
+    }
+    assert_eq!(claims.values("kubernetes.io.pod.uid"), [""; 0]);
 }
 
 #[test]

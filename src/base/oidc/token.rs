@@ -11,6 +11,12 @@ use std::time::Duration;
 const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// How far the provider's clock may be ahead of this server's clock.
 const CLOCK_SKEW_SECONDS: f64 = 60.0;
+/// The types of tokens that a provider signs for other purposes than access (RFC 8725, 3.11).
+/// Providers have their own names for access tokens, so an unknown type is accepted.
+const OTHER_TYPES: [&str; 5] =
+    ["logout+jwt", "secevent+jwt", "token-introspection+jwt", "dpop+jwt", "oauth-authz-req+jwt"];
+/// The event of every logout token, whose `typ` is optional (OpenID Connect Back-Channel Logout, 2.4).
+const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 
 /// A token whose signature has not been verified yet.
 pub struct UnverifiedToken<'a> {
@@ -24,6 +30,8 @@ pub struct UnverifiedToken<'a> {
 struct Header {
     alg: String,
     kid: Option<String>,
+    #[serde(default)]
+    typ: Value,
     /// Extensions that the verifier must understand. This server supports none.
     crit: Option<IgnoredAny>,
 }
@@ -67,7 +75,7 @@ impl<'a> UnverifiedToken<'a> {
         self.claims.get("iss")?.as_str()
     }
 
-    /// Checks audience, times (`now` is in seconds since the epoch) and signature. `keys` must be
+    /// Checks type, audience, times (`now` is in seconds since the epoch) and signature. `keys` must be
     /// those of [`UnverifiedToken::issuer`].
     ///
     /// # Errors
@@ -75,6 +83,7 @@ impl<'a> UnverifiedToken<'a> {
     pub fn verify(
         self,
         keys: &KeySet,
+        audience_claim: &str,
         audiences: &[String],
         now: i64,
     ) -> Result<Claims, TokenError> {
@@ -82,7 +91,11 @@ impl<'a> UnverifiedToken<'a> {
         if self.header.crit.is_some() {
             return invalid("it has critical headers");
         }
-        if !texts(self.claims.get("aud")).iter().any(|audience| audiences.contains(audience)) {
+        if self.has_other_purpose() {
+            return invalid("it is no access token");
+        }
+        let named = texts(find(&self.claims, audience_claim));
+        if !named.iter().any(|audience| audiences.contains(audience)) {
             return invalid("it is meant for another audience");
         }
 
@@ -108,6 +121,12 @@ impl<'a> UnverifiedToken<'a> {
             Err(SignatureError::Invalid) => invalid("its signature is wrong"),
         }
     }
+
+    fn has_other_purpose(&self) -> bool {
+        let kind = self.header.typ.as_str().unwrap_or_default().to_ascii_lowercase();
+        OTHER_TYPES.contains(&kind.strip_prefix("application/").unwrap_or(&kind))
+            || self.claims.get("events").is_some_and(|events| events.get(LOGOUT_EVENT).is_some())
+    }
 }
 
 impl Claims {
@@ -115,18 +134,22 @@ impl Claims {
     /// words of `scope` and `scp`. If no claim has that name, it is treated as a path into objects,
     /// such as `realm_access.roles`.
     pub fn values(&self, name: &str) -> Vec<String> {
-        let nested = || {
-            let mut path = name.split('.');
-            let first = self.claims.get(path.next()?)?;
-            path.try_fold(first, |value, key| value.get(key))
-        };
-        match self.claims.get(name).or_else(nested) {
+        match find(&self.claims, name) {
             Some(Value::String(words)) if matches!(name, "scope" | "scp") => {
                 words.split_whitespace().map(str::to_owned).collect()
             }
             value => texts(value),
         }
     }
+}
+
+/// Follows a path into objects. A key may contain dots, as `kubernetes.io` does, so the longest key
+/// that leads to a value is taken.
+fn find<'a>(object: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let below = |(at, _): (usize, &str)| {
+        find(object.get(path.get(..at)?)?.as_object()?, path.get(at + 1..)?)
+    };
+    object.get(path).or_else(|| path.rmatch_indices('.').find_map(below))
 }
 
 fn texts(value: Option<&Value>) -> Vec<String> {

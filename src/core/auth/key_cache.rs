@@ -5,13 +5,14 @@
 //! the provider is unreachable.
 
 use nats_base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
-use nats_base::http::client::Request;
+use nats_base::http::client::{Client, Request};
+use nats_base::http::proxy::Proxies;
 use nats_base::logging::Logger;
 use nats_base::oidc::keys::KeySet;
-use nats_base::{http, tls};
+use nats_base::{files, tls};
 use parking_lot::RwLock;
 use serde::Deserialize;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -40,6 +41,8 @@ pub struct KeyCache {
 struct KeyCacheState {
     keys: RwLock<Arc<KeySet>>,
     failed_fetches: AtomicU64,
+    /// The last fetch has succeeded.
+    is_current: AtomicBool,
 }
 
 impl KeyCache {
@@ -61,6 +64,11 @@ impl KeyCache {
     /// Returns the most recently fetched keys. The set is empty until the first fetch succeeds.
     pub fn keys(&self) -> Arc<KeySet> {
         self.state.keys.read().clone()
+    }
+
+    /// Whether the last fetch has succeeded. Otherwise an unknown key may be a valid new key.
+    pub fn is_current(&self) -> bool {
+        self.state.is_current.load(Ordering::Acquire)
     }
 
     /// How many fetches have failed.
@@ -110,6 +118,7 @@ fn renew(source: &KeySource, state: &KeyCacheState, waiters: &Receiver<Waiter>, 
                 last_error = Some(error);
             }
         }
+        state.is_current.store(last_error.is_none(), Ordering::Release);
 
         // Logins that arrived during the fetch may need a newer key, so they wait for the next
         // fetch. The first fetch is an exception, because it has most likely brought the keys that
@@ -139,7 +148,7 @@ fn fetch(source: &KeySource) -> Result<KeySet, String> {
         KeyLocation::Url(url) => get(source, url)?,
         KeyLocation::Discovery(issuer) => get(source, &discover(source, issuer)?)?,
     };
-    KeySet::parse(&json).map_err(|error| error.to_string())
+    KeySet::parse_published(&json).map_err(|error| error.to_string())
 }
 
 /// The URL of an issuer's keys (OpenID Connect Discovery 1.0 §4).
@@ -162,16 +171,21 @@ fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
     let is_tls = url.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:"));
     let tls = is_tls.then(|| tls::client::config(source.tls.as_ref())).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
-    let request = Request {
-        method: "GET",
-        url,
-        headers: "Accept: application/json\r\n",
-        body: b"",
-        timeout: FETCH_TIMEOUT,
-        max_response_bytes: MAX_DOCUMENT_BYTES,
-    };
-    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)
-        .map_err(|e| e.to_string())?;
+
+    // Kubernetes serves its keys only with the media type of RFC 7517.
+    let mut headers = vec![("Accept", "application/jwk-set+json, application/json")];
+    // Read the token each time, because Kubernetes replaces it.
+    let authorization = source.bearer_token_file.as_ref().map(|path| {
+        let token = files::read_text(path).map_err(|error| format!("{path}: {error}"));
+        token.map(|token| format!("Bearer {}", token.trim()))
+    });
+    let authorization = authorization.transpose()?;
+    headers.extend(authorization.as_deref().map(|value| ("Authorization", value)));
+
+    let request =
+        Request { headers: &headers, ..Request::get(url, FETCH_TIMEOUT, MAX_DOCUMENT_BYTES) };
+    let response = Client::new(tls, Proxies::of_process()).send_only(&request, is_secure_url);
+    let response = response.map_err(|error| error.to_string())?;
     if response.status != 200 {
         return Err(format!("the provider answered with status {}", response.status));
     }

@@ -172,8 +172,9 @@ fn whole(bytes: &[u8]) -> Option<(&'static str, Vec<u8>)> {
         let encoded = encoded.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
         return Some(("GET", BASE64.decode(encoded.as_bytes()).expect("base64")));
     }
-    assert!(head.contains("Content-Type: application/ocsp-request\r\n"), "{head}");
-    let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "))?;
+    let head = head.to_lowercase();
+    assert!(head.contains("content-type: application/ocsp-request\r\n"), "{head}");
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "))?;
     let body = bytes[end..].get(..length.parse().expect("a number"))?;
     Some(("POST", body.to_vec()))
 }

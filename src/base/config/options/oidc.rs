@@ -26,6 +26,8 @@ pub struct OidcOptions {
     pub issuer: String,
     /// `audience`: a token must name one of them.
     pub audiences: Vec<String>,
+    /// `audience_claim`: the claim that names the audience.
+    pub audience_claim: String,
     /// The source of the provider's keys.
     pub keys: KeySource,
     /// `user_claim`: the claim that names the user.
@@ -41,6 +43,8 @@ pub struct KeySource {
     pub location: KeyLocation,
     /// `tls`: the CAs to trust for the fetch, instead of the system's.
     pub tls: Option<TlsOptions>,
+    /// `bearer_token_file`: the file with the token that each fetch presents.
+    pub bearer_token_file: Option<String>,
     /// `refresh`.
     pub refresh: Duration,
 }
@@ -100,6 +104,8 @@ impl Loader<'_> {
         let mut rules = Vec::new();
         let mut locations = Vec::new();
         let mut tls = None;
+        let mut bearer_token_file = None;
+        let mut audience_claim = "aud".to_owned();
         let mut refresh = DEFAULT_REFRESH;
         let mut user_claim = "sub".to_owned();
 
@@ -107,6 +113,8 @@ impl Loader<'_> {
             match key.to_lowercase().as_str() {
                 "issuer" => issuer = string(value)?,
                 "audience" => audiences = texts(value)?,
+                "audience_claim" => audience_claim = string(value)?,
+                "bearer_token_file" => bearer_token_file = Some(string(value)?),
                 "jwks_url" => locations.push(KeyLocation::Url(string(value)?)),
                 "jwks_file" => {
                     let path = string(value)?;
@@ -148,8 +156,8 @@ impl Loader<'_> {
             return fail("fetches keys over https only, or over http from this machine");
         }
 
-        let keys = KeySource { location, tls, refresh };
-        Ok(OidcOptions { issuer, audiences, keys, user_claim, rules })
+        let keys = KeySource { location, tls, bearer_token_file, refresh };
+        Ok(OidcOptions { issuer, audiences, audience_claim, keys, user_claim, rules })
     }
 
     fn oidc_rule(&mut self, block: &Value) -> Result<OidcRule, Diagnostic> {

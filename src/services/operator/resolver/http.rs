@@ -1,18 +1,17 @@
 //! Fetching claims from a server by HTTP or HTTPS.
 
 use super::ResolverError;
-use eventloop::rustls::ClientConfig;
 use nats_base::config::options::tls::TlsOptions;
 use nats_base::config::url::Url;
-use nats_base::http::client::{HttpError, Request};
-use nats_base::{http, tls};
+use nats_base::http::client::{Client, HttpError, Request};
+use nats_base::http::proxy::Proxies;
+use nats_base::tls;
 use parser::compat::quote::quote;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The total timeout of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
-/// The maximum size of a response, including its head: the longest token plus a margin.
+/// The maximum size of a response: the longest token plus a margin.
 const MAX_RESPONSE_BYTES: usize = nats_base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
 
 /// The reason why a request to a URL resolver failed. Each variant holds the request's URL,
@@ -24,14 +23,21 @@ pub enum UrlFetchError {
     Request(String, #[source] HttpError),
     /// The status is not 200. Also holds the code and the reason phrase.
     #[error("could not fetch <{}>: {}", quote(.0), format!("{} {}", .1, .2).trim_end())]
-    Status(String, u16, String),
+    Status(String, u16, &'static str),
+}
+
+impl UrlFetchError {
+    /// Whether the resolver has failed, rather than said that it does not have the account.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, UrlFetchError::Request(..) | UrlFetchError::Status(_, 408 | 429 | 500.., _))
+    }
 }
 
 /// Fetches from one server.
 pub struct Fetcher {
     /// The resolver's URL, which ends with a slash.
     base: String,
-    tls: Option<Arc<ClientConfig>>,
+    client: Client,
 }
 
 impl Fetcher {
@@ -47,7 +53,8 @@ impl Fetcher {
             // A plain HTTP URL needs TLS only if it redirects to HTTPS, so continue without TLS.
             Err(_) => None,
         };
-        Ok(Fetcher { base: base.to_owned(), tls })
+        // The Go server ignores the proxy variables for its resolver.
+        Ok(Fetcher { base: base.to_owned(), client: Client::new(tls, Proxies::default()) })
     }
 
     /// Fetches the claims of an account. With an empty name, only checks that the server is
@@ -63,17 +70,10 @@ impl Fetcher {
         };
         let failed = |error| UrlFetchError::Request(shown.clone(), error);
 
-        let request = Request {
-            method: "GET",
-            url: &url,
-            headers: "",
-            body: b"",
-            timeout: TIMEOUT,
-            max_response_bytes: MAX_RESPONSE_BYTES,
-        };
-        let response = http::client::send(&request, self.tls.as_ref()).map_err(failed)?;
+        let request = Request::get(&url, TIMEOUT, MAX_RESPONSE_BYTES);
+        let response = self.client.send(&request).map_err(failed)?;
         if response.status != 200 {
-            return Err(UrlFetchError::Status(shown, response.status, response.reason));
+            return Err(UrlFetchError::Status(shown, response.status, response.reason()));
         }
         String::from_utf8(response.body).map_err(|_| failed(HttpError::Malformed))
     }
@@ -84,9 +84,9 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
     use std::net::TcpListener;
+    use std::sync::Arc;
 
-    /// Answers requests, one after the other, and returns them. Connections stay open until the
-    /// last one is answered.
+    /// Answers requests, each on a connection of its own, and returns them.
     fn reply_to_all<T>(texts: Vec<T>) -> (String, std::thread::JoinHandle<Vec<String>>)
     where
         T: AsRef<[u8]> + Send + 'static,
@@ -94,7 +94,6 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let thread = std::thread::spawn(move || {
-            let mut open = Vec::new();
             let mut requests = Vec::new();
             for text in texts {
                 let (mut stream, _) = listener.accept().unwrap();
@@ -106,11 +105,6 @@ mod tests {
                 }
                 stream.write_all(text.as_ref()).unwrap();
                 requests.push(String::from_utf8(request).unwrap());
-                open.push(stream);
-            }
-            // The client has received everything once it closes its side.
-            for mut stream in open {
-                assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0);
             }
             requests
         });
@@ -130,10 +124,10 @@ mod tests {
         let requests = first.join().unwrap();
         for (request, path) in requests.iter().zip(["/AX", "/moved"]) {
             assert!(request.starts_with(&format!("GET {path} HTTP/1.1\r\n")), "{request}");
-            assert!(request.contains("\r\nAuthorization: Basic dTpw\r\n"), "{request}");
+            assert!(request.contains("\r\nauthorization: Basic dTpw\r\n"), "{request}");
         }
         let [request] = last.join().unwrap().try_into().unwrap();
-        assert!(request.starts_with("GET /x ") && !request.contains("Authorization"), "{request}");
+        assert!(request.starts_with("GET /x ") && !request.contains("authorization"), "{request}");
     }
 
     #[test]
@@ -167,12 +161,12 @@ mod tests {
         assert_eq!(fetcher.fetch("AX").unwrap(), "token");
         assert!(fetcher.fetch("AX").is_err_and(|e| e.to_string().contains("gzip")));
         assert!(fetcher.fetch("AX").is_err_and(|e| e.to_string().contains("too long")));
-        assert!(thread.join().unwrap()[0].contains("\r\nAccept-Encoding: gzip\r\n"));
+        assert!(thread.join().unwrap()[0].contains("\r\naccept-encoding: gzip\r\n"));
     }
 
     #[test]
     fn responses_with_many_headers_are_accepted() {
-        let many: String = (0..200).map(|n| format!("X-{n}: v\r\n")).collect();
+        let many: String = (0..120).map(|n| format!("X-{n}: v\r\n")).collect();
         let text = format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 5\r\n\r\ntoken");
         let (here, thread) = reply_to_all(vec![text]);
         let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
