@@ -241,6 +241,15 @@ groups:
           description: "Start the authorization service, and check its connection."
           runbook: docs/runbook.md#callout_unanswered
 
+      - alert: NatsOidcKeysMissing
+        expr: gnatsd_problem_start_time_seconds{kind="oidc_keys_missing"}
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "OIDC provider has no keys: {{ $labels.item }} on {{ $labels.server_name }}"
+          description: "Start the identity provider, or mend what the server's log names."
+          runbook: docs/runbook.md#oidc_keys_missing
+
       - alert: NatsReloadFailed
         expr: gnatsd_problem_start_time_seconds{kind="reload_failed"}
         for: 5m

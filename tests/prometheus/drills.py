@@ -637,6 +637,23 @@ def account_connection_limit(site, server):
 
 
 @drill()
+def oidc_keys_missing(site, server):
+    # This server's monitoring port stands for a provider that serves no keys.
+    issuer = f"http://127.0.0.1:{server.http}"
+    server.edit("timeout: 60", f'timeout: 60, oidc {{ issuer: "{issuer}", audience: nats, rules: [{{ account: A }}] }}')
+    site.start()
+    site.expect("oidc_keys_missing", item=issuer)
+    server.wait_for_log("Could not fetch OIDC keys")
+    assert json.loads(get(server.http, "/healthz"))["status"] == "ok"
+
+    keys = site.directory / "keys.json"
+    keys.write_text(json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "A" * 43}]}))
+    server.edit("audience: nats", f'audience: nats, jwks_file: "{keys}"')
+    server.reload()
+    site.follow("oidc_keys_missing")
+
+
+@drill()
 def reload_failed(site, server):
     site.start()
     server.add("no_such_option: 1")

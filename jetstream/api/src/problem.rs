@@ -140,6 +140,9 @@ kinds! {
     /// An authorization service does not answer, so logins fail.
     CalloutUnanswered = "callout_unanswered", Critical, Account, 0, "Auth callout does not answer",
         "Start the authorization service, and check its connection.";
+    /// An OIDC provider has supplied no signing key, so its users cannot log in.
+    OidcKeysMissing = "oidc_keys_missing", Critical, Operator, 10, "OIDC provider has no keys",
+        "Start the identity provider, or mend what the server's log names.";
     /// The last reload of the configuration has failed.
     ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
         "Correct the configuration, and reload it again.";

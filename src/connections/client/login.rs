@@ -310,8 +310,12 @@ impl Client {
         }
 
         let who = self.login.who();
-        log_error!(self.shared, "authentication error{who}");
-        self.send_error(io, "Authorization Violation");
+        if denial.is_temporary() {
+            log_error!(self.shared, "authentication unavailable{who}");
+        } else {
+            log_error!(self.shared, "authentication error{who}");
+            self.send_error(io, "Authorization Violation");
+        }
         let server = &self.shared.server;
         if let Some(events) = server.events() {
             events.refused(&self.shared, account, denial.reason);

@@ -297,6 +297,8 @@ impl Connection {
         let version = self.version();
         match (phase, version) {
             (MqttPhase::AwaitsConnect | MqttPhase::Closing | MqttPhase::Disconnected, _) => {}
+            // MQTT.js stops reconnecting at any refusing CONNACK, but not at a closed socket.
+            (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, _) if is_temporary(reason) => {}
             (MqttPhase::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
             (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, Version::V5) => {
@@ -979,11 +981,11 @@ impl ClientProfile {
 fn reason_of(state: ClosedState) -> Reason {
     match state {
         ClosedState::AuthenticationViolation
-        | ClosedState::AuthenticationTimeout
         | ClosedState::Revocation
         | ClosedState::MissingAccount
         | ClosedState::ProxyNotTrusted
         | ClosedState::ProxyRequired => Reason::NotAuthorized,
+        ClosedState::AuthenticationTimeout => Reason::ServerUnavailable,
         ClosedState::AuthenticationExpired => Reason::MaximumConnectTime,
         ClosedState::MaxConnectionsExceeded => Reason::ServerBusy,
         ClosedState::MaxAccountConnectionsExceeded | ClosedState::MaxSubscriptionsExceeded => {
@@ -997,6 +999,19 @@ fn reason_of(state: ClosedState) -> Reason {
         ClosedState::MaxPayloadExceeded => Reason::PacketTooLarge,
         _ => Reason::UnspecifiedError,
     }
+}
+
+/// Whether a CONNECT that is refused for this reason may succeed unchanged later.
+fn is_temporary(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ServerUnavailable
+            | Reason::ServerBusy
+            | Reason::ServerShuttingDown
+            | Reason::QuotaExceeded
+            | Reason::AdministrativeAction
+            | Reason::UnspecifiedError
+    )
 }
 
 /// The type of a packet, without its flags.

@@ -57,6 +57,9 @@ pub enum AccountFetchError {
     /// The resolver gave no valid claims.
     #[error("{0}")]
     Lookup(String),
+    /// The resolver cannot be asked now.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 /// The result of fetching an unknown or expired account.
@@ -110,10 +113,13 @@ pub(crate) fn decide(
         let text = format!("Account {name} not listed as operator pinned account");
         return Err(Denial { unpinned: true, ..denied(text) });
     }
-    if let Some(Err(error)) = &attempt.fetched
-        && *error != AccountFetchError::SameClaims
-    {
-        return Err(denied(format!("Account JWT lookup error: {error}")));
+    if let Some(Err(error)) = &attempt.fetched {
+        let text = format!("Account JWT lookup error: {error}");
+        match error {
+            AccountFetchError::SameClaims => {}
+            AccountFetchError::Unavailable(_) => return Err(Denial::temporary(text)),
+            AccountFetchError::Expired | AccountFetchError::Lookup(_) => return Err(denied(text)),
+        }
     }
 
     let is_usable = |account: &Account| {

@@ -19,7 +19,6 @@ use crate::auth::jwt_user::{AccountFetchError, FetchResult};
 use crate::peers::ClientShared;
 use crate::server::Notice;
 use jiff::Timestamp;
-use nats_base::closed::ClosedState;
 use nats_base::config::secret::Secret;
 use nats_base::config::text::{quote, quote_list};
 use nats_base::nkey::{self, KeyType};
@@ -323,7 +322,8 @@ impl Login {
                     self.phase = LoginPhase::Fetching(trigger);
                     return LoginStep::Waits;
                 }
-                self.decide(client, trigger, Some(Ok(())))
+                let busy = AccountFetchError::Unavailable("too many logins wait".to_owned());
+                self.decide(client, trigger, Some(Err(busy)))
             }
             Decision::Pending(user, hashed) => {
                 if let Some(compared) = &self.compared
@@ -420,7 +420,7 @@ impl Login {
                 self.phase = LoginPhase::CallingOut(trigger, account);
                 return LoginStep::Waits;
             }
-            let denial = Denial::of(ClosedState::AuthenticationViolation);
+            let denial = Denial::temporary("the auth callout cannot be requested".to_owned());
             return LoginStep::RefusedByService(denial, account);
         }
 

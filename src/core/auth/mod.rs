@@ -229,7 +229,8 @@ pub enum Decision {
     FetchKeys(Arc<KeyCache>),
 }
 
-/// The reason why an attempt was refused. The peer always gets the same error text.
+/// The reason why an attempt was refused. The peer always gets the same error text, or none if the
+/// refusal [is temporary](Denial::is_temporary).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
     /// The state in which the connection is closed.
@@ -261,6 +262,17 @@ impl Denial {
     /// Wrong credentials, with a text for the debug log.
     pub(crate) fn because(text: impl Into<String>) -> Denial {
         Denial { debug: Some(text.into()), ..Denial::plain() }
+    }
+
+    /// The credentials cannot be checked now, for a reason that is not the client's fault.
+    pub(crate) fn temporary(text: String) -> Denial {
+        Denial { debug: Some(text), ..Denial::of(ClosedState::AuthenticationTimeout) }
+    }
+
+    /// Whether the client should try again. Client libraries stop reconnecting after an
+    /// authorization error, and some after any error, so such a connection is closed without one.
+    pub fn is_temporary(&self) -> bool {
+        self.reason == ClosedState::AuthenticationTimeout
     }
 
     /// The denial of a user who must connect through a trusted proxy.

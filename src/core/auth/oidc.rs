@@ -108,6 +108,12 @@ impl Providers {
         }
     }
 
+    /// Returns the issuers whose users cannot log in, because no key is known.
+    pub fn issuers_without_keys(&self) -> impl Iterator<Item = &str> {
+        let without = self.providers.iter().filter(|provider| provider.keys.keys().count() == 0);
+        without.map(|provider| provider.options.issuer.as_str())
+    }
+
     /// Returns the counters, or `None` without providers.
     pub fn stats(&self) -> Option<OidcStats> {
         let providers = self.providers.iter();
@@ -133,15 +139,27 @@ impl Providers {
         let text = if options.auth_token.is_empty() { &options.pass } else { &options.auth_token };
         let token = UnverifiedToken::parse(text)?;
         let is_issuer = |provider: &&Provider| Some(&*provider.options.issuer) == token.issuer();
-        let Provider { options, keys } = self.providers.iter().find(is_issuer)?;
+        let Some(Provider { options, keys }) = self.providers.iter().find(is_issuer) else {
+            let issuer: String = token.issuer()?.chars().take(MAX_NAME_BYTES).collect();
+            attempt.debug = Some(format!("OIDC token of the unknown issuer {}", quote(&issuer)));
+            return None;
+        };
         if lacks_proxy {
             return Some(Decision::Denied(Denial::proxy_required()));
         }
 
-        let user = match token.verify(&keys.keys(), &options.audiences, attempt.now.as_second()) {
+        let is_current = keys.is_current() && attempt.fetched == Some(Ok(()));
+        let OidcOptions { audience_claim, audiences, .. } = options;
+        let now = attempt.now.as_second();
+        let user = match token.verify(&keys.keys(), audience_claim, audiences, now) {
             Ok(claims) => self.user(options, &claims, attempt),
             Err(TokenError::UnknownKey) if attempt.fetched.is_none() => {
                 return Some(Decision::FetchKeys(keys.clone()));
+            }
+            Err(TokenError::UnknownKey) if !is_current => {
+                let text =
+                    format!("the keys of OIDC issuer {} are unavailable", quote(&options.issuer));
+                return Some(Decision::Denied(Denial::temporary(text)));
             }
             Err(TokenError::UnknownKey) => Err("no key of the issuer has signed it".to_owned()),
             Err(TokenError::Invalid(reason)) => Err(reason.to_owned()),

@@ -262,7 +262,7 @@ impl Thread {
         }
         if let Err((ask, text)) = self.send(ask) {
             log_warn!(self.server().log, "{text}");
-            notify(&ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
+            notify(&ask.client, Outcome::Refused(ClosedState::AuthenticationTimeout));
         }
     }
 
@@ -524,7 +524,13 @@ impl Thread {
             if let Some(system) = server.events() {
                 system.refused_in_account(&pending.ask.client, &pending.account, "");
             }
-            notify(&pending.ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
+            // A service may refuse a login by not answering, so only an absent service is an outage.
+            let reason = if pending.is_received {
+                ClosedState::AuthenticationViolation
+            } else {
+                ClosedState::AuthenticationTimeout
+            };
+            notify(&pending.ask.client, Outcome::Refused(reason));
         }
         self.next_expiry = self.pending.values().map(|pending| pending.deadline).min();
     }
@@ -533,7 +539,7 @@ impl Thread {
 fn refuse_for_overload(client: &Arc<ClientShared>) {
     let text = "Login refused: too many authorization callouts are waiting";
     client.limited_warn(text, format_args!("{text}"));
-    notify(client, Outcome::Refused(ClosedState::AuthenticationViolation));
+    notify(client, Outcome::Refused(ClosedState::AuthenticationTimeout));
 }
 
 fn notify(client: &Arc<ClientShared>, outcome: Outcome) {

@@ -59,7 +59,7 @@ pub enum Command {
         done: Sender<()>,
     },
     /// The URL resolver's result for an account.
-    Fetched(String, Result<String, String>),
+    Fetched(String, Result<String, AccountFetchError>),
     /// JetStream has applied the accounts of the load with this number.
     Settled(u64),
     /// A link has opened to a server that may have newer claims.
@@ -258,7 +258,15 @@ fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option
     let fetcher = fetcher.clone();
     let commands = commands.clone();
     Some(Fetches::new(
-        move |account| fetcher.fetch(account).map_err(|error| error.to_string()),
+        move |account| {
+            fetcher.fetch(account).map_err(|error| {
+                if error.is_outage() {
+                    AccountFetchError::Unavailable(error.to_string())
+                } else {
+                    AccountFetchError::Lookup(error.to_string())
+                }
+            })
+        },
         // Sending fails only at shutdown.
         move |account, fetched| drop(commands.send(Command::Fetched(account, fetched))),
     ))

@@ -45,11 +45,36 @@ fn address_after(server: &Server, text: &str) -> std::net::SocketAddr {
 
 /// A connection of MQTT 3.1.1 that was let in.
 fn mqtt(server: &Server, name: &str, password: &str) -> Wire {
-    let mut wire = Wire::raw(address_after(server, "Listening for MQTT clients on"));
-    let texts = ["id", name, password].map(mqtt_text).concat();
-    wire.send(mqtt_packet(0x10, &[b"\0\x04MQTT\x04\xc2\0\0", &texts[..]].concat()));
+    let mut wire = mqtt_connect(server, 4, name, password);
     wire.expect([0x20, 2, 0, 0]);
     wire
+}
+
+/// A connection that has sent CONNECT with this protocol level.
+fn mqtt_connect(server: &Server, level: u8, name: &str, password: &str) -> Wire {
+    let mut wire = Wire::raw(address_after(server, "Listening for MQTT clients on"));
+    let properties: &[u8] = if level == 5 { &[0] } else { &[] };
+    let texts = ["id", name, password].map(mqtt_text).concat();
+    wire.send(mqtt_packet(
+        0x10,
+        &[b"\0\x04MQTT", &[level, 0xc2, 0, 0][..], properties, &texts].concat(),
+    ));
+    wire
+}
+
+#[test]
+fn a_full_account_closes_an_mqtt_connection_without_a_refusing_connack() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&format!(
+        "{}server_name: s\nmqtt {{ listen: \"127.0.0.1:-1\" }}\naccounts {{ A {{ jetstream: enabled\n\
+         users: [{{ user: a, password: a }}], limits {{ max_connections: 1 }} }} }}",
+        jetstream(&store)
+    ));
+    let _first = user(&server, "a");
+    for (level, not_authorized) in [(4, &[0x20, 2, 0, 5][..]), (5, &[0x20, 3, 0, 0x87, 0])] {
+        mqtt_connect(&server, level, "a", "a").expect_close();
+        mqtt_connect(&server, level, "a", "wrong").expect(not_authorized);
+    }
 }
 
 fn mqtt_publish(topic: &str, payload: &str) -> Vec<u8> {

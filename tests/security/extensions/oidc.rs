@@ -1,6 +1,6 @@
 //! OIDC logins, against a provider that the test runs.
 
-use crate::extensions::{MONITOR, assert_invalid, jetstream, mqtt, user};
+use crate::extensions::{MONITOR, assert_invalid, jetstream, mqtt, mqtt_connect, user};
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use data_encoding::BASE64URL_NOPAD;
 use parking_lot::Mutex;
@@ -15,7 +15,14 @@ fn key(number: u8) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[number; 32]).expect("a key")
 }
 
+/// The numbers with which a provider publishes no key, and with which it fails.
+const WITHDRAWN: u8 = 0;
+const DOWN: u8 = u8::MAX;
+
 fn key_set(number: u8) -> String {
+    if number == WITHDRAWN {
+        return json!({"keys": []}).to_string();
+    }
     let x = BASE64URL_NOPAD.encode(key(number).public_key().as_ref());
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": number.to_string(), "x": x}]})
         .to_string()
@@ -26,14 +33,17 @@ pub struct Provider {
     issuer: String,
     /// The number of the provider's key, and how often the key was fetched.
     state: Arc<Mutex<(u8, usize)>>,
+    /// The token that a request must present, if any.
+    bearer: Arc<Mutex<&'static str>>,
 }
 
 impl Provider {
     pub fn start() -> Provider {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let issuer = format!("http://{}", listener.local_addr().expect("an address"));
-        let provider = Provider { issuer: issuer.clone(), state: Arc::new(Mutex::new((1, 0))) };
-        let state = provider.state.clone();
+        let (state, bearer) = (Arc::new(Mutex::new((1, 0))), Arc::new(Mutex::new("")));
+        let provider =
+            Provider { issuer: issuer.clone(), state: state.clone(), bearer: bearer.clone() };
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -45,8 +55,16 @@ impl Provider {
                 } else {
                     json!({"issuer": issuer, "jwks_uri": format!("{issuer}/keys")}).to_string()
                 };
+                let status = match *bearer.lock() {
+                    _ if state.0 == DOWN => 503,
+                    "" => 200,
+                    // As the API server of Kubernetes answers.
+                    token if !head.contains(&format!("Bearer {token}")) => 403,
+                    _ if !head.contains("application/jwk-set+json") => 406,
+                    _ => 200,
+                };
                 // The server may have gone.
-                let _ = write!(stream, "HTTP/1.1 200 OK\r\n\r\n{body}");
+                let _ = write!(stream, "HTTP/1.1 {status} Status\r\n\r\n{body}");
             }
         });
         provider
@@ -160,6 +178,76 @@ fn a_hanging_provider_delays_only_logins_with_an_unknown_signing_key() {
     strangers.iter_mut().for_each(|wire| wire.expect_error("Authorization Violation"));
     assert!(provider.state.lock().1 < 15, "logins share fetches");
     refused(&server, &provider.token(1, &json!({})));
+}
+
+#[test]
+fn an_unavailable_provider_causes_no_authorization_error_and_fails_no_probe() {
+    let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
+    provider.state.lock().0 = DOWN;
+    let (http, block) = (support::reserved_address(), provider.block("rules: [{}]"));
+    let server = Server::start(&format!(
+        "{}server_name: s\nmqtt {{ listen: \"127.0.0.1:-1\" }}\n\
+         http_gateway {{ listen: \"{http}\", no_tls: true }}\n\
+         authorization {{ users: [{{ user: admin, password: admin }}]\n{block} }}",
+        jetstream(&store)
+    ));
+    let token = provider.token(1, &json!({}));
+    let mut request = Wire::raw(http);
+    request.send(format!("POST /pub/a?access_token={token} HTTP/1.1\r\nHost: x\r\n\r\n"));
+    let devices = [4, 5].map(|version| mqtt_connect(&server, version, "any", &token));
+    for mut wire in devices.into_iter().chain([login(&server, &token)]) {
+        wire.expect_close();
+    }
+    assert_eq!(request.line(), "HTTP/1.1 503 Service Unavailable");
+    refused(&server, &provider.token(1, &json!({"aud": "other"})));
+    user(&server, "admin");
+    assert_eq!(server.monitor("/healthz")["status"], "ok");
+
+    provider.state.lock().0 = 1;
+    server.wait_for_log("Fetched 1 OIDC keys");
+    accepted(&server, &token);
+    // During the next outage, an unknown key may be the provider's new key.
+    provider.state.lock().0 = DOWN;
+    login(&server, &provider.token(2, &json!({}))).expect_close();
+    accepted(&server, &token);
+}
+
+#[test]
+fn a_key_set_without_keys_withdraws_the_last_key() {
+    let provider = Provider::start();
+    let server = Server::start(&provider.config("refresh: \"1s\", rules: [{}]"));
+    accepted(&server, &provider.token(1, &json!({})));
+    provider.state.lock().0 = WITHDRAWN;
+    server.wait_for_log("Fetched 0 OIDC keys");
+    refused(&server, &provider.token(1, &json!({})));
+}
+
+#[test]
+fn keys_are_fetched_with_the_current_bearer_token_as_kubernetes_requires() {
+    let (provider, file) = (Provider::start(), tempfile::NamedTempFile::new().expect("a file"));
+    let rotate = |number, bearer: &'static str| {
+        std::fs::write(&file, format!("{bearer}\n")).expect("written");
+        *provider.bearer.lock() = bearer;
+        provider.state.lock().0 = number;
+        provider.token(number, &json!({"kubernetes.io": {"namespace": "A"}}))
+    };
+    let first = rotate(1, "first");
+    let rules = "rules: [{ account: \"{{kubernetes.io.namespace}}\" }]";
+    let server =
+        Server::start(&provider.config(&format!("bearer_token_file: {:?}, {rules}", file.path())));
+    accepted(&server, &first);
+    accepted(&server, &rotate(2, "second"));
+}
+
+#[test]
+fn another_claim_can_name_the_audience_and_an_unknown_issuer_is_logged() {
+    let provider = Provider::start();
+    let config = provider.config("audience_claim: client_id, rules: [{}]");
+    let server = Server::start(&format!("debug: true\n{config}"));
+    accepted(&server, &provider.token(1, &json!({"aud": null, "client_id": "nats"})));
+    refused(&server, &provider.token(1, &json!({"client_id": "other"})));
+    refused(&server, &provider.token(1, &json!({"iss": "https://other\n"})));
+    server.wait_for_log(r#"OIDC token of the unknown issuer "https://other\n""#);
 }
 
 #[test]

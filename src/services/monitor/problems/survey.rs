@@ -76,6 +76,10 @@ impl Survey {
         let core = server.core();
         let interventions = core.account_registry().interventions();
         self.findings.extend(core.stats.failures.check(interventions, super::wall_clock()));
+        for issuer in core.authenticator().oidc().issuers_without_keys() {
+            let cause = "The server has no signing key of this issuer, so its users cannot log in.";
+            self.findings.push(Finding::new(Kind::OidcKeysMissing, cause).with_item(issuer));
+        }
         if server.monitor.problems.has_reload_failed.load(Ordering::Relaxed) {
             // The error may quote a secret from the configuration file, and the status page has no
             // login.

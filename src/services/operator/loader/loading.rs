@@ -197,17 +197,20 @@ impl AccountLoader {
         match &self.fetches {
             Some(fetches) => {
                 if let Err(error) = fetches.fetch(name) {
-                    self.finish_lookup(name, Err(error.to_string()));
+                    self.finish_lookup(
+                        name,
+                        Err(AccountFetchError::Unavailable(error.to_string())),
+                    );
                 }
             }
             None => match self.resolver.fetch(name, unix_now()) {
                 Ok(token) => self.finish_lookup(name, Ok(token)),
                 Err(error @ (FetchError::UnknownAccount | FetchError::Url(_))) => {
-                    self.finish_lookup(name, Err(error.to_string()));
+                    self.finish_lookup(name, Err(AccountFetchError::Lookup(error.to_string())));
                 }
                 Err(FetchError::NotHere) => {
                     if let Err(error) = self.query_others(name) {
-                        self.finish_lookup(name, Err(error));
+                        self.finish_lookup(name, Err(AccountFetchError::Lookup(error)));
                     }
                 }
             },
@@ -258,12 +261,12 @@ impl AccountLoader {
             self.resolver.store(&name, &token, unix_now())?;
             Ok(token)
         });
-        self.finish_lookup(&name, stored);
+        self.finish_lookup(&name, stored.map_err(AccountFetchError::Lookup));
         self.report_loads();
     }
 
     /// Handles the URL resolver's result or timeout.
-    pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, String>) {
+    pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, AccountFetchError>) {
         self.finish_lookup(name, fetched);
         self.report_loads();
     }
@@ -275,7 +278,9 @@ impl AccountLoader {
         let late = self.loading.look_ups.iter().filter(|(_, look_up)| is_late(look_up));
         let late: Vec<String> = late.map(|(name, _)| name.clone()).collect();
         for name in late {
-            self.finish_lookup(&name, Err("fetching jwt timed out".to_owned()));
+            // Servers that lack the account do not answer, so a timeout is no outage.
+            let error = AccountFetchError::Lookup("fetching jwt timed out".to_owned());
+            self.finish_lookup(&name, Err(error));
         }
         self.report_loads();
     }
@@ -284,7 +289,8 @@ impl AccountLoader {
     pub(super) fn give_up(&mut self) {
         let all: Vec<String> = self.loading.look_ups.keys().cloned().collect();
         for name in all {
-            self.finish_lookup(&name, Err("fetching jwt failed due to shutdown".to_owned()));
+            let text = "fetching jwt failed due to shutdown".to_owned();
+            self.finish_lookup(&name, Err(AccountFetchError::Unavailable(text)));
         }
         self.report_loads();
         while let Some(number) = self.loading.settling.keys().next().copied() {
@@ -293,7 +299,7 @@ impl AccountLoader {
     }
 
     /// Logs and verifies the result of a lookup, and queues it for the loads.
-    fn finish_lookup(&mut self, name: &str, fetched: Result<String, String>) {
+    fn finish_lookup(&mut self, name: &str, fetched: Result<String, AccountFetchError>) {
         let Some(look_up) = self.loading.look_ups.get_mut(name) else { return };
         let took = look_up.begun.elapsed();
         if let Some(requested) = look_up.requested.take() {
@@ -325,7 +331,7 @@ impl AccountLoader {
 
         let expired = self.server.core().account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
-        let verified = fetched.map_err(AccountFetchError::Lookup).and_then(|token| {
+        let verified = fetched.and_then(|token| {
             if before.is_some_and(|trust| trust.token == token)
                 || self.deleted.get(name) == Some(&token)
             {
@@ -481,7 +487,7 @@ impl AccountLoader {
                 OnLoaded::Notify(done) => done(result.clone()),
                 OnLoaded::NotifyRenewed(done) => {
                     done(result.clone().map_err(|error| match error {
-                        AccountFetchError::SameClaims => error,
+                        AccountFetchError::SameClaims | AccountFetchError::Unavailable(_) => error,
                         _ => AccountFetchError::Expired,
                     }))
                 }

@@ -4,6 +4,7 @@
 //! fetch.
 
 use nats_base::thread_pool::{Order, ThreadPool};
+use nats_core::auth::jwt_user::AccountFetchError;
 use std::io;
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ const MAX_THREADS: usize = 1024;
 const MAX_WAITING: usize = 4096;
 
 /// Receives an account's name and the result of its fetch.
-type ResultHandler = dyn Fn(String, Result<String, String>) + Send + Sync;
+type ResultHandler = dyn Fn(String, Result<String, AccountFetchError>) + Send + Sync;
 
 /// The fetch threads of a URL resolver. They end when this is dropped.
 pub(crate) struct Fetches {
@@ -25,8 +26,8 @@ pub(crate) struct Fetches {
 impl Fetches {
     /// Creates a pool that calls `fetch`, and passes each result to `deliver`.
     pub(crate) fn new(
-        fetch: impl Fn(&str) -> Result<String, String> + Send + Sync + 'static,
-        deliver: impl Fn(String, Result<String, String>) + Send + Sync + 'static,
+        fetch: impl Fn(&str) -> Result<String, AccountFetchError> + Send + Sync + 'static,
+        deliver: impl Fn(String, Result<String, AccountFetchError>) + Send + Sync + 'static,
     ) -> Fetches {
         let deliver = Arc::new(deliver);
         let done = deliver.clone();
@@ -44,7 +45,10 @@ impl Fetches {
     /// No thread is running and the system cannot create one.
     pub(crate) fn fetch(&self, account: &str) -> io::Result<()> {
         if let Some(late) = self.pool.submit(account.to_owned())? {
-            (self.deliver)(late, Err("fetching jwt timed out".to_owned()));
+            (self.deliver)(
+                late,
+                Err(AccountFetchError::Unavailable("fetching jwt timed out".to_owned())),
+            );
         }
         Ok(())
     }
