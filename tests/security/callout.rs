@@ -382,8 +382,8 @@ fn a_user_in_the_callout_account_cannot_see_other_login_requests() {
 fn a_login_is_refused_if_the_callout_times_out() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
-    // Either no service is subscribed, or the service does not answer.
-    refused_by(&mut login(&server, ""));
+    // Without a service, the refusal is temporary. A service's silence is an authorization error.
+    login(&server, "").expect_close();
     server.wait_for_log("Authorization callout response not received in time on account \"AUTH\"");
     let mut service = Service::new(&server, issuer, AUTH);
     let mut events = accepted(&server, AUTH);
@@ -644,7 +644,7 @@ fn a_client_cannot_bypass_the_service_by_sending_no_connect() {
     let server = Server::start(&format!("authorization {{ {callout} }}"));
     let mut wire = server.connect();
     wire.send("SUB > 1\r\nPING\r\n");
-    refused_by(&mut wire);
+    wire.expect_close();
 }
 
 #[test]

@@ -58,6 +58,9 @@ const CONNECT_MS: u64 = 60_000;
 /// A packet may exceed the maximum payload by this many bytes, to leave room for a topic and
 /// properties.
 const ROOM_BYTES: usize = 128 * 1024;
+/// CONNACK announces the maximum payload less this many bytes. A message's NATS header counts towards
+/// the maximum payload, and takes more bytes than the same properties in a packet.
+const HEADER_BYTES: u32 = 512;
 /// The number of topic aliases that a client may use.
 pub(super) const TOPIC_ALIASES: u16 = 64;
 /// MQTT 3.1.1 CONNACK return codes for refusals that the connection decides, not the parser.
@@ -654,10 +657,6 @@ impl Connection {
                     peer.will = None;
                 }
             }
-            Outcome::Flapping => {
-                self.send_close_reason(io, Reason::ServerBusy);
-                self.client.close(io, ClosedState::DuplicateClientId);
-            }
             Outcome::Subscribed { granted, more } => self.subscribed(io, granted, more),
             Outcome::Retained { messages, done, has_failed } => {
                 self.retained(io, messages, done, has_failed)
@@ -683,7 +682,8 @@ impl Connection {
         match peer.version {
             Version::V311 => self.connack(io, present, 0),
             Version::V5 => {
-                let max_bytes = self.max_packet_bytes().and_then(|max| u32::try_from(max).ok());
+                let max_payload = u32::try_from(self.client.max_payload()).ok();
+                let max_bytes = max_payload.map(|max| (max - HEADER_BYTES.min(max / 2)).max(1));
                 let mut properties = vec![Property::TopicAliasMaximum(TOPIC_ALIASES)];
                 properties.extend(max_bytes.map(Property::MaximumPacketSize));
                 if peer.assigned {

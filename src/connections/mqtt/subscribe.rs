@@ -104,10 +104,9 @@ struct ParsedFilter {
 }
 
 impl ParsedFilter {
-    fn new(topic: &str, version: Version) -> Result<ParsedFilter, PacketError> {
+    fn new(topic: &str) -> Result<ParsedFilter, PacketError> {
         let invalid = |text| PacketError::new(Reason::TopicFilterInvalid, text);
-        let shared = if version == Version::V5 { topic.strip_prefix(SHARED) } else { None };
-        let (group, topic) = match shared.map(|rest| rest.split_once('/')) {
+        let (group, topic) = match topic.strip_prefix(SHARED).map(|rest| rest.split_once('/')) {
             None => (None, topic),
             Some(Some((group, topic))) if !group.is_empty() && !topic.is_empty() => {
                 let group = group.replace(' ', SPACE);
@@ -185,7 +184,7 @@ impl Connection {
                 );
                 qos = QoS::AtLeastOnce;
             }
-            let parsed = match ParsedFilter::new(filter.topic, version) {
+            let parsed = match ParsedFilter::new(filter.topic) {
                 Ok(parsed) => parsed,
                 Err(error) => {
                     let topic = quote(filter.topic);
@@ -739,12 +738,11 @@ impl Connection {
         }
         io.stager.charge(eventloop::WORK_PER_CHECK);
 
-        let Some(version) = self.session.as_ref().map(|session| session.version) else { return };
         let mut codes = Vec::new();
         let mut filters = Vec::new();
         let mut ended = Vec::new();
         for filter in packet.filters.iter() {
-            let parsed = match ParsedFilter::new(filter.topic, version) {
+            let parsed = match ParsedFilter::new(filter.topic) {
                 Ok(parsed) => parsed,
                 Err(error) => {
                     codes.push(error.reason as u8);

@@ -2,7 +2,6 @@
 
 use super::start;
 use support::mqtt_wire::{Device, Hello, packet, text};
-use support::wait_until;
 
 #[test]
 fn clients_connect_and_ping() {
@@ -178,15 +177,10 @@ fn a_new_connection_with_the_same_client_id_replaces_the_old_one() {
     first.expect_end();
     server.wait_for_log("Replacing old client");
     // The replaced client reconnects at once, and the server delays the new connection.
-    let mut again = Device::open(&server);
-    again.send(Hello::new("same").packet());
-    again.expect_end();
-    second.expect_nothing();
-    wait_until("the storm is over", || {
-        let mut third = Device::open(&server);
-        third.send(Hello::new("same").packet());
-        third.packet()
-    });
+    let mut again = Device::connect(&server, &Hello::new("same"));
+    assert!(again.present);
+    second.expect_end();
+    again.expect_nothing();
 }
 
 #[test]

@@ -120,7 +120,10 @@ fn a_shared_subscription_delivers_each_message_to_one_member() {
     let server = start("", "");
     let mut members: Vec<Device> = (0..3)
         .map(|n| {
-            let mut device = Device::connect(&server, &Hello::v5(&format!("member-{n}"), &[]));
+            // The first member speaks MQTT 3.1.1.
+            let id = format!("member-{n}");
+            let hello = if n == 0 { Hello::new(&id) } else { Hello::v5(&id, &[]) };
+            let mut device = Device::connect(&server, &hello);
             assert_eq!(device.subscribe(&[("$share/workers/jobs/#", 1)]), [1]);
             device
         })
@@ -131,9 +134,9 @@ fn a_shared_subscription_delivers_each_message_to_one_member() {
     }
     let mut got = Vec::new();
     while got.len() < 60 {
-        for member in &mut members {
+        for (n, member) in members.iter_mut().enumerate() {
             for (first, body) in member.drain() {
-                let message = support::mqtt_wire::Message::of(first, &body, true);
+                let message = support::mqtt_wire::Message::of(first, &body, n > 0);
                 member.acknowledge(&message);
                 got.push(message.payload.parse::<u32>().unwrap());
             }
@@ -141,6 +144,34 @@ fn a_shared_subscription_delivers_each_message_to_one_member() {
     }
     got.sort_unstable();
     assert_eq!(got, (0..60).collect::<Vec<_>>());
+
+    members[1..].iter_mut().for_each(|it| _ = it.unsubscribe(&["$share/workers/jobs/#"]));
+    for qos in [0, 1] {
+        publisher.publish("jobs/2", qos, false, "last");
+        assert_eq!(members[0].receive().brief(), ("jobs/2", "last", qos));
+    }
+}
+
+#[test]
+fn a_packet_of_the_announced_size_is_accepted() {
+    let server = start("", "max_payload: 65536");
+    let mut device = Device::connect(&server, &Hello::v5("camera", &[]));
+    // The property follows the Topic Alias Maximum.
+    let [0x27, size @ ..] = *device.properties[3..].first_chunk::<5>().unwrap() else {
+        panic!("no Maximum Packet Size in {:?}", device.properties);
+    };
+    let size = u32::from_be_bytes(size) as usize;
+    let correlation = [vec![0x09], text([0xff; 64])].concat();
+    let properties = [correlation, user_property("", ""), user_property("a", "b")].concat();
+    for (id, qos) in [(1, 1), (2, 2)] {
+        let publish = |len| device.publish_packet("t", qos << 1, id, &properties, &vec![b'x'; len]);
+        let full = publish(size - (publish(size).len() - size));
+        assert_eq!(full.len(), size);
+        device.send(full);
+        device.expect(if qos == 1 { 0x40 } else { 0x50 });
+    }
+    device.send(packet(0x62, &[0, 2]));
+    device.expect(0x70);
 }
 
 /// Regression test: a group was granted QoS 2, although a message that one member has received may

@@ -175,7 +175,7 @@ fn a_reload_changes_the_resolver_url_and_its_tls_settings() {
     let server = Server::start(&shown);
     a.user().accepted(&server);
     assert_eq!(server.reload(&config), Ok(()));
-    b.user().refused(&server);
+    b.user().login(&server).expect_close();
     assert_eq!(server.reload(&shown), Ok(()));
     b.user().accepted(&server);
     let another = Source::start(&realm, &[&c]);
@@ -255,7 +255,7 @@ fn a_login_is_refused_when_the_claims_fetch_times_out() {
     wait_until("it is asked", || (source.requested(&b.id()) > 0).then_some(()));
     // Existing connections are not affected.
     other.expect_nothing();
-    waits.expect_error("Authorization Violation");
+    // The client gets no authorization error, after which it would stop reconnecting.
     waits.expect_close();
     server.wait_for_log("could not fetch");
 }

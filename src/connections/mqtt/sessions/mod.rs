@@ -49,8 +49,8 @@ use streams::Streams;
 use sweep::Sweeps;
 use timers::Timers;
 
-/// How long after a takeover a client id counts as flapping, and how long a flapping client waits
-/// for its rejection.
+/// How long after a takeover the next connection with that client id waits, so that two clients with
+/// one id do not keep the server busy.
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old connection with the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
@@ -232,8 +232,6 @@ pub enum Outcome {
     Collision(String),
     /// The client cannot be connected, or a subscription cannot be stored: the connection ends.
     Failed(String),
-    /// The client id is flapping between connections: the connection ends.
-    Flapping,
     /// The connection's successor on another server may have published already, so the will must no
     /// longer be published.
     Superseded,
@@ -429,7 +427,7 @@ enum Task {
 /// A timer event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum TimerEvent {
-    /// Reject a flapping client.
+    /// The wait of a flapping client's connection has ended.
     Jailed(u64),
     /// A session may have expired.
     Expiry(IdHash),
@@ -452,8 +450,8 @@ pub struct Sessions {
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
-    /// Connections of flapping clients, with the time at which they are rejected.
-    jailed: HashMap<u64, u64, RandomState>,
+    /// Connections of flapping clients, with their requests, which wait.
+    jailed: HashMap<u64, (IdHash, Connect), RandomState>,
     due: Timers<TimerEvent>,
     /// The bytes of all delayed wills.
     wills: Meter,
@@ -554,9 +552,10 @@ impl Sessions {
                 return self.context.notify(connection, refusal);
             }
             Work::Connect(connect) => {
-                if self.is_jailed(hash, now) {
-                    self.jailed.insert(connection, now + JAIL_MS);
-                    self.due.set(TimerEvent::Jailed(connection), now + JAIL_MS);
+                // All waiting connections are due at the same time, so the newest is served last.
+                if let Some(until) = self.jailed_until(hash, now) {
+                    self.jailed.insert(connection, (hash, connect));
+                    self.due.set(TimerEvent::Jailed(connection), until);
                     return;
                 }
                 Task::Connect(connect)
@@ -606,18 +605,14 @@ impl Sessions {
         Some(session.retained.get_or_insert_default().as_mut())
     }
 
-    /// Whether a client id reconnects too soon after a takeover.
-    fn is_jailed(&mut self, hash: IdHash, now: u64) -> bool {
-        let recent = self.flappers.get(&hash).is_some_and(|at| now.saturating_sub(*at) < JAIL_MS);
-        if !recent {
-            self.flappers.remove(&hash);
-        }
-        recent
+    /// Returns the end of the wait, if a client id reconnects too soon after a takeover.
+    fn jailed_until(&self, hash: IdHash, now: u64) -> Option<u64> {
+        self.flappers.get(&hash).map(|at| at + JAIL_MS).filter(|until| *until > now)
     }
 
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
         if self.jailed.remove(&connection).is_some() {
-            // The flapping client disconnected before its rejection.
+            // The flapping client disconnected while it waited.
             self.due.cancel(TimerEvent::Jailed(connection));
             return;
         }
@@ -790,8 +785,10 @@ impl Sessions {
     fn come_due(&mut self, due: TimerEvent) {
         match due {
             TimerEvent::Jailed(connection) => {
-                self.jailed.remove(&connection);
-                self.context.effect(Effect::Tell(connection, Outcome::Flapping));
+                if let Some((session, connect)) = self.jailed.remove(&connection) {
+                    let command = Command { connection, session, work: Work::Connect(connect) };
+                    self.command(command, self.context.now);
+                }
             }
             TimerEvent::Expiry(hash) => {
                 let session = self.sessions.entry(hash).or_default();

@@ -164,8 +164,10 @@ fn the_request_path_selects_the_protocol() {
     for (offer, named) in
         [("mqttv3.1, mqtt", Some("mqtt")), ("mqttv3.1", Some("mqttv3.1")), ("x", None)]
     {
-        let offer = format!("Sec-WebSocket-Protocol: {offer}");
-        let response = rules.validate(&request("GET /mqtt", &[&offer])).unwrap().response;
+        let response = rules
+            .validate(&request("GET /mqtt", &[("Sec-WebSocket-Protocol", offer)]))
+            .unwrap()
+            .response;
         let response = String::from_utf8_lossy(&response);
         assert_eq!(
             response.lines().find_map(|it| it.strip_prefix("Sec-Websocket-Protocol: ")),
