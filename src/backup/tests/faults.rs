@@ -40,8 +40,8 @@ fn a_wrong_short_listing_fails_the_save_and_does_not_mislead_a_restore() {
 fn an_idle_run_reads_only_the_two_newest_chains() {
     let world = World::with_messages(1);
     (0..6).for_each(|_| _ = world.save(FULL));
-    // Three listings, and the base.
-    let limited = world.hooked(|n| if n < 4 { Ok(()) } else { Err(Error::Storage("more".into())) });
+    // Three listings, the base, and its fingerprints.
+    let limited = world.hooked(|n| if n < 5 { Ok(()) } else { Err(Error::Storage("more".into())) });
     assert!(world.save_to(&limited, INCREMENTAL).expect("saved").is_unchanged);
 }
 

@@ -363,7 +363,9 @@ fn a_restore_refuses_an_existing_stream_and_names_a_missing_object() {
     client.api_ok("STREAM.DELETE.S", Value::Null);
     let segment = files(&work.path("repo"))
         .into_iter()
-        .find(|it| it.parent().is_some_and(|it| it.ends_with("data")));
+        .filter(|it| it.parent().is_some_and(|it| it.ends_with("data")) && it.extension().is_none())
+        // The start marker has the lowest name.
+        .max();
     let segment = segment.expect("a segment");
     fs::remove_file(&segment).expect("removed");
     let object = segment.strip_prefix(work.path("repo")).expect("inside").display();
