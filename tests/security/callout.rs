@@ -644,7 +644,7 @@ fn a_client_cannot_bypass_the_service_by_sending_no_connect() {
     let server = Server::start(&format!("authorization {{ {callout} }}"));
     let mut wire = server.connect();
     wire.send("SUB > 1\r\nPING\r\n");
-    wire.expect_close();
+    refused_by(&mut wire);
 }
 
 #[test]

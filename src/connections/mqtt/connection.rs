@@ -657,6 +657,10 @@ impl Connection {
                     peer.will = None;
                 }
             }
+            Outcome::Flapping => {
+                self.send_close_reason(io, Reason::ServerBusy);
+                self.client.close(io, ClosedState::DuplicateClientId);
+            }
             Outcome::Subscribed { granted, more } => self.subscribed(io, granted, more),
             Outcome::Retained { messages, done, has_failed } => {
                 self.retained(io, messages, done, has_failed)

@@ -90,15 +90,14 @@ fn a_new_connection_replaces_one_with_the_same_client_id_on_another_server() {
     first.expect_end();
     let text = "Closing because a remote connection has started with the same client ID";
     hub.0.wait_for_log(text);
-    // The loser reconnects at once. It is delayed for a moment, and then refused.
-    let mut again = Device::open(&hub.0);
-    again.send(Hello::new("twice").packet());
-    again.expect_end();
     let mut publisher = Device::connect(&hub.0, &Hello::clean("publisher"));
     publisher.publish("a", 1, false, "x");
     assert_eq!(second.receive().brief(), ("a", "x", 1));
     let lines = hub.0.log_lines();
     assert_eq!(lines.iter().filter(|line| line.contains(text)).count(), 1);
+    // The loser reconnects at once. It is delayed for a moment, and then takes the session back.
+    assert!(Device::connect(&hub.0, &Hello::new("twice")).present);
+    while second.packet().is_some() {}
 }
 
 /// The leafnode's retained messages arrive once, and its devices can log in after a restart.

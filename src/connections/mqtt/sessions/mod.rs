@@ -232,6 +232,8 @@ pub enum Outcome {
     Collision(String),
     /// The client cannot be connected, or a subscription cannot be stored: the connection ends.
     Failed(String),
+    /// A newer connection with the client id has come while this one waited: the connection ends.
+    Flapping,
     /// The connection's successor on another server may have published already, so the will must no
     /// longer be published.
     Superseded,
@@ -450,8 +452,10 @@ pub struct Sessions {
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
-    /// Connections of flapping clients, with their requests, which wait.
-    jailed: HashMap<u64, (IdHash, Connect), RandomState>,
+    /// Connections of flapping clients, which wait, with their client ids.
+    jailed: HashMap<u64, IdHash, RandomState>,
+    /// The newest of those connections for each client id, and its request. The others are rejected.
+    successors: HashMap<IdHash, (u64, Connect), RandomState>,
     due: Timers<TimerEvent>,
     /// The bytes of all delayed wills.
     wills: Meter,
@@ -472,6 +476,7 @@ impl Sessions {
             sessions: HashMap::default(),
             flappers: HashMap::default(),
             jailed: HashMap::default(),
+            successors: HashMap::default(),
             due: Timers::new(),
             wills: Meter::default(),
             sweeps: Sweeps::default(),
@@ -552,12 +557,13 @@ impl Sessions {
                 return self.context.notify(connection, refusal);
             }
             Work::Connect(connect) => {
-                // All waiting connections are due at the same time, so the newest is served last.
                 if let Some(until) = self.jailed_until(hash, now) {
-                    self.jailed.insert(connection, (hash, connect));
+                    self.jailed.insert(connection, hash);
+                    self.successors.insert(hash, (connection, connect));
                     self.due.set(TimerEvent::Jailed(connection), until);
                     return;
                 }
+                self.successors.remove(&hash);
                 Task::Connect(connect)
             }
             Work::Subscribe(subscribe) => Task::Subscribe(subscribe),
@@ -610,10 +616,19 @@ impl Sessions {
         self.flappers.get(&hash).map(|at| at + JAIL_MS).filter(|until| *until > now)
     }
 
+    /// Removes and returns the request of a waiting connection, unless a newer one has its client id.
+    fn take_successor(&mut self, hash: IdHash, connection: u64) -> Option<Connect> {
+        if self.successors.get(&hash)?.0 != connection {
+            return None;
+        }
+        self.successors.remove(&hash).map(|(_, connect)| connect)
+    }
+
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
         if self.jailed.remove(&connection).is_some() {
             // The flapping client disconnected while it waited.
             self.due.cancel(TimerEvent::Jailed(connection));
+            self.take_successor(hash, connection);
             return;
         }
 
@@ -785,10 +800,12 @@ impl Sessions {
     fn come_due(&mut self, due: TimerEvent) {
         match due {
             TimerEvent::Jailed(connection) => {
-                if let Some((session, connect)) = self.jailed.remove(&connection) {
-                    let command = Command { connection, session, work: Work::Connect(connect) };
-                    self.command(command, self.context.now);
-                }
+                let Some(session) = self.jailed.remove(&connection) else { return };
+                let Some(connect) = self.take_successor(session, connection) else {
+                    return self.context.effect(Effect::Tell(connection, Outcome::Flapping));
+                };
+                let command = Command { connection, session, work: Work::Connect(connect) };
+                self.command(command, self.context.now);
             }
             TimerEvent::Expiry(hash) => {
                 let session = self.sessions.entry(hash).or_default();

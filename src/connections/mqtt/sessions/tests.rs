@@ -490,13 +490,15 @@ fn a_takeover_completes_when_the_old_connection_closes_or_times_out() {
     assert!(world.told().is_empty(), "the old one is still there");
     world.leave(1, "sub", Leave::default());
     assert!(world.present().0);
-    // The replaced client reconnects immediately, and takes the session back after a delay.
+    // The replaced client reconnects immediately, twice. The newer attempt takes the session after a delay.
     world.connect(3, "sub", false);
+    world.connect(4, "sub", false);
     assert!(world.told().is_empty());
     world.pass(999);
     assert!(world.told().is_empty());
     assert_eq!(world.expelled, [1]);
     world.pass(1);
+    assert!(matches!(world.told()[..], [(3, Outcome::Flapping)]));
     assert_eq!(world.expelled, [1, 2]);
     // The wait for a connection that does not leave has a timeout.
     world.pass(5_000);
