@@ -24,7 +24,8 @@ static PROVIDER: LazyLock<(KeyPair, KeySet)> = LazyLock::new(|| {
 
 fuzz_target!(|data: &[u8]| {
     let (key, keys) = &*PROVIDER;
-    let verify = |text: &str| UnverifiedToken::parse(text)?.verify(keys, &["nats".into()], 1).ok();
+    let verify =
+        |text: &str| UnverifiedToken::parse(text)?.verify(keys, "aud", &["nats".into()], 1).ok();
     if let Ok(strange) = KeySet::parse(data) {
         for algorithm in ["RS256", "PS512", "ES256", "ES384", "EdDSA"] {
             let _ = strange.verify(None, algorithm, b"message", data);
