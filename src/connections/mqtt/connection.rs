@@ -58,6 +58,9 @@ const CONNECT_MS: u64 = 60_000;
 /// A packet may exceed the maximum payload by this many bytes, to leave room for a topic and
 /// properties.
 const ROOM_BYTES: usize = 128 * 1024;
+/// CONNACK announces the maximum payload less this many bytes. A message's NATS header counts towards
+/// the maximum payload, and takes more bytes than the same properties in a packet.
+const HEADER_BYTES: u32 = 512;
 /// The number of topic aliases that a client may use.
 pub(super) const TOPIC_ALIASES: u16 = 64;
 /// MQTT 3.1.1 CONNACK return codes for refusals that the connection decides, not the parser.
@@ -297,6 +300,8 @@ impl Connection {
         let version = self.version();
         match (phase, version) {
             (MqttPhase::AwaitsConnect | MqttPhase::Closing | MqttPhase::Disconnected, _) => {}
+            // MQTT.js stops reconnecting at any refusing CONNACK, but not at a closed socket.
+            (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, _) if is_temporary(reason) => {}
             (MqttPhase::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
             (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, Version::V5) => {
@@ -681,7 +686,8 @@ impl Connection {
         match peer.version {
             Version::V311 => self.connack(io, present, 0),
             Version::V5 => {
-                let max_bytes = self.max_packet_bytes().and_then(|max| u32::try_from(max).ok());
+                let max_payload = u32::try_from(self.client.max_payload()).ok();
+                let max_bytes = max_payload.map(|max| (max - HEADER_BYTES.min(max / 2)).max(1));
                 let mut properties = vec![Property::TopicAliasMaximum(TOPIC_ALIASES)];
                 properties.extend(max_bytes.map(Property::MaximumPacketSize));
                 if peer.assigned {
@@ -979,11 +985,11 @@ impl ClientProfile {
 fn reason_of(state: ClosedState) -> Reason {
     match state {
         ClosedState::AuthenticationViolation
-        | ClosedState::AuthenticationTimeout
         | ClosedState::Revocation
         | ClosedState::MissingAccount
         | ClosedState::ProxyNotTrusted
         | ClosedState::ProxyRequired => Reason::NotAuthorized,
+        ClosedState::AuthenticationTimeout => Reason::ServerUnavailable,
         ClosedState::AuthenticationExpired => Reason::MaximumConnectTime,
         ClosedState::MaxConnectionsExceeded => Reason::ServerBusy,
         ClosedState::MaxAccountConnectionsExceeded | ClosedState::MaxSubscriptionsExceeded => {
@@ -997,6 +1003,19 @@ fn reason_of(state: ClosedState) -> Reason {
         ClosedState::MaxPayloadExceeded => Reason::PacketTooLarge,
         _ => Reason::UnspecifiedError,
     }
+}
+
+/// Whether a CONNECT that is refused for this reason may succeed unchanged later.
+fn is_temporary(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ServerUnavailable
+            | Reason::ServerBusy
+            | Reason::ServerShuttingDown
+            | Reason::QuotaExceeded
+            | Reason::AdministrativeAction
+            | Reason::UnspecifiedError
+    )
 }
 
 /// The type of a packet, without its flags.

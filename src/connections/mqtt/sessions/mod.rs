@@ -49,8 +49,8 @@ use streams::Streams;
 use sweep::Sweeps;
 use timers::Timers;
 
-/// How long after a takeover a client id counts as flapping, and how long a flapping client waits
-/// for its rejection.
+/// How long after a takeover the next connection with that client id waits, so that two clients with
+/// one id do not keep the server busy.
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old connection with the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
@@ -232,7 +232,7 @@ pub enum Outcome {
     Collision(String),
     /// The client cannot be connected, or a subscription cannot be stored: the connection ends.
     Failed(String),
-    /// The client id is flapping between connections: the connection ends.
+    /// A newer connection with the client id has come while this one waited: the connection ends.
     Flapping,
     /// The connection's successor on another server may have published already, so the will must no
     /// longer be published.
@@ -429,7 +429,7 @@ enum Task {
 /// A timer event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum TimerEvent {
-    /// Reject a flapping client.
+    /// The wait of a flapping client's connection has ended.
     Jailed(u64),
     /// A session may have expired.
     Expiry(IdHash),
@@ -452,8 +452,10 @@ pub struct Sessions {
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
-    /// Connections of flapping clients, with the time at which they are rejected.
-    jailed: HashMap<u64, u64, RandomState>,
+    /// Connections of flapping clients, which wait, with their client ids.
+    jailed: HashMap<u64, IdHash, RandomState>,
+    /// The newest of those connections for each client id, and its request. The others are rejected.
+    successors: HashMap<IdHash, (u64, Connect), RandomState>,
     due: Timers<TimerEvent>,
     /// The bytes of all delayed wills.
     wills: Meter,
@@ -474,6 +476,7 @@ impl Sessions {
             sessions: HashMap::default(),
             flappers: HashMap::default(),
             jailed: HashMap::default(),
+            successors: HashMap::default(),
             due: Timers::new(),
             wills: Meter::default(),
             sweeps: Sweeps::default(),
@@ -554,11 +557,13 @@ impl Sessions {
                 return self.context.notify(connection, refusal);
             }
             Work::Connect(connect) => {
-                if self.is_jailed(hash, now) {
-                    self.jailed.insert(connection, now + JAIL_MS);
-                    self.due.set(TimerEvent::Jailed(connection), now + JAIL_MS);
+                if let Some(until) = self.jailed_until(hash, now) {
+                    self.jailed.insert(connection, hash);
+                    self.successors.insert(hash, (connection, connect));
+                    self.due.set(TimerEvent::Jailed(connection), until);
                     return;
                 }
+                self.successors.remove(&hash);
                 Task::Connect(connect)
             }
             Work::Subscribe(subscribe) => Task::Subscribe(subscribe),
@@ -606,19 +611,24 @@ impl Sessions {
         Some(session.retained.get_or_insert_default().as_mut())
     }
 
-    /// Whether a client id reconnects too soon after a takeover.
-    fn is_jailed(&mut self, hash: IdHash, now: u64) -> bool {
-        let recent = self.flappers.get(&hash).is_some_and(|at| now.saturating_sub(*at) < JAIL_MS);
-        if !recent {
-            self.flappers.remove(&hash);
+    /// Returns the end of the wait, if a client id reconnects too soon after a takeover.
+    fn jailed_until(&self, hash: IdHash, now: u64) -> Option<u64> {
+        self.flappers.get(&hash).map(|at| at + JAIL_MS).filter(|until| *until > now)
+    }
+
+    /// Removes and returns the request of a waiting connection, unless a newer one has its client id.
+    fn take_successor(&mut self, hash: IdHash, connection: u64) -> Option<Connect> {
+        if self.successors.get(&hash)?.0 != connection {
+            return None;
         }
-        recent
+        self.successors.remove(&hash).map(|(_, connect)| connect)
     }
 
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
         if self.jailed.remove(&connection).is_some() {
-            // The flapping client disconnected before its rejection.
+            // The flapping client disconnected while it waited.
             self.due.cancel(TimerEvent::Jailed(connection));
+            self.take_successor(hash, connection);
             return;
         }
 
@@ -790,8 +800,12 @@ impl Sessions {
     fn come_due(&mut self, due: TimerEvent) {
         match due {
             TimerEvent::Jailed(connection) => {
-                self.jailed.remove(&connection);
-                self.context.effect(Effect::Tell(connection, Outcome::Flapping));
+                let Some(session) = self.jailed.remove(&connection) else { return };
+                let Some(connect) = self.take_successor(session, connection) else {
+                    return self.context.effect(Effect::Tell(connection, Outcome::Flapping));
+                };
+                let command = Command { connection, session, work: Work::Connect(connect) };
+                self.command(command, self.context.now);
             }
             TimerEvent::Expiry(hash) => {
                 let session = self.sessions.entry(hash).or_default();
