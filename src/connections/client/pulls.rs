@@ -269,6 +269,9 @@ impl Client {
             OwnerEffect::Status { reply, header } => {
                 encode::status(io.reply(), reply, sub.sid(), header.as_bytes());
             }
+            // At shutdown the consumer still exists, and jnats would take the status for its
+            // deletion and pause.
+            OwnerEffect::NoResponders(_) if self.shared.server.is_shutting_down() => {}
             OwnerEffect::NoResponders(reply) if self.login.options.no_responders => {
                 encode::no_responders(io.reply(), reply, sub.sid(), subject);
             }

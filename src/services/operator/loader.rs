@@ -437,6 +437,14 @@ impl AccountLoader {
         let check = u64::try_from(directory.check_interval()).unwrap_or(1);
         self.sync.advance(now, directory.interval);
         self.next_check = Some(now + Duration::from_secs(check));
+        self.warn_of_ignored_files();
+    }
+
+    fn warn_of_ignored_files(&mut self) {
+        let Some(directory) = self.resolver.directory() else { return };
+        for file in directory.take_ignored() {
+            log_warn!(self.server.core().log, "{file}");
+        }
     }
 
     /// Switches to another resolver.
@@ -474,6 +482,7 @@ impl AccountLoader {
                 Err(error) => log_error!(self.server.core().log, "{error}"),
             }
         }
+        self.warn_of_ignored_files();
 
         for name in changed {
             if !self.is_loaded(&name) {

@@ -93,6 +93,8 @@ fn a_size_has_one_value_in_every_key_flag_and_metadata() {
             panic!("{size}")
         };
         assert_eq!(startup.options.log_size_limit, bytes.cast_signed(), "{size}");
+        let way_back: Vec<_> = startup.report.extensions.iter().map(|it| it.text()).collect();
+        assert_eq!(way_back, [format!("the size {size:?} of --log_size_limit; write {bytes}")]);
         let (limit, _) = RateLimit::parse([(BYTES_KEY, size.as_str())].into_iter());
         assert_eq!(limit.bytes.map(u64::from), Some(bytes), "{size}");
     }

@@ -4,6 +4,7 @@ use super::help::USAGE;
 use crate::config::hints::nearest;
 use crate::config::options::Options;
 use crate::config::options::listen::Port;
+use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
 use crate::config::text::quote;
 use parser::units::{self, Letter};
@@ -117,6 +118,8 @@ pub(super) struct CommandLine {
     pub names: BTreeSet<String>,
     /// The arguments after the flags.
     pub rest: Vec<String>,
+    /// The values that a Go server would refuse, for `--migrate`.
+    pub extensions: Vec<Diagnostic>,
 }
 
 impl CommandLine {
@@ -170,6 +173,10 @@ impl CommandLine {
                     let number = number.map_err(|error| {
                         format!("invalid value {} for flag -{name}: {error}", quote(&value))
                     })?;
+                    if parse_number(&value).is_err() {
+                        let text = format!("the size {value:?} of --{name}; write {number}");
+                        parsed.extensions.push(Diagnostic::general(text));
+                    }
                     Box::new(move |flags| set(flags, number))
                 }
                 Setter::Text(set) => {

@@ -248,6 +248,7 @@ fn load(
         parsed.apply(&mut flags);
     }
 
+    report.extensions.extend_from_slice(&parsed.extensions);
     apply_groups(&mut flags, parsed, environment)?;
     if flags.console || flags.console_port.is_set() {
         open_console(&mut flags.options, flags.console_port).map_err(OptionsError::Usage)?;

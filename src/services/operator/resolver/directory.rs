@@ -62,6 +62,16 @@ pub struct Directory {
     pub fetch_timeout: Duration,
     entries: BTreeMap<String, StoredJwt>,
     uses: u64,
+    /// The files that the last scan has passed over.
+    ignored: Vec<IgnoredFile>,
+}
+
+/// A file `*.jwt` whose claims cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("Ignoring the account file {path:?}: {cause}")]
+pub(crate) struct IgnoredFile {
+    path: PathBuf,
+    cause: String,
 }
 
 impl Directory {
@@ -103,6 +113,7 @@ impl Directory {
             fetch_timeout: o.fetch_timeout,
             entries: BTreeMap::new(),
             uses: 0,
+            ignored: Vec::new(),
         };
         directory.reread(now)?;
         Ok(directory)
@@ -127,15 +138,26 @@ impl Directory {
     }
 
     fn read(&self, account: &str) -> Option<String> {
-        let content = self.disk.read(&self.file(account)?).ok()?;
-        Some(credentials::jwt(&files::decode(&content)).to_owned())
+        self.read_token(&self.file(account)?).ok()
+    }
+
+    fn read_token(&self, file: &Path) -> io::Result<String> {
+        let content = self.disk.read(file)?;
+        Ok(credentials::jwt(&files::decode(&content)).to_owned())
     }
 
     /// Decodes a JWT's base claims. Returns `None` for an untrusted issuer, so that the file counts
     /// as missing and trusted claims can replace it.
     fn trusted_base(&self, token: &str) -> Option<Base> {
-        let base = decode_generic(token).ok()?.base;
-        self.trusted.contains(&base.issuer).then_some(base)
+        self.verify(token).ok()
+    }
+
+    fn verify(&self, token: &str) -> Result<Base, String> {
+        let base = decode_generic(token).map_err(|error| error.to_string())?.base;
+        match self.trusted.contains(&base.issuer) {
+            true => Ok(base),
+            false => Err("its issuer is not a trusted operator".to_owned()),
+        }
     }
 
     /// Rescans the directory and forgets files that are gone. Returns the accounts whose claims
@@ -147,20 +169,41 @@ impl Directory {
         let failed = |error| ResolverError::ListDirectory(self.path.clone(), error);
         let mut found = BTreeSet::new();
         let mut changed = Vec::new();
-        for file in self.disk.list(&self.path).map_err(failed)? {
+        let files = self.disk.list(&self.path).map_err(failed)?;
+        self.ignored.clear();
+        for file in files {
             // Ignore files with other names.
             let Some(account) = file.name.strip_suffix(".jwt") else { continue };
-            let Some(token) = self.read(account) else { continue };
-            let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-            if self.entries.get(account).is_none_or(|entry| entry.hash != hash) {
-                let Some(base) = self.trusted_base(&token) else { continue };
-                self.index(account, hash, &base, now);
-                changed.push(account.to_owned());
+            match self.index_file(account, now) {
+                Ok(has_changed) => {
+                    changed.extend(has_changed.then(|| account.to_owned()));
+                    found.insert(account.to_owned());
+                }
+                Err(cause) => {
+                    self.ignored.push(IgnoredFile { path: self.path.join(&file.name), cause });
+                }
             }
-            found.insert(account.to_owned());
         }
         self.entries.retain(|account, _| found.contains(account));
         Ok(changed)
+    }
+
+    /// Indexes an account's file. Returns whether its claims have changed.
+    fn index_file(&mut self, account: &str, now: i64) -> Result<bool, String> {
+        let file = self.file(account).ok_or("its name is not the public key of an account")?;
+        let token = self.read_token(&file).map_err(|error| error_text(&error))?;
+        let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+        let has_changed = self.entries.get(account).is_none_or(|entry| entry.hash != hash);
+        if has_changed {
+            let base = self.verify(&token)?;
+            self.index(account, hash, &base, now);
+        }
+        Ok(has_changed)
+    }
+
+    /// Returns the files that the last scan has passed over, unless they were returned before.
+    pub(crate) fn take_ignored(&mut self) -> Vec<IgnoredFile> {
+        std::mem::take(&mut self.ignored)
     }
 
     fn index(&mut self, account: &str, hash: [u8; 32], base: &Base, now: i64) {

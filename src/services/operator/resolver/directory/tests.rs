@@ -203,6 +203,33 @@ fn externally_changed_files_are_detected_on_reread() {
     assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
 }
 
+#[test]
+fn unusable_files_are_reported_once_with_their_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = KeyPair::new_account();
+    let claims = token(&a, NOW, 0);
+    let cut = claims.split_once('.').unwrap().1;
+    let file = dir.path().join(format!("{}.jwt", a.public_key()));
+    let misnamed = dir.path().join("shop.jwt");
+    fs::write(&misnamed, &claims).unwrap();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    let report = |directory: &mut Directory| -> Vec<String> {
+        directory.take_ignored().iter().map(ToString::to_string).collect()
+    };
+    let cause = "its name is not the public key of an account";
+    assert_eq!(
+        report(&mut directory),
+        [format!("Ignoring the account file {misnamed:?}: {cause}")]
+    );
+    assert!(report(&mut directory).is_empty());
+
+    fs::remove_file(&misnamed).unwrap();
+    fs::write(&file, cut).unwrap();
+    assert!(directory.reread(NOW).unwrap().is_empty());
+    let cause = decode_generic(cut).unwrap_err();
+    assert_eq!(report(&mut directory), [format!("Ignoring the account file {file:?}: {cause}")]);
+}
+
 /// Regression test: `$SYS.REQ.CLAIMS.UPDATE` with a path as the claims' subject wrote a file
 /// outside the directory, for example over the operator's JWT.
 #[test]
