@@ -64,7 +64,7 @@ impl<'a> Archive<'a> {
             }
             consumers.insert(consumer.name, json);
         }
-        Ok((Head { state, state_json, consumers, invalid_consumers }, archive))
+        Ok((Head { state: *state, state_json, consumers, invalid_consumers }, archive))
     }
 
     /// Reads the head of the backup in a temporary file, from its start.

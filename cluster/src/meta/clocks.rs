@@ -13,8 +13,6 @@ use jetstream_util::clock::{TOLERANCE, distance};
 use jetstream_util::time::{Time, Timestamp};
 use std::collections::BTreeMap;
 
-/// How long after startup nothing expires while the clocks of most servers are unknown.
-const AWAIT_CLOCKS: Time = Time::from_secs(30);
 /// The least time between two reports that together prove that a clock was set back. Reports from a
 /// queue arrive in quick succession.
 const CONFIRM_AFTER: Time = Time::from_secs(5);
@@ -92,7 +90,7 @@ impl Clocks {
 }
 
 /// Compares the `origins` that are known of the clocks of `voters` servers.
-pub(crate) fn compare(mut origins: Vec<Timestamp>, voters: usize, uptime: Time) -> Agreement {
+pub(crate) fn compare(mut origins: Vec<Timestamp>, voters: usize) -> Agreement {
     origins.sort_unstable();
     let (Some(earliest), Some(median)) = (origins.first(), origins.get(origins.len() / 2)) else {
         return Agreement::Awaited;
@@ -100,7 +98,7 @@ pub(crate) fn compare(mut origins: Vec<Timestamp>, voters: usize, uptime: Time) 
     let agreeing = origins.iter().filter(|origin| distance(**origin, *median) <= TOLERANCE).count();
     if agreeing > voters / 2 {
         Agreement::Majority(*median)
-    } else if origins.len() > voters / 2 || uptime >= AWAIT_CLOCKS {
+    } else if origins.len() > voters / 2 {
         Agreement::Earliest(*earliest)
     } else {
         Agreement::Awaited
@@ -117,20 +115,19 @@ mod tests {
 
     #[test]
     fn a_majority_decides_the_time_and_otherwise_the_earliest_clock() {
-        let cases: [(&[i64], usize, u64, Agreement); 9] = [
-            (&[100], 1, 0, Agreement::Majority(at(100))),
-            (&[100, 101, 7_300], 3, 0, Agreement::Majority(at(101))),
-            (&[100, 7_300, 7_301], 3, 0, Agreement::Majority(at(7_300))),
-            (&[100, 130], 3, 0, Agreement::Majority(at(130))),
-            (&[7_300, 100], 3, 0, Agreement::Earliest(at(100))),
-            (&[7_300, 100], 2, 0, Agreement::Earliest(at(100))),
-            (&[100, 7_300, 7_301], 5, 0, Agreement::Earliest(at(100))),
-            (&[7_300], 3, 29, Agreement::Awaited),
-            (&[7_300], 3, 30, Agreement::Earliest(at(7_300))),
+        let cases: [(&[i64], usize, Agreement); 8] = [
+            (&[100], 1, Agreement::Majority(at(100))),
+            (&[100, 101, 7_300], 3, Agreement::Majority(at(101))),
+            (&[100, 7_300, 7_301], 3, Agreement::Majority(at(7_300))),
+            (&[100, 130], 3, Agreement::Majority(at(130))),
+            (&[7_300, 100], 3, Agreement::Earliest(at(100))),
+            (&[7_300, 100], 2, Agreement::Earliest(at(100))),
+            (&[100, 7_300, 7_301], 5, Agreement::Earliest(at(100))),
+            (&[7_300], 3, Agreement::Awaited),
         ];
-        for (origins, voters, uptime, expected) in cases {
+        for (origins, voters, expected) in cases {
             let known = origins.iter().copied().map(at).collect();
-            assert_eq!(compare(known, voters, Time::from_secs(uptime)), expected, "{origins:?}");
+            assert_eq!(compare(known, voters), expected, "{origins:?}");
         }
     }
 

@@ -36,6 +36,9 @@ pub struct Status {
     /// Other servers that cannot reach a server which this server knows to be running.
     #[serde(with = "peer_ids")]
     pub cut_off: BTreeSet<PeerId>,
+    /// The servers whose clocks differ from the time that this server shares with most others.
+    #[serde(with = "peer_ids")]
+    pub wrong_clocks: BTreeSet<PeerId>,
 }
 
 /// A stream in [`Status::unreadable`].

@@ -31,9 +31,12 @@ impl Consumer {
         }
         if reply.is_empty() {
             if let Some((reply, pull)) = withdrawn_reply(header).zip(self.mode.pull_mut()) {
-                pull.withdraw(reply);
+                pull.withdraw(reply, turn.now);
                 self.update_charges();
             }
+            return;
+        }
+        if self.mode.pull_mut().is_some_and(|pull| pull.is_withdrawn(reply, turn.now)) {
             return;
         }
         if let Err(refusal) = self.take_request(turn, reply, header, body) {

@@ -14,7 +14,7 @@ use jetstream_api::consumer::pull_tag::tagged;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The shortest interval between searches of a full queue for expired requests.
@@ -29,6 +29,9 @@ const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 const MAX_ALWAYS_CHECKED: usize = 512;
 /// The longest reply subject that a withdrawal may name. Imports make much shorter subjects.
 const MAX_WITHDRAWN_BYTES: usize = 64;
+/// How long withdrawals are remembered. Another thread sends them, so they can overtake their
+/// requests.
+const WITHDRAWAL_MEMORY: Duration = Duration::from_secs(5);
 
 /// The parts of a consumer that the selection of a request and pinning need.
 pub(super) struct PullContext<'a> {
@@ -79,13 +82,22 @@ enum Verdict {
     End(Option<&'static str>),
 }
 
-/// The reply subjects of withdrawn requests that are still in the queue.
+/// The reply subjects of withdrawn requests.
 #[derive(Default)]
-struct Withdrawn(BTreeSet<Box<[u8]>>);
+struct Withdrawn {
+    /// Those that may still be in the queue.
+    queued: BTreeSet<Box<[u8]>>,
+    /// The latest, whose requests may still arrive, and until when.
+    recent: VecDeque<(Box<[u8]>, Timestamp)>,
+}
 
 impl Withdrawn {
     fn has(&self, request: &WaitingRequest) -> bool {
-        self.0.contains(&request.reply[..])
+        self.queued.contains(&request.reply[..])
+    }
+
+    fn forget_old(&mut self, now: Timestamp) {
+        self.recent.retain(|(_, until)| now < *until);
     }
 }
 
@@ -162,17 +174,30 @@ impl PullState {
 
     /// Drops the requests with a reply subject that an import has given up. In a long queue, many
     /// withdrawals share one scan, and their requests get no message meanwhile.
-    pub(super) fn withdraw(&mut self, reply: &[u8]) {
+    pub(super) fn withdraw(&mut self, reply: &[u8], now: Timestamp) {
         if reply.len() > MAX_WITHDRAWN_BYTES {
             return;
         }
-        let mut withdrawn = self.withdrawn.take().unwrap_or_default();
-        withdrawn.0.insert(reply.into());
-        if withdrawn.0.len() * MAX_ALWAYS_CHECKED >= self.waiting.len() {
-            self.waiting.remove_replaced(|request| withdrawn.has(request));
-        } else {
-            self.withdrawn = Some(withdrawn);
+        let withdrawn = self.withdrawn.get_or_insert_default();
+        if withdrawn.recent.len() >= MAX_ALWAYS_CHECKED {
+            withdrawn.recent.pop_front();
         }
+        withdrawn.recent.push_back((reply.into(), now.saturating_add(WITHDRAWAL_MEMORY)));
+
+        withdrawn.queued.insert(reply.into());
+        if withdrawn.queued.len() * MAX_ALWAYS_CHECKED >= self.waiting.len() {
+            self.waiting.remove_replaced(|request| withdrawn.has(request));
+            withdrawn.queued.clear();
+        }
+    }
+
+    /// Whether a request that has just arrived was overtaken by its withdrawal.
+    pub(super) fn is_withdrawn(&mut self, reply: &[u8], now: Timestamp) -> bool {
+        let Some(withdrawn) = &mut self.withdrawn else { return false };
+        withdrawn.forget_old(now);
+        let is_withdrawn = withdrawn.recent.iter().any(|(recent, _)| **recent == *reply);
+        self.withdrawn.take_if(|it| it.recent.is_empty() && it.queued.is_empty());
+        is_withdrawn
     }
 
     /// Whether so many requests wait that the rate of scans is limited.
@@ -230,9 +255,9 @@ impl PullState {
         };
 
         let mut absent = Vec::new();
-        let withdrawn = self.withdrawn.take();
+        let withdrawn = self.withdrawn.as_mut().map(|it| std::mem::take(&mut it.queued));
         self.waiting.retain(|request| {
-            if withdrawn.as_ref().is_some_and(|it| it.has(request)) {
+            if withdrawn.as_ref().is_some_and(|it| it.contains(&request.reply[..])) {
                 return false;
             }
             if let Some(inbox) = &mut request.inbox {

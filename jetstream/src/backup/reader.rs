@@ -30,7 +30,7 @@ pub struct BackupMessage {
 #[derive(Clone, PartialEq, Debug)]
 pub enum BackupItem {
     /// The stream.
-    State(BackupState),
+    State(Box<BackupState>),
     /// A consumer. There are as many as the stream's state says.
     Consumer(Box<ConsumerBackup>),
     /// A message. Sequences ascend.
@@ -264,7 +264,7 @@ impl EntryReader {
                 let omitted = state.omitted.as_ref().map_or(0, |omitted| omitted.through);
                 self.after = state.first_seq.saturating_sub(1).max(omitted);
                 self.expect_messages_after(state.consumer_count);
-                Ok(BackupItem::State(state))
+                Ok(BackupItem::State(Box::new(state)))
             }
             ExpectedPart::Consumers(left) => {
                 let name = String::from_utf8_lossy(&entry.name);

@@ -33,24 +33,40 @@ pub(crate) const LIMITED_INTERVAL: Duration = Duration::from_millis(250);
 /// clustered server sets the limit by the clocks of the other servers, so that its own clock cannot
 /// expire messages early. Clones share the limit. By default, there is no limit.
 #[derive(Clone, Debug)]
-pub struct ExpiryLimit(Arc<AtomicI64>);
+pub struct ExpiryLimit(Arc<SharedLimit>);
+
+#[derive(Debug)]
+struct SharedLimit {
+    latest: AtomicI64,
+    /// How long the server has run, in nanoseconds.
+    uptime: AtomicI64,
+}
 
 impl Default for ExpiryLimit {
     fn default() -> ExpiryLimit {
-        ExpiryLimit(Arc::new(AtomicI64::new(i64::MAX)))
+        ExpiryLimit(Arc::new(SharedLimit { latest: i64::MAX.into(), uptime: 0.into() }))
     }
 }
 
 impl ExpiryLimit {
-    /// Sets the limit. With `None`, nothing expires.
-    pub fn set(&self, latest: Option<Timestamp>) {
-        self.0.store(latest.map_or(i64::MIN, Timestamp::nanos), Ordering::Relaxed);
+    /// Sets the limit of a server that has run for `uptime`. With `None`, a store expires nothing
+    /// until the uptime reaches its `max_age`. From then on, the messages of earlier runs are too old
+    /// by any clock.
+    pub fn set(&self, latest: Option<Timestamp>, uptime: Duration) {
+        let uptime = i64::try_from(uptime.as_nanos()).unwrap_or(i64::MAX);
+        self.0.uptime.store(uptime, Ordering::Relaxed);
+        self.0.latest.store(latest.map_or(i64::MIN, Timestamp::nanos), Ordering::Relaxed);
     }
 
-    /// Returns the time by which messages expire while the clock shows `now`, if any may expire.
-    pub(crate) fn apply(&self, now: Timestamp) -> Option<Timestamp> {
-        let latest = self.0.load(Ordering::Relaxed);
-        (latest > i64::MIN).then(|| now.min(Timestamp::from_nanos(latest)))
+    /// Returns the time by which the messages of a store with `max_age` expire while the clock shows
+    /// `now`, if any may expire.
+    pub(crate) fn apply(&self, now: Timestamp, max_age: i64) -> Option<Timestamp> {
+        match self.0.latest.load(Ordering::Relaxed) {
+            i64::MIN => {
+                (1..=self.0.uptime.load(Ordering::Relaxed)).contains(&max_age).then_some(now)
+            }
+            latest => Some(now.min(Timestamp::from_nanos(latest))),
+        }
     }
 }
 

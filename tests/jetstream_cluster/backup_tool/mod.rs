@@ -514,7 +514,7 @@ fn restoring_an_incremental_snapshot_through_the_stream_api_is_refused() {
             };
             (
                 json!({"config": reply["config"].take(), "state": reply["state"].take()}),
-                state,
+                *state,
                 archive,
             )
         };

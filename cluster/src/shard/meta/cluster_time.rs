@@ -15,6 +15,11 @@ pub(crate) struct ClusterTime {
     agreement: Agreement,
     /// The servers whose clocks have been logged as differing.
     outliers: BTreeSet<PeerId>,
+    /// See [`Status::wrong_clocks`](crate::meta::status::Status::wrong_clocks).
+    wrong_clocks: BTreeSet<PeerId>,
+    /// The origin of a server that has called this server's clock wrong. That server may remember the
+    /// clocks of servers that stopped before this server started.
+    advised: Option<Timestamp>,
 }
 
 impl ClusterTime {
@@ -22,6 +27,10 @@ impl ClusterTime {
     pub(crate) fn agreed(&self, uptime: Time) -> Option<Timestamp> {
         let Agreement::Majority(origin) = self.agreement else { return None };
         Some(origin.saturating_add(uptime))
+    }
+
+    pub(crate) fn wrong_clocks(&self) -> &BTreeSet<PeerId> {
+        &self.wrong_clocks
     }
 
     /// Compares the clocks, and sets the limit for the expiry of messages. Call this at startup,
@@ -43,9 +52,36 @@ impl ClusterTime {
             .raft(cx.meta.id())
             .map_or(usize::MAX, |raft| raft.members().cluster_size as usize);
         let known = origins.iter().map(|(_, origin)| *origin).collect();
-        self.agreement = clocks::compare(known, voters.len().max(expected), cx.time);
-        cx.engine.settings().expiry_limit.set(self.agreement.expiry_limit(cx.now, cx.time));
+        self.agreement = clocks::compare(known, voters.len().max(expected));
+        self.exchange_advice(&origins, cx);
+        cx.engine
+            .settings()
+            .expiry_limit
+            .set(self.agreement.expiry_limit(cx.now, cx.time), cx.time);
         self.report_outliers(&origins, cx);
+    }
+
+    /// Names the wrong clocks if this server knows a majority, and otherwise follows a server that does.
+    fn exchange_advice(&mut self, origins: &[(PeerId, Timestamp)], cx: &ClusterContext<'_>) {
+        self.wrong_clocks.clear();
+        if let Agreement::Majority(agreed) = self.agreement {
+            self.advised = None;
+            let wrong = origins.iter().filter(|(_, origin)| distance(*origin, agreed) > TOLERANCE);
+            self.wrong_clocks.extend(wrong.map(|(peer, _)| *peer));
+            if self.wrong_clocks.contains(&cx.own) {
+                self.wrong_clocks.clear();
+            }
+            return;
+        }
+
+        let advises = |peer: PeerId| {
+            cx.nodes.get(peer).is_some_and(|node| node.status.wrong_clocks.contains(&cx.own))
+        };
+        let advice = origins.iter().find(|(peer, _)| advises(*peer)).map(|(_, origin)| *origin);
+        self.advised = advice.or(self.advised);
+        if let Some(origin) = self.advised {
+            self.agreement = Agreement::Majority(origin);
+        }
     }
 
     fn report_outliers(&mut self, origins: &[(PeerId, Timestamp)], cx: &mut ClusterContext<'_>) {

@@ -224,13 +224,19 @@ impl Servers {
 
     /// Runs the periodic checks of links, status and directories. `is_full` means that the disk is
     /// full and the disk reserve has been released.
-    pub(crate) fn tick(&mut self, is_observer: bool, is_full: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(
+        &mut self,
+        is_observer: bool,
+        is_full: bool,
+        wrong_clocks: &BTreeSet<PeerId>,
+        cx: &mut ClusterContext<'_>,
+    ) {
         if cx.time < self.inquire_until {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.on_peer_connected(time, effects));
         }
         let routes = cx.out.routes(&cx.settings.system_account);
         check_presence(&routes, cx);
-        self.status.tick(is_full, &routes, cx);
+        self.status.tick(is_full, wrong_clocks, &routes, cx);
         unreadable_replicas::tick(cx);
         self.directories.tick(cx);
 

@@ -312,7 +312,12 @@ impl ClusterState {
             self.restarts_meta = false;
             self.start_meta(cx);
         }
-        self.servers.tick(self.leadership.is_meta_observer(), is_full, cx);
+        self.servers.tick(
+            self.leadership.is_meta_observer(),
+            is_full,
+            self.cluster_time.wrong_clocks(),
+            cx,
+        );
         self.cluster_time.review(cx);
         interim_leader::tick(&self.leadership, &mut self.assets, cx);
     }

@@ -18,7 +18,7 @@ use jetstream_api::route::Route;
 use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const SUBJECT: &str = "$JSC.STATUS";
 /// How long a route counts as stalling after a stall, because a route that keeps stalling recovers
@@ -47,7 +47,13 @@ pub(super) struct StatusReporter {
 impl StatusReporter {
     /// Updates this server's entry in the peer table, and sends the status to the peers if it has
     /// changed or a repeat is due.
-    pub(super) fn tick(&mut self, is_full: bool, routes: &[Route], cx: &mut ClusterContext<'_>) {
+    pub(super) fn tick(
+        &mut self,
+        is_full: bool,
+        wrong_clocks: &BTreeSet<PeerId>,
+        routes: &[Route],
+        cx: &mut ClusterContext<'_>,
+    ) {
         let stalling = routes.iter().filter(|route| route.is_stalling);
         self.stalled_at.extend(stalling.map(|route| (peer_id(&route.server_name), cx.time)));
         self.stalled_at.retain(|_, at| cx.time < *at + STALLING_FOR);
@@ -64,6 +70,7 @@ impl StatusReporter {
             missing: self.broken_routes.missing(routes, cx),
             stalling: self.stalled_at.keys().copied().collect(),
             cut_off: self.broken_routes.cut_off(cx),
+            wrong_clocks: wrong_clocks.clone(),
         };
 
         let has_changed = cx.nodes.get(cx.own).is_none_or(|own| own.status != status);

@@ -7,7 +7,7 @@ use crate::entries::stream::StreamOp;
 use cluster_raft::types::EntryKind;
 use jetstream_api::problem::Kind;
 use jetstream_stream::ReplicatedMessage;
-use jetstream_util::clock::WallClock;
+use jetstream_util::clock::{ClockCorrection, WallClock, distance};
 use jetstream_util::time::Timestamp;
 use serde_json::json;
 use std::time::Duration;
@@ -145,6 +145,36 @@ fn a_server_whose_clock_is_far_ahead_expires_nothing_early() {
             assert_eq!(cluster.content("S"), numbers(0..0), "{storage}, R{replicas}, {ttl}");
         }
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_server_that_starts_alone_expires_only_what_is_older_than_its_uptime() {
+    let mut cluster = TestCluster::with_stream(json!({
+        "num_replicas": 1, "max_age": 200 * SECOND, "placement": { "tags": ["s2"] },
+    }));
+    cluster.fill(0..1);
+    (0..2).for_each(|server| cluster.take_down(server));
+    restart_ahead(&mut cluster, 2, 7_200);
+    cluster.seconds(30);
+    assert_eq!(cluster.content("S"), ["0"]);
+    cluster.seconds(150);
+    assert_eq!(cluster.content("S"), numbers(0..0));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_server_learns_the_time_of_the_majority_from_a_peer_while_the_third_is_down() {
+    let mut cluster = TestCluster::new(3);
+    cluster.seconds(30);
+    cluster.take_down(1);
+    restart_ahead(&mut cluster, 2, 7_200);
+
+    let correction = ClockCorrection::default();
+    let shown = cluster.now.saturating_add(Duration::from_secs(7_200));
+    cluster.drive_all(2, |shard, _, _| shard.share_time(&correction, shown, Duration::ZERO));
+    let error = distance(correction.apply(shown, Duration::ZERO), cluster.now);
+    assert!(error < Duration::from_secs(1), "{error:?}");
 }
 
 #[test]

@@ -513,6 +513,19 @@ fn a_deleted_copy_holds_no_messages_of_an_interest_stream() {
 
 #[test]
 #[ignore = "long"]
+fn a_copy_that_was_deleted_just_before_an_election_holds_messages_for_half_a_minute() {
+    let [config, _] = both(json!({}));
+    let mut cluster = with_copy(json!({}), config);
+    cluster.api(0, "STREAM.DELETE.T", "");
+    cluster.step_down("S");
+    cluster.edit("S", json!({ "retention": "interest" }));
+    cluster.fill(1..2);
+    cluster.seconds(32);
+    assert_eq!(cluster.content("S"), numbers(0..0));
+}
+
+#[test]
+#[ignore = "long"]
 fn a_promoted_mirror_keeps_the_messages_before_a_copied_rollup_after_a_scale_down() {
     let [config, _] = both(json!({}));
     let mut cluster = with_copy(json!({ "allow_rollup_hdrs": true }), config);

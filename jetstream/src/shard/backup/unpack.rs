@@ -201,7 +201,7 @@ impl Unpacker {
         let cost = match (item, &mut self.builder) {
             (BackupItem::State(state), builder) => {
                 self.budget.charge(state.bytes, 0)?;
-                *builder = Some(StreamBuilder::for_backup(plan, state, now)?);
+                *builder = Some(StreamBuilder::for_backup(plan, *state, now)?);
                 ITEM_COST
             }
             (_, None) => return Err(failed("the backup does not begin with its stream")),

@@ -208,7 +208,7 @@ impl FileStore {
     /// Removes the messages that expired while the store was closed, before any client can read
     /// them.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        match self.expiry.limited(now) {
+        match self.expiry.limited(&self.config, now) {
             Some(until) if self.expiry.removes_at_open(&self.config) => {
                 self.expire_by_age(until, &mut { usize::MAX }).map(drop)
             }
@@ -219,7 +219,7 @@ impl FileStore {
     /// Runs one expiry pass, for `max_age` and for per-message TTLs.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
-        let until = self.expiry.limited(now);
+        let until = self.expiry.limited(&self.config, now);
         let mut next = match until {
             Some(until) => self.expire_until(until)?,
             None => NextPass::After(None),

@@ -390,8 +390,8 @@ impl Expiry {
     }
 
     /// See [`ExpiryLimit::apply`].
-    pub(super) fn limited(&self, now: Timestamp) -> Option<Timestamp> {
-        self.limit.apply(now)
+    pub(super) fn limited(&self, config: &StreamConfig, now: Timestamp) -> Option<Timestamp> {
+        self.limit.apply(now, config.max_age)
     }
 
     /// Whether an expiry pass is due.

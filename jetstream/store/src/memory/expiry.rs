@@ -158,7 +158,7 @@ impl MemoryStore {
     /// Removes expired messages, or asks the stream to remove them.
     pub(super) fn expire(&mut self, now: Timestamp) {
         let mut budget = MAX_PER_PASS;
-        let until = self.expiry_limit.apply(now);
+        let until = self.expiry_limit.apply(now, self.config.max_age);
         let mut oldest_left = None;
         if let Some(until) = until {
             oldest_left = self.expire_by_age(until, &mut budget);

@@ -276,7 +276,7 @@ impl Stream {
 
             self.take_over_timers();
             self.start_epoch(now);
-            self.copies.await_listed(&self.epochs.record().copies, now);
+            self.copies.await_listed(&self.epochs.record().copies, self.config.retention, now);
             self.start_sourcing(now);
             let (fast, mut responder) = self.fast_and_responder();
             fast.resume(&mut responder);

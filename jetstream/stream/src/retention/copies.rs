@@ -11,14 +11,19 @@
 //! [`EpochRecord::copies`]: jetstream_store::epochs::EpochRecord::copies
 
 use crate::Stream;
-use jetstream_api::config::ConsumerConfig;
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
 use jetstream_api::consumer::config::COPY_RETURN_TIMEOUT;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The maximum number of listed copies. Every change proposes the whole list.
 const MAX_LISTED: usize = 1_024;
+/// How long the new leader of a stream with limits retention waits for a copy. Such a stream promises
+/// an absent copy nothing, and the copy may have been deleted. This covers the missed heartbeats by
+/// which a copy notices the election.
+const LIMITS_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The copies of one stream. Empty unless a copy has or had a consumer.
 #[derive(Debug, Default)]
@@ -60,13 +65,21 @@ impl Copies {
     }
 
     /// Makes a new leader wait for the `listed` copies.
-    pub(crate) fn await_listed(&mut self, listed: &BTreeSet<String>, now: Timestamp) {
+    pub(crate) fn await_listed(
+        &mut self,
+        listed: &BTreeSet<String>,
+        retention: RetentionPolicy,
+        now: Timestamp,
+    ) {
         if listed.is_empty() && self.0.is_none() {
             return;
         }
         let table = self.0.get_or_insert_default();
         table.absent = listed.iter().take(MAX_LISTED).cloned().collect();
-        table.absent_until = now.saturating_add(COPY_RETURN_TIMEOUT);
+        table.absent_until = now.saturating_add(match retention {
+            RetentionPolicy::Limits => LIMITS_RETURN_TIMEOUT,
+            _ => COPY_RETURN_TIMEOUT,
+        });
         table.changed_at = Some(now);
     }
 
