@@ -113,7 +113,7 @@ fn unreadable_or_unsupported_streams_are_reported_as_problems() {
     let stream = |name, rest| write_stream(store.path(), name, rest);
     stream("NEW", r#","metadata":{"_nats.req.level":"99"}"#);
     stream("CUT", r#","subjects":"#);
-    stream("THREE", r#","num_replicas":3"#);
+    stream("THREE", r#","num_replicas":3,"discard_new_per_subject":true"#);
     stream("SECRET", "");
     write("A/streams/SECRET/meta.key", "key");
     write("A/streams/.DELETED/meta.inf", "");
@@ -131,6 +131,7 @@ fn unreadable_or_unsupported_streams_are_reported_as_problems() {
             ("problem", "meta.inf of A > CUT cannot be read"),
             ("problem", "A > SECRET cannot be read: stream metafile is encrypted"),
             ("way back", "A > THREE with several replicas"),
+            ("way back", "oldest messages of each subject of A > THREE"),
             ("way back", "read the journal"),
         ],
     );

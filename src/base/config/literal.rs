@@ -4,6 +4,7 @@
 //! Each refusal stops a server that a Go server would start, so the rules are narrow, and single
 //! quotes switch them off (docs/values.md).
 
+use super::Options;
 use super::environment::Environment;
 use super::lang::{Table, Value};
 use super::load::{Loader, string};
@@ -32,7 +33,7 @@ pub enum LiteralError {
 /// # Errors
 /// The path has something that a shell should have replaced.
 pub fn written_path<T: From<String>>(text: &str) -> Result<T, LiteralError> {
-    if let Some(name) = placeholder(text, |_| false) {
+    if let Some(name) = placeholder(text, |name| std::env::var_os(name).is_some()) {
         return Err(LiteralError::Placeholder(name.to_owned()));
     }
     check_path(text).map(|()| text.to_owned().into())
@@ -90,6 +91,43 @@ pub(super) fn existing_store(environment: &dyn Environment, directory: &str) -> 
     environment.is_writable_directory(&format!("{directory}/jetstream"))?;
     let directory = quote(directory);
     Some(format!("A store exists in {directory}: move it to the new path before the next start"))
+}
+
+/// Like [`existing_store`], for the directories that a server uses without a `store_dir`.
+pub(super) fn existing_default_store(environment: &dyn Environment) -> Option<String> {
+    let variable = |name: &str| {
+        let value = String::from_utf8(environment.variable(name)?).ok()?;
+        value.split(':').next().filter(|it| !it.is_empty()).map(str::to_owned)
+    };
+    let temporary = variable("TMPDIR").unwrap_or_else(|| "/tmp".to_owned());
+    let mut directories =
+        variable("STATE_DIRECTORY").into_iter().chain([format!("{temporary}/nats"), temporary]);
+    directories.find_map(|directory| existing_store(environment, &directory))
+}
+
+/// Returns whether a client must log in on the client port. The users of the system account do not
+/// count, because they alone keep nobody out.
+pub(super) fn has_client_login(options: &Options) -> bool {
+    let accounts = options.users.iter().map(|user| &user.account);
+    let mut accounts = accounts.chain(options.nkeys.iter().map(|user| &user.account));
+    let has_users = accounts.any(|account| {
+        account.as_deref().is_none_or(|name| name != options.system_account && name != "$SYS")
+    });
+    has_users && options.no_auth_user.is_empty()
+        || !options.username.is_empty()
+        || !options.authorization.is_empty()
+        || !options.trusted_keys.is_empty()
+        || !options.oidc.is_empty()
+        || options.auth_callout.is_some()
+}
+
+/// The refusals of empty variables that depend on the rest of the configuration, and on the flags.
+#[derive(Default)]
+pub(super) struct EmptyVariables {
+    /// These apply unless clients need another login.
+    client_logins: Vec<Diagnostic>,
+    /// These apply if JetStream is enabled.
+    store: Vec<Diagnostic>,
 }
 
 fn refusal(value: &Value, error: &LiteralError) -> Diagnostic {
@@ -150,7 +188,11 @@ impl Loader<'_> {
     /// `store_dir`. A refusal is reported at the key itself, and does not end the block.
     pub(super) fn store_dir(&mut self, value: &Value) -> Result<String, Diagnostic> {
         let directory = string(value)?;
-        self.ok(check_not_empty(value, "the store would be in the default directory"));
+        if self.check_store_setting(value, "the store would be in the default directory")
+            && let Some(warning) = existing_default_store(self.environment)
+        {
+            self.empty_variables.store.push(Diagnostic::at(value, warning));
+        }
         if let Err(error) = path(value) {
             self.refuse(error);
             if let Some(warning) = existing_store(self.environment, &directory) {
@@ -160,9 +202,41 @@ impl Loader<'_> {
         Ok(directory)
     }
 
+    /// Refuses an empty variable in a setting of the store, if JetStream is enabled. Returns whether
+    /// the value is such a variable.
+    pub(super) fn check_store_setting(&mut self, value: &Value, effect: &str) -> bool {
+        let checked = check_not_empty(value, effect);
+        checked.map_err(|error| self.empty_variables.store.push(error)).is_err()
+    }
+
     /// Refuses an `authorization` block or a user in which an empty variable switches off the
     /// password, or the whole login. A block may leave one way to log in empty if it has another.
     pub(super) fn check_login(&mut self, fields: &Table) {
+        let refusals = self.check_password(fields);
+        self.report.errors.extend(refusals);
+    }
+
+    /// Like [`Loader::check_login`], for clients, whose login may also be configured elsewhere.
+    pub(super) fn check_client_login(&mut self, fields: &Table) {
+        let refusals = self.check_password(fields);
+        self.empty_variables.client_logins.extend(refusals);
+    }
+
+    /// Refuses the empty variables that weaken the complete `options`. `flags` has what the command
+    /// line had set before the file was read.
+    pub(super) fn check_empty_variables(&mut self, options: &Options, flags: FlagSettings) {
+        let EmptyVariables { client_logins, store } = std::mem::take(&mut self.empty_variables);
+        if !flags.has_login && !has_client_login(options) {
+            self.report.errors.extend(client_logins);
+        }
+        if flags.has_jetstream || options.jetstream.enabled {
+            self.report.errors.extend(store);
+        }
+    }
+
+    /// Refuses a user's password from an empty variable. Returns the refusals for the empty variables
+    /// that leave the block without any login.
+    fn check_password(&mut self, fields: &Table) -> Vec<Diagnostic> {
         const USER: [&str; 2] = ["user", "username"];
         const PASSWORD: [&str; 2] = ["pass", "password"];
         const OTHERS: [&str; 6] = ["token", "users", "nkey", "auth_callout", "auth_hook", "oidc"];
@@ -170,17 +244,37 @@ impl Loader<'_> {
             let is_named = |key: &str| names.iter().any(|name| key.eq_ignore_ascii_case(name));
             fields.iter().filter(move |(key, _)| is_named(key)).map(|(_, value)| value)
         };
-        let is_set =
-            |names| values(names).any(|it| it.as_text().is_none_or(|text| !text.is_empty()));
+        let is_empty = |value: &Value| {
+            value.as_text().is_some_and(|text| text.is_empty())
+                || value.as_array().is_some_and(<[Value]>::is_empty)
+        };
+        let is_set = |names| !values(names).all(is_empty);
 
         if is_set(&USER) {
             for value in values(&PASSWORD) {
                 self.ok(check_not_empty(value, "the user would need no password"));
             }
-        } else if !is_set(&OTHERS) {
-            for value in values(&USER).chain(values(&OTHERS)) {
-                self.ok(check_not_empty(value, "no login would be required"));
-            }
+        }
+        if is_set(&USER) || is_set(&OTHERS) {
+            return Vec::new();
+        }
+        let logins = values(&USER).chain(values(&OTHERS));
+        logins.filter_map(|it| check_not_empty(it, "no login would be required").err()).collect()
+    }
+}
+
+/// What flags have set before the file is read. They override the file.
+#[derive(Clone, Copy)]
+pub(super) struct FlagSettings {
+    has_login: bool,
+    has_jetstream: bool,
+}
+
+impl FlagSettings {
+    pub(super) fn of(options: &Options) -> FlagSettings {
+        FlagSettings {
+            has_login: has_client_login(options),
+            has_jetstream: options.jetstream.enabled,
         }
     }
 }

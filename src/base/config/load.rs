@@ -9,7 +9,7 @@ use super::claims::ClaimsDecoder;
 use super::environment::Environment;
 use super::hints;
 use super::lang::{Kind, Novelty, Position, Table, Value};
-use super::literal::url_text;
+use super::literal::{EmptyVariables, url_text};
 use super::options::compression::{CompressionMode, CompressionOptions};
 use super::options::listen::{Port, WriteTimeout};
 use super::options::tls::TlsOptions;
@@ -25,6 +25,7 @@ pub(super) struct Loader<'e> {
     pub environment: &'e dyn Environment,
     pub claims: &'e dyn ClaimsDecoder,
     pub report: Report,
+    pub empty_variables: EmptyVariables,
 }
 
 /// The text of a string value.

@@ -88,6 +88,11 @@ impl Loader<'_> {
         } else if parser::compat::duration::parse(written.as_bytes()).is_err() {
             let text = format!("the duration {written:?}; write \"{duration}\"");
             self.report.extensions.push(Diagnostic::at(value, text));
+        } else if !value.spelling.is_quoted
+            && written.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with('.')
+        {
+            let text = format!("the duration {written} without quotes");
+            self.report.extensions.push(Diagnostic::at(value, text));
         }
         Ok(duration)
     }

@@ -6,6 +6,7 @@
 
 use super::Options;
 use super::lang::{Kind, Table, Value};
+use super::literal::existing_default_store;
 use super::load::Loader;
 use super::report::Diagnostic;
 use super::text::quote;
@@ -109,8 +110,10 @@ fn role(block: Block, key: &str) -> Option<(&'static str, Role)> {
 
         (B::Tls, "cert_file" | "certs" | "certificates") => ("certificate", Setting),
         (B::Tls, "ca_file") => ("ca_file", Setting),
-        (B::Tls, "verify" | "verify_and_map" | "verify_cert_and_check_known_urls") => {
-            ("verify", Setting)
+        (B::Tls, "verify") => ("verify", Setting),
+        (B::Tls, "verify_and_map") => ("verify_and_map", Setting),
+        (B::Tls, "verify_cert_and_check_known_urls") => {
+            ("verify_cert_and_check_known_urls", Setting)
         }
         (B::Tls, "pinned_certs") => ("pinned_certs", Setting),
         (B::Tls, "ocsp_peer") => ("ocsp_peer", Setting),
@@ -129,7 +132,7 @@ fn replaces_other_spellings(block: Block, name: &str) -> bool {
 }
 
 /// Protections by name, each with the protections within it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Protections(BTreeMap<String, Protections>);
 
 impl Protections {
@@ -180,10 +183,34 @@ impl Protections {
                         Some((name, role)) => self.add_entry(name, role, value, side),
                         None => {}
                     }
+                    if side == Side::Later {
+                        self.add_implied(block, &key.to_lowercase(), value);
+                    }
                 }
             }
         }
         matches!(role, Role::Is(_)) || !self.0.is_empty()
+    }
+
+    /// Adds the protections that an entry keeps under another name.
+    fn add_implied(&mut self, block: Block, key: &str, value: &Value) {
+        match (block, key) {
+            (Block::Tls, "verify_and_map" | "verify_cert_and_check_known_urls")
+                if matches!(value.kind, Kind::Bool(true)) =>
+            {
+                self.0.entry("verify".to_owned()).or_default();
+            }
+            // A single user may move into a list.
+            (Block::Authorization, "users") => {
+                let users = self.0.get("users").cloned().unwrap_or_default();
+                for (name, within) in users.0.into_values().flat_map(|user| user.0) {
+                    if matches!(name.as_str(), "user" | "password") {
+                        self.0.entry(name).or_default().0.extend(within.0);
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     fn add_entry(&mut self, name: &str, role: Role, value: &Value, side: Side) {
@@ -247,8 +274,7 @@ impl Loader<'_> {
             let Some((name, role)) = role_of_entry(block, key, earlier) else { continue };
             let later_key = last.get(name).copied().unwrap_or(key);
             let Some(later) = table.get(later_key) else { continue };
-            // A variable has served its purpose before it is defined again.
-            if std::ptr::eq(earlier, later) || earlier.used_as_variable {
+            if std::ptr::eq(earlier, later) {
                 continue;
             }
             let Some(mut had) = Protections::of(role, earlier, Side::Earlier) else { continue };
@@ -272,6 +298,11 @@ impl Loader<'_> {
             let lost = had.first_lost(has.as_ref());
             if lost.is_some() || has.is_none() {
                 self.refuse(refusal(later_key, earlier, later, lost));
+                if (name == STORE_DIR || had.0.contains_key(STORE_DIR))
+                    && let Some(warning) = existing_default_store(self.environment)
+                {
+                    self.error(later, warning);
+                }
             }
         }
     }

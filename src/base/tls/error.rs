@@ -102,9 +102,12 @@ pub enum KeyPairError {
     EncryptedKey,
 }
 
+const WHAT_PEM_IS: &str = "save it as UTF-8 text in which `-----BEGIN` and `-----END` each have their own \
+                           line, or convert a DER file with `openssl`";
+
 fn no_certificate_text(kinds: &[String]) -> String {
     match kinds {
-        [] => "tls: failed to find any PEM data in certificate input".to_owned(),
+        [] => format!("tls: failed to find any PEM data in certificate input; {WHAT_PEM_IS}"),
         [kind] if kind.ends_with("PRIVATE KEY") => {
             "tls: failed to find certificate PEM data in certificate input, but did find a \
              private key; PEM inputs may have been switched"
@@ -120,7 +123,7 @@ fn no_certificate_text(kinds: &[String]) -> String {
 
 fn no_key_text(kinds: &[String]) -> String {
     match kinds {
-        [] => "tls: failed to find any PEM data in key input".to_owned(),
+        [] => format!("tls: failed to find any PEM data in key input; {WHAT_PEM_IS}"),
         [kind] if kind == "CERTIFICATE" => {
             "tls: found a certificate rather than a key in the PEM for the private key".to_owned()
         }

@@ -47,7 +47,9 @@ impl Profile {
         // contain `#` and `;`.
         let mut syntax = Ini::new_cs().defaults();
         syntax.enable_inline_comments = false;
-        let sections = Ini::new_from_defaults(syntax).read(text).map_err(|it| self.error(it))?;
+        let sections = Ini::new_from_defaults(syntax)
+            .read(text.replace('\r', "\n"))
+            .map_err(|it| self.error(it))?;
         let Some(fields) = sections.get(&self.name) else { return Ok(None) };
         let found = super::from_fields(|name| {
             let (_, value) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;

@@ -285,9 +285,13 @@ fn check_armour(keys: &str, file: &str, notes: &mut Notes) {
     let Ok(content) = files::read_bytes(file, files::MAX_BYTES) else { return };
     let blocks = files::decode(&content).matches("-----BEGIN ").count();
     let lines = content.split(|byte| *byte == b'\n');
-    if lines.filter(|line| line.starts_with(b"-----BEGIN ")).count() < blocks {
-        let text =
-            format!("a Go server needs {file} in UTF-8, without byte order marks and indentation");
+    let begins =
+        |line: &&[u8]| line.starts_with(b"-----BEGIN ") && !line.trim_ascii_end().contains(&b'\r');
+    if lines.filter(begins).count() < blocks {
+        let text = format!(
+            "a Go server needs {file} in UTF-8 with line feeds, without byte order marks and \
+                 indentation"
+        );
         notes.add(NoteKind::WayBack, keys, &text);
     }
 }
@@ -389,6 +393,13 @@ fn check_assets(survey: &Survey, options: &Options, flows: &[Flow], notes: &mut 
         if let Ok(config) = &stream.config {
             for problem in jetstream_api::stream::config::unusable_transforms(config) {
                 notes.add(NoteKind::Problem, "", &format!("in {name}, {problem}"));
+            }
+            if config.discard_new_per_subject {
+                let text = format!(
+                    "a Go server deletes the oldest messages of each subject of {name} that has more \
+                     than `max_msgs_per_subject`; if you have lowered that limit, raise it first"
+                );
+                notes.add(NoteKind::WayBack, "", &text);
             }
             streams::check_stream(name, &stream.account, config, flows, notes);
         }

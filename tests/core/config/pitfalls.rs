@@ -52,7 +52,10 @@ fn an_empty_variable_is_refused_where_it_weakens_a_protection_or_moves_the_store
         "jetstream { key: $EMPTY }",
         "jetstream { tpm { keys_file: $EMPTY } }",
         "jetstream { store_dir: $EMPTY }",
-        "store_dir: $EMPTY",
+        "store_dir: $EMPTY, jetstream: on",
+        "authorization { token: $EMPTY, users: [] }",
+        "authorization { token: $EMPTY }\naccounts { $SYS { users: [{ user: a, pass: p }] } }",
+        "authorization { token: t }\ncluster { authorization { user: $EMPTY, password: p } }",
         "tls { ca_file: $EMPTY, verify: true }",
     ] {
         refused(text, "the environment variable EMPTY is empty");
@@ -64,6 +67,9 @@ fn an_empty_variable_is_refused_where_it_weakens_a_protection_or_moves_the_store
         "authorization { user: $EMPTY, password: $EMPTY, token: t }",
         "jetstream { key: k, prev_key: $EMPTY, domain: $EMPTY }",
         "tls { ca_file: $EMPTY }",
+        "authorization { token: $EMPTY }\ninclude base.conf",
+        "authorization { token: t }\nwebsocket { authorization { token: $EMPTY } }",
+        "jetstream { enabled: false, store_dir: $EMPTY, key: $EMPTY }",
         "server_name: $EMPTY, log_file: $EMPTY",
     ] {
         valid(text);
@@ -140,8 +146,46 @@ fn flags_that_no_shell_has_expanded_are_refused() {
         let Action::Exit(exit) = run(argument) else { panic!("{argument} is accepted") };
         assert!(exit.code == 1 && exit.stderr.contains("is not expanded here"), "{exit:?}");
     }
-    for argument in ["--store_dir=./~/js", "--auth=$uperSecret", "--auth="] {
+    for argument in ["--store_dir=./~/js", "--auth=$uperSecret"] {
         assert!(matches!(run(argument), Action::Run(_)), "{argument}");
+    }
+}
+
+#[test]
+fn an_empty_flag_is_refused_where_it_weakens_a_protection_or_moves_the_store() {
+    let machine = machine()
+        .file("token.conf", "authorization { token: t }")
+        .file("empty.conf", "authorization { token: $EMPTY }");
+    let run = |line: &str| {
+        let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        evaluate(&arguments, &machine, &UnverifiedClaims)
+    };
+    for line in
+        ["--auth=", "-c token.conf --auth=", "--user= --pass=", "--user=a --pass=", "-js -sd="]
+    {
+        let Action::Exit(exit) = run(line) else { panic!("{line} is accepted") };
+        assert!(exit.code == 1 && exit.stderr.contains(" is empty, so "), "{exit:?}");
+    }
+    for line in [
+        "--auth= --user=a --pass=p",
+        "-c token.conf --user= --pass=",
+        "-c base.conf --auth=",
+        "-c empty.conf --auth=t",
+        "--user=a",
+        "-sd=",
+    ] {
+        assert!(matches!(run(line), Action::Run(_)), "{line}");
+    }
+}
+
+#[test]
+fn a_refusal_names_the_store_in_the_default_directory() {
+    for text in [
+        "jetstream { store_dir: $EMPTY }",
+        "jetstream { store_dir: js }\njetstream { max_mem: 1GB }",
+    ] {
+        let machine = machine().variable("TMPDIR", "/t").file("/t/nats/jetstream", "");
+        refused_on(machine, text, "A store exists in \"/t/nats\"");
     }
 }
 
@@ -185,6 +229,14 @@ fn a_repeated_key_is_refused_if_it_discards_a_protection() {
         ("jetstream { store_dir: js }\njetstream: enabled".into(), "store_dir"),
         ("jetstream { store_dir: a, key: k }\njetstream { store_dir: b }".into(), "encryption"),
         ("tls { verify: true }\ntls { timeout: 3 }".into(), "verify"),
+        ("tls { verify_and_map: true }\ntls { verify: true }".into(), "verify_and_map"),
+        ("tls { verify: true }\ntls { verify_and_map: false }".into(), "verify"),
+        (
+            "authorization { user: a, password: p }\ncluster { authorization: $authorization }\n\
+             authorization { timeout: 3 }"
+                .into(),
+            "password",
+        ),
         ("cluster { tls { timeout: 3 } }\ncluster { port: 1 }".into(), "tls"),
         ("mqtt { authorization { token: t } }\nmqtt { port: 1 }".into(), "authorization token"),
         (user("password: p, password: \"\""), "value"),
@@ -202,6 +254,8 @@ fn any_other_override_is_valid() {
         "port: 1\nport: 2",
         "tls { verify: true }\ntls { verify: false }",
         "tls { verify: false }\ntls { timeout: 3 }",
+        "tls { verify: true }\ntls { verify_and_map: true }",
+        "authorization { user: a, password: p }\nauthorization { users: [{ user: a, pass: p }] }",
         "cluster { port: 1, name: a }\ncluster { port: 2 }",
         "authorization { timeout: 3 }\nauthorization { token: t }",
         "authorization { token: old }\nauthorization { token: new }",

@@ -176,6 +176,7 @@ fn each_form_that_the_go_server_does_not_share_is_declared() {
         "jetstream { max_file: 1.5Gi }",
         "jetstream { max_file: \"1GB\" }",
         "ping_interval: \"1d\"",
+        "write_deadline: 2.5s",
         "server_name: \"\\u0061\"",
         "jetstream{ }",
         "include /b.conf",
@@ -190,6 +191,6 @@ fn each_form_that_the_go_server_does_not_share_is_declared() {
     ] {
         assert_eq!(declared(text), (0, 1), "{text}");
     }
-    let shared = "max_payload: 1MB, ping_interval: 90s, jetstream { max_file: \"1G\" }";
+    let shared = "max_payload: 1MB, ping_interval: 90s, write_deadline: \"2.5s\", jetstream { max_file: \"1G\" }";
     assert_eq!(declared(shared), (0, 0));
 }

@@ -233,6 +233,34 @@ fn check_literals(options: &Options, environment: &dyn Environment) -> Result<()
     Ok(())
 }
 
+/// Refuses an empty flag that switches off a login or moves the store, as an unset variable of a shell
+/// or of Compose does.
+fn check_empty_flags(
+    options: &Options,
+    parsed: &CommandLine,
+    environment: &dyn Environment,
+) -> Result<(), String> {
+    let is_open = !literal::has_client_login(options);
+    let lacks_password = !options.username.is_empty() && options.password.is_empty();
+    let lacks_directory = options.jetstream.enabled && options.store_dir.is_empty();
+    let refuse = |flags: &[&str], applies: bool, effect: &str| match flags
+        .iter()
+        .find(|flag| applies && parsed.names.contains(**flag))
+    {
+        Some(flag) => Err(format!(
+            "--{flag} is empty, so {effect}\n  Give it a value. If that effect is meant, omit the flag"
+        )),
+        None => Ok(()),
+    };
+    refuse(&["auth", "user"], is_open, "no login would be required")?;
+    refuse(&["pass"], lacks_password, "the user would need no password")?;
+    refuse(&["store_dir", "sd"], lacks_directory, "the store would be in the default directory")
+        .map_err(|message| match literal::existing_default_store(environment) {
+            Some(store) => format!("{message}. {store}"),
+            None => message,
+        })
+}
+
 /// Loads the file at `path`, unless that is empty, and applies the flags over it.
 fn load(
     mut flags: Flags,
@@ -255,6 +283,7 @@ fn load(
     }
 
     let options = flags.options;
+    check_empty_flags(&options, parsed, environment).map_err(OptionsError::Usage)?;
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
         && options.cluster.host.is_empty()

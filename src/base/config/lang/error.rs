@@ -157,7 +157,11 @@ impl Mistake {
                 Some(format!("What begins on line {first_line} does not end: is a quote missing?"))
             }
             Mistake::Lookalike { found, .. } => Some(found.advice()),
-            Mistake::Undecodable { .. } => Some("Save the file as UTF-8".to_owned()),
+            Mistake::Undecodable { .. } => Some(
+                "Save the file as UTF-8. That changes the bytes of the value: if it is the store's \
+                 directory, rename the directory; if it is the store's key, see docs/values.md"
+                    .to_owned(),
+            ),
             Mistake::Placeholder { name, .. } => Some(literal::placeholder_advice(name)),
             Mistake::UnknownEscape(_) | Mistake::InvalidUnicode => {
                 Some("In single quotes, a backslash stands for itself".to_owned())

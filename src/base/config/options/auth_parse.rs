@@ -65,7 +65,6 @@ pub(super) struct SimpleAuthorization {
 impl Loader<'_> {
     pub(super) fn authorization(&mut self, block: &Value) -> Result<Authorization, Diagnostic> {
         let mut auth = Authorization::default();
-        self.check_login(table(block)?);
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "user" | "username" => auth.username = self.free_text(value)?,
@@ -113,7 +112,7 @@ impl Loader<'_> {
         auth: &mut SimpleAuthorization,
         block: &Value,
     ) -> Result<(), Diagnostic> {
-        self.check_login(table(block)?);
+        self.check_client_login(table(block)?);
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "user" | "username" => auth.username = self.free_text(value)?,

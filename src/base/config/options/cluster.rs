@@ -9,7 +9,7 @@ use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use super::{Options, defaults};
 use crate::config::lang::Value;
-use crate::config::load::{Loader, array, boolean, integer, port, string, table_or};
+use crate::config::load::{Loader, array, boolean, integer, port, string, table, table_or};
 use crate::config::permissions;
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
@@ -120,6 +120,7 @@ impl Loader<'_> {
         block: &str,
         value: &Value,
     ) -> Result<Option<Authorization>, Diagnostic> {
+        self.check_login(table(value)?);
         let auth = self.authorization(value)?;
         let refused = if auth.users.is_some() {
             "allow multiple users"

@@ -3,7 +3,7 @@
 use super::limits::StorageLimit;
 use super::{Options, defaults};
 use crate::config::lang::{Kind, Table, Value};
-use crate::config::literal::{check_not_empty, path};
+use crate::config::literal::path;
 use crate::config::load::{Loader, boolean, integer, string, table_or};
 use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
@@ -284,7 +284,7 @@ impl Loader<'_> {
                     jetstream.key = self.secret(value)?;
                     let has_tpm = fields.iter().any(|(key, _)| key.eq_ignore_ascii_case("tpm"));
                     if !has_tpm {
-                        self.ok(check_not_empty(value, UNENCRYPTED));
+                        self.check_store_setting(value, UNENCRYPTED);
                     }
                 }
                 "prev_key" | "prev_ek" | "prev_encryption_key" => {
@@ -418,7 +418,7 @@ impl Loader<'_> {
             match key.to_lowercase().as_str() {
                 "keys_file" => {
                     tpm.keys_file = path(value)?;
-                    self.ok(check_not_empty(value, UNENCRYPTED));
+                    self.check_store_setting(value, UNENCRYPTED);
                 }
                 "encryption_password" => tpm.key_password = self.secret(value)?,
                 "srk_password" => tpm.srk_password = self.secret(value)?,

@@ -11,8 +11,8 @@ use super::{LogFormat, Options};
 use crate::config::claims::{ClaimsDecoder, UnverifiedClaims};
 use crate::config::environment::Environment;
 use crate::config::lang::{self, Document, Value};
-use crate::config::literal::{path, url_text};
-use crate::config::load::{Loader, boolean, integer, port, string};
+use crate::config::literal::{EmptyVariables, FlagSettings, path, url_text};
+use crate::config::load::{Loader, boolean, integer, port, string, table};
 use crate::config::no_effect::{NoEffect, TPM_WITHOUT_FILE};
 use crate::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
 use crate::config::text::{SignedDuration, quote};
@@ -72,7 +72,9 @@ impl Options {
         let table = &document.table;
         let report = Report { places: KeyPositions::of(table), ..Report::default() };
         self.without_effect = NoEffect::in_configuration(&report.places);
-        let mut loader = Loader { environment, claims, report };
+        let flags = FlagSettings::of(self);
+        let mut loader =
+            Loader { environment, claims, report, empty_variables: EmptyVariables::default() };
         for (novelty, position) in document.novelties {
             loader.novelty(novelty, position);
         }
@@ -103,6 +105,7 @@ impl Options {
             loader.accounts(self, value);
         }
 
+        loader.check_empty_variables(self, flags);
         loader.check_repeated_keys(table, self);
         loader.check_oidc(self);
         if let Some(callout) = &self.auth_callout {
@@ -307,6 +310,7 @@ impl Loader<'_> {
         block: &Value,
     ) -> Result<(), Diagnostic> {
         let fail = |text: String| Err(Diagnostic::at(block, text));
+        self.check_client_login(table(block)?);
         let auth = self.authorization(block)?;
         let has_password = !auth.username.is_empty() || !auth.password.is_empty();
 

@@ -165,10 +165,8 @@ mod tests {
                 .to_string()
                 .contains("a certificate rather than a key")
         );
-        assert_eq!(
-            check_chain(&[]).unwrap_err().to_string(),
-            "tls: failed to find any PEM data in certificate input"
-        );
+        let text = check_chain(&[]).unwrap_err().to_string();
+        assert!(text.starts_with("tls: failed to find any PEM data in certificate input; save it"));
         let other = ["A".to_owned(), "B".to_owned()];
         assert!(check_chain(&other).unwrap_err().to_string().ends_with("following types: [A B]"));
         assert!(check_key(&other).unwrap_err().to_string().ends_with("following types: [A B]"));
