@@ -124,8 +124,9 @@ fn a_missing_system_account_fails_startup() {
 fn an_operator_with_an_invalid_signature_fails_startup() {
     let realm = Realm::new();
     let mut jwt = realm.claims.encode(&realm.operator, now()).expect("claims");
-    let last = if jwt.ends_with('A') { "B" } else { "A" };
-    jwt.replace_range(jwt.len() - 5..jwt.len() - 4, last);
+    let place = jwt.len() - 5..jwt.len() - 4;
+    let other = if &jwt[place.clone()] == "A" { "B" } else { "A" };
+    jwt.replace_range(place, other);
     let config = format!("port: -1\noperator: {jwt}\nresolver: MEMORY\n");
     let (code, output) = Server::launch(Some(&config), &[]).wait_for_exit();
     assert_eq!(code, Some(1));

@@ -26,12 +26,12 @@ fn requests_are_served_in_turn() {
 #[test]
 fn a_withdrawal_ends_its_request_whichever_arrives_first() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    fixture.pull("waiting", "1");
-    for reply in ["waiting", "overtaken"] {
+    fixture.pull("_R_.waiting", "1");
+    for reply in ["_R_.waiting", "_R_.overtaken"] {
         let header = jetstream_api::consumer::pull_tag::withdrawal(reply.as_bytes());
         fixture.turn(|consumer, turn| consumer.pull(turn, b"", &header, b""));
     }
-    fixture.pull("overtaken", "1");
+    fixture.pull("_R_.overtaken", "1");
     fixture.pull("live", "1");
     fixture.publish_many(3);
     let served: Vec<String> = fixture.take_got().into_iter().map(|got| got.to).collect();
