@@ -6,6 +6,7 @@
 
 use super::Options;
 use super::environment::Environment;
+use super::lang::lookalike::Lookalike;
 use super::lang::{Table, Value};
 use super::load::{Loader, string};
 use super::report::Diagnostic;
@@ -157,6 +158,17 @@ pub(super) fn check_not_empty(value: &Value, effect: &str) -> Result<(), Diagnos
             let text = format!("the environment variable {name} is empty, so {effect}");
             let hint = "Set the variable. If that effect is meant, write \"\" in the file";
             Err(Diagnostic::at(value, text).with_hint(Some(hint.to_owned())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a subject of a permission that would not match the subject that it shows.
+pub(super) fn check_subject(value: &Value) -> Result<(), Diagnostic> {
+    match value.as_text().and_then(|text| Lookalike::in_subject(&text)) {
+        Some(found) if !value.spelling.is_literal => {
+            let hint = "Remove the character. If it is meant, use single quotes".to_owned();
+            Err(Diagnostic::at(value, format!("the subject has the {found}")).with_hint(Some(hint)))
         }
         _ => Ok(()),
     }

@@ -192,6 +192,10 @@ fn a_refusal_names_the_store_in_the_default_directory() {
 #[test]
 fn characters_that_only_look_like_syntax_are_refused_by_name() {
     refused("authorization { permissions { publish { deny: [“pay.>”] } } }", "quote U+201C");
+    let denying = |it| format!("authorization {{ permissions {{ publish {{ deny: [{it}] }} }} }}");
+    refused(&denying("\"pay.>\u{200b}\""), "invisible character U+200B");
+    refused(&denying("`pay.>`"), "backtick");
+    valid(&denying("'pay\u{a0}day', \"a`b\", \"l’eau\""));
     refused("accounts { ‘A’ {} }", "quote U+2018");
     refused("accounts {\n\u{feff}A {} }", "line 2: 'Unexpected byte order mark U+FEFF");
     refused("authorization { token: t\u{200b} }", "invisible character U+200B");

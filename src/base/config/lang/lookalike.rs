@@ -5,7 +5,7 @@ use std::fmt;
 
 /// A character that looks like syntax, or like nothing.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lookalike(char);
+pub(crate) struct Lookalike(char);
 
 impl Lookalike {
     /// Finds such a character in a key or a value that has no quotes.
@@ -13,6 +13,12 @@ impl Lookalike {
         let ends = word.chars().take(1).chain(word.chars().next_back());
         let quotes = ends.filter(|c| is_quote(*c));
         quotes.chain(word.chars().filter(|c| is_blank(*c))).next().map(Lookalike)
+    }
+
+    /// Finds a character that makes a subject differ from what its reader sees, even within quotes.
+    pub(crate) fn in_subject(subject: &str) -> Option<Lookalike> {
+        let backtick = (subject.starts_with('`') && subject.ends_with('`')).then_some('`');
+        backtick.or_else(|| subject.chars().find(|c| is_blank(*c))).map(Lookalike)
     }
 
     /// Returns `c` if it is such a character.
@@ -34,6 +40,7 @@ impl fmt::Display for Lookalike {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self.0 {
             '\u{a0}' | '\u{202f}' => "no-break space",
+            '`' => "backtick",
             '\u{feff}' => "byte order mark",
             c if is_quote(c) => "typographic quote",
             c if c.is_whitespace() => "typographic space",

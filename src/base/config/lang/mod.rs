@@ -11,7 +11,7 @@ mod cursor;
 pub mod digest;
 mod error;
 mod loader;
-mod lookalike;
+pub(super) mod lookalike;
 mod number;
 mod parser;
 mod token;

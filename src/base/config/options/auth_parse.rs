@@ -7,6 +7,7 @@ use super::auth::{
 };
 use super::oidc::OidcOptions;
 use crate::config::lang::{Kind, Value};
+use crate::config::literal::check_subject;
 use crate::config::load::{Loader, boolean, integer, string, table};
 use crate::config::permissions;
 use crate::config::quantity::has_time_unit;
@@ -422,6 +423,7 @@ fn permission_subjects(value: &Value, queues: bool) -> Result<Vec<String>, Diagn
             return Err(Diagnostic::got_type(value, expected));
         }
     };
+    value.as_array().unwrap_or(std::slice::from_ref(value)).iter().try_for_each(check_subject)?;
     permissions::check(&subjects, queues).map_err(|error| Diagnostic::at(value, error))?;
     Ok(subjects)
 }
