@@ -96,6 +96,12 @@ impl Withdrawn {
         self.queued.contains(&request.reply[..])
     }
 
+    /// Returns an upper bound of the memory size.
+    fn bytes(&self) -> u64 {
+        const ENTRY_BYTES: usize = MAX_WITHDRAWN_BYTES + size_of::<(Box<[u8]>, Timestamp)>();
+        ((self.queued.len() + self.recent.len()) * ENTRY_BYTES) as u64
+    }
+
     fn forget_old(&mut self, now: Timestamp) {
         self.recent.retain(|(_, until)| now < *until);
     }
@@ -147,10 +153,12 @@ impl PullState {
         self.last_used = now;
     }
 
-    /// Returns the memory size of the waiting requests, and of the *absent* requests, which are set
-    /// aside while their clients reconnect.
+    /// Returns the memory size of the waiting requests, of the withdrawals, and of the *absent*
+    /// requests, which are set aside while their clients reconnect.
     pub(super) fn bytes(&self) -> u64 {
-        self.waiting.bytes() + self.absent.bytes()
+        self.waiting.bytes()
+            + self.absent.bytes()
+            + self.withdrawn.as_ref().map_or(0, |it| it.bytes())
     }
 
     /// Returns the waiting requests and the requests of reconnecting clients, merged by reply
@@ -179,6 +187,7 @@ impl PullState {
             return;
         }
         let withdrawn = self.withdrawn.get_or_insert_default();
+        withdrawn.forget_old(now);
         if withdrawn.recent.len() >= MAX_ALWAYS_CHECKED {
             withdrawn.recent.pop_front();
         }
@@ -465,4 +474,25 @@ impl PullState {
 /// Returns the header of the status that ends a request.
 pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
     tagged(status_with_counts(reason, request.remaining, request.bytes), request.tag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withdrawals_count_as_memory_up_to_their_limit_and_until_they_are_forgotten() {
+        let now = Timestamp::from_seconds(1);
+        let mut state = PullState::new(&ConsumerConfig::default(), now);
+        let mut withdraw = |numbers: std::ops::Range<usize>| {
+            numbers.for_each(|number| state.withdraw(format!("_R_.{number}").as_bytes(), now));
+            state.bytes()
+        };
+        let full = withdraw(0..MAX_ALWAYS_CHECKED);
+        assert!(full >= (MAX_ALWAYS_CHECKED * MAX_WITHDRAWN_BYTES) as u64);
+        assert_eq!(withdraw(MAX_ALWAYS_CHECKED..5_000), full);
+
+        assert!(!state.is_withdrawn(b"_R_.4999", now.saturating_add(WITHDRAWAL_MEMORY)));
+        assert_eq!(state.bytes(), 0);
+    }
 }
