@@ -9,7 +9,7 @@ use async_nats::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::unconstrained;
 use tokio::time::timeout;
@@ -302,8 +302,9 @@ async fn drain_subscription(server: &Server) -> Outcome {
     sub.drain().await?;
     let got = until_end(&mut sub).await?;
     check!(got == numbers(0..500), "{} messages", got.len());
-    has_no_responders(&publisher, "drain.sub").await?;
-    settle(&subscriber).await
+    // The library ends a drained subscription before the server has confirmed the UNSUB.
+    settle(&subscriber).await?;
+    has_no_responders(&publisher, "drain.sub").await
 }
 
 async fn drain_connection(server: &Server) -> Outcome {
@@ -326,7 +327,15 @@ async fn drain_connection(server: &Server) -> Outcome {
         let got = text(&next(&mut done).await?);
         check!(got == expected, "{got} instead of {expected} was sent");
     }
-    has_no_responders(&publisher, "drain.work").await
+    // The library closes without waiting for the server, so a request can overtake the UNSUB.
+    let started = Instant::now();
+    loop {
+        let attempt = has_no_responders(&publisher, "drain.work");
+        match timeout(Duration::from_millis(200), attempt).await {
+            Err(_) if started.elapsed() < STEP => {}
+            outcome => return outcome?,
+        }
+    }
 }
 
 async fn reconnect(_: &Server) -> Outcome {
