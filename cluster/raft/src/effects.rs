@@ -59,20 +59,7 @@ pub enum Incoming {
     },
 }
 
-impl Incoming {
-    /// The member that has sent the message, if the message says so. An entry of a catch-up names
-    /// only the leader that wrote the entry.
-    pub fn sender(&self) -> Option<PeerId> {
-        match self {
-            Incoming::VoteRequest { request, .. } => Some(request.candidate),
-            Incoming::VoteResponse(response) => Some(response.voter),
-            Incoming::AppendEntry { record, by: None, .. } => record.entry.leader,
-            Incoming::AppendEntryResponse { response, .. } => Some(response.peer),
-            Incoming::Extension { message, .. } => Some(message.from),
-            Incoming::AppendEntry { .. } | Incoming::Proposal { .. } | Incoming::Removal(_) => None,
-        }
-    }
-}
+impl Incoming {}
 
 /// An event for the engine. Requests, such as proposals, are separate methods.
 #[derive(Clone, Debug)]

@@ -30,8 +30,6 @@ pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
 /// The version of the protocol between our servers (docs/internals/peer-protocol.md).
 pub const PROTOCOL: u32 = 1;
-/// The oldest version of the protocol that a peer may speak.
-const OLDEST_PROTOCOL: u32 = 1;
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -78,7 +76,7 @@ pub enum Implementation {
     Unknown,
     /// The server reports no protocol version: it is a Go server, or has no clustered JetStream.
     Go,
-    /// Our server, with its [`PROTOCOL`]. Releases 0.1 and 0.2 count as version 0.
+    /// Our server, with its [`PROTOCOL`].
     Ours(u32),
 }
 
@@ -159,7 +157,7 @@ impl Node {
         let Heartbeat { server, statsz } =
             serde_json::from_slice(statistics).map_err(|error| DecodeError(error.to_string()))?;
         let running = statsz.jetstream.unwrap_or_default();
-        let protocol = statsz.peer_protocol.or(statsz.raft_extensions.then_some(0));
+
         Ok(Node {
             // A single leafnode is a cluster of its own.
             cluster: if server.cluster.is_empty() { server.name.clone() } else { server.cluster },
@@ -170,7 +168,7 @@ impl Node {
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
-            implementation: protocol.map_or(Implementation::Go, Implementation::Ours),
+            implementation: statsz.peer_protocol.map_or(Implementation::Go, Implementation::Ours),
             room: running.config.zip(running.stats),
             link: None,
             is_reachable: true,
@@ -197,13 +195,7 @@ impl Node {
 
     /// Whether the server speaks our protocol.
     pub fn is_ours(&self) -> bool {
-        matches!(self.implementation, Implementation::Ours(_)) && !self.is_refused()
-    }
-
-    /// Whether the server is a release of ours that is too old to share a cluster with this one.
-    /// Such a server is never online, and its RAFT messages are ignored.
-    pub fn is_refused(&self) -> bool {
-        matches!(self.implementation, Implementation::Ours(version) if version < OLDEST_PROTOCOL)
+        matches!(self.implementation, Implementation::Ours(_))
     }
 
     /// Keeps the clock estimate of `known` if these statistics may merely be delayed. The next
@@ -274,8 +266,6 @@ struct Statistics {
     start: Option<DateTime>,
     jetstream: Option<Running>,
     peer_protocol: Option<u32>,
-    /// Only releases 0.1 and 0.2 send this field.
-    raft_extensions: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -328,14 +318,6 @@ impl Nodes {
     /// The servers whose running processes are known to speak our protocol.
     pub(crate) fn our_servers(&self) -> BTreeSet<PeerId> {
         let found = self.iter().filter(|(_, node)| node.is_ours() && node.is_reachable);
-        found.map(|(peer, _)| peer).collect()
-    }
-
-    /// Returns the servers that are [refused](Node::is_refused) and still running. Stopped servers
-    /// are omitted, because a later process of the same name may send messages before its
-    /// statistics arrive.
-    pub(crate) fn refused_servers(&self) -> BTreeSet<PeerId> {
-        let found = self.iter().filter(|(_, node)| node.is_refused() && node.is_reachable);
         found.map(|(peer, _)| peer).collect()
     }
 
@@ -557,7 +539,7 @@ impl Nodes {
                 return false;
             }
         }
-        node.online &= !node.is_refused();
+
         self.nodes.insert(peer, node);
         true
     }
@@ -597,7 +579,6 @@ impl Nodes {
 
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             let is_online = !node.has_left
-                && !node.is_refused()
                 && now.saturating_sub(node.seen) < SILENT
                 && node.is_reachable
                 && responds(*peer, node);

@@ -212,7 +212,7 @@ json_message! {
         leafnode_urls: Vec<String> = "leafnode_urls" if set,
         /// The server's public curve key.
         xkey: String = "xkey" if set,
-        /// The server runs this implementation, version 0.2 or later. It accepts a consumer's reply
+        /// The server runs this implementation. It accepts a consumer's reply
         /// subjects with a routing prefix, also through its imports, and it accepts messages that
         /// are for queue groups only.
         link_extensions: bool = "link_extensions" if set,

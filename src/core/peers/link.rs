@@ -169,7 +169,7 @@ pub struct Link {
     pub one_account: bool,
     /// A route whose peer understands the names of leaf clusters.
     pub takes_origins: bool,
-    /// The peer announces `link_extensions`: it runs this implementation, version 0.2 or later.
+    /// The peer announces `link_extensions`: it runs this implementation.
     pub has_extensions: bool,
     /// This server is the hub on a leafnode connection.
     pub hub: bool,

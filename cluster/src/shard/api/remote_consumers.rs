@@ -1,7 +1,7 @@
 //! Fetches the consumer states that a backup needs and that the stream's leader does not have.
 //!
 //! The stream's leader requests each consumer's info from the consumer's leader. Our servers add
-//! the consumer's state, unless the state is large. The info of a Go server or of version 0.3 does
+//! the consumer's state, unless the state is large. The info of a Go server does
 //! not say which messages are pending, so a consumer on such a server that has pending messages is
 //! backed up at its ack floor.
 

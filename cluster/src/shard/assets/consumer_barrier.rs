@@ -91,8 +91,7 @@ enum Fact {
         term: u64,
         index: u64,
         /// The leader has also removed the messages that no consumer wants at that position of the
-        /// meta log. Version 0.3 ignores this field.
-        #[serde(default)]
+        /// meta log.
         with_removals: bool,
     },
     /// The running stream is configured with the read consistency that has this hash.

@@ -3,8 +3,8 @@
 //! The mirror's leader asks the meta leader, which proposes the two operations that an operator
 //! would request: a deletion and a creation. No replica ever reuses a sequence. The leader sends a
 //! request with the mirror's creation time instead of forwarding proposals, because a forwarded
-//! proposal could delete a newer stream or bring a deleted stream back. A Go meta leader and
-//! version 0.3 do not know the request.
+//! proposal could delete a newer stream or bring a deleted stream back. A Go meta leader
+//! does not know the request.
 //!
 //! Invariant: a repeated or outdated request changes nothing.
 

@@ -228,8 +228,7 @@ pub(crate) struct Groups {
     go_servers: BTreeSet<PeerId>,
     /// See [`Nodes::our_servers`].
     our_servers: BTreeSet<PeerId>,
-    /// The servers whose messages are ignored.
-    refused_servers: BTreeSet<PeerId>,
+
     cluster_id: Option<ClusterId>,
     /// The last round of the memory budget in which the logs have released their caches.
     memory_round: u64,
@@ -434,7 +433,6 @@ impl Groups {
     /// Updates the groups after a change to the known servers. From now on, groups with a Go server
     /// use no protocol extensions.
     pub(crate) fn follow_servers(&mut self, nodes: &Nodes) {
-        self.refused_servers = nodes.refused_servers();
         self.our_servers = nodes.our_servers();
         let go_servers = nodes.go_servers();
         if !go_servers.is_subset(&self.go_servers) {
@@ -802,9 +800,6 @@ impl Groups {
             }
         };
 
-        if message.sender().is_some_and(|sender| self.refused_servers.contains(&sender)) {
-            return;
-        }
         if let Incoming::Extension { message, shard, .. } = &mut message
             && matches!(message.kind, ExtensionKind::Quiesce | ExtensionKind::Quiesced)
         {

@@ -183,10 +183,6 @@ impl Servers {
         let has_started = known.is_none();
         let has_new_link = !known.is_some_and(|known| known.is_reachable);
         let has_jetstream = node.jetstream;
-        let is_refused = node.is_refused();
-        if is_refused && has_started && node.domain == *domain {
-            cx.out.log(Level::Error, &format!("JetStream cluster {}", refusal(&node.name)));
-        }
 
         let system = &cx.settings.system_account;
         let routes = if has_new_link { cx.out.routes(system) } else { Vec::new() };
@@ -202,10 +198,8 @@ impl Servers {
             // It is harmless if the link has closed since these statistics were sent.
             cx.nodes.set_link(peer, find_link(peer, &routes, cx), time);
         }
-        if is_refused && has_started {
-            report_loss(peer, cx);
-        }
-        if !has_jetstream || is_refused {
+
+        if !has_jetstream {
             return None;
         }
 
@@ -274,15 +268,6 @@ impl Servers {
             self.saved_names = names;
         }
     }
-}
-
-/// Returns a text that explains why the servers with these names are [refused](Node::is_refused),
-/// and what an operator can do.
-fn refusal(names: &str) -> String {
-    format!(
-        "refuses {names}: release 0.1 or 0.2 cannot share a cluster with this server. Stop all \
-         servers, and start them with the same release (docs/upgrades.md)"
-    )
 }
 
 /// Updates which servers are online. A server is offline when the link to it is closed or suspect,
@@ -430,10 +415,6 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
     let Some(raft) = raft else {
         return "its log is not open".to_owned();
     };
-    let refused = Vec::from_iter(nodes.refused_servers());
-    if !refused.is_empty() {
-        return format!("this server {}", refusal(&nodes.names(&refused)));
-    }
     if is_observer {
         return "this server is waiting for the meta leader behind its leafnode connection; \
                 set `extension_hint: no_extend` to give this server its own meta group"
@@ -534,31 +515,9 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "long"]
-    fn servers_of_release_0_2_are_refused_until_they_are_upgraded() {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.fill(0..3);
-        cluster.stop(0);
-        [1, 2].into_iter().for_each(|server| cluster.profiles[server].protocol = None);
-        cluster.start(0);
-        cluster.seconds(20);
-        let problem = cluster.health_problem(0).expect("no leader");
-        assert!(problem.contains("s1") && problem.contains("release 0.1 or 0.2"), "{problem}");
-        assert!(cluster.log().contains("[0] JetStream cluster refuses s2: release 0.1 or 0.2"));
-
-        for server in [1, 2] {
-            cluster.stop(server);
-            cluster.profiles[server] = Profile { id_suffix: "b", ..Profile::default() };
-            cluster.start(server);
-        }
-        cluster.converge();
-        assert_eq!((cluster.health_problem(0), cluster.content("S").len()), (None, 3));
-    }
-
-    #[test]
     fn a_server_with_a_later_protocol_is_a_peer() {
         let mut profiles = vec![Profile::default(); 3];
-        profiles[2].protocol = Some(PROTOCOL + 1);
+        profiles[2].protocol = PROTOCOL + 1;
         let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
         cluster.add_stream(json!({}));
         cluster.make_leader("S", 2);

@@ -971,10 +971,8 @@ impl TestCluster {
                 "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                 "stats": { "memory": 0, "storage": 0 } } },
         });
-        match profile.protocol {
-            _ if profile.is_like_go => {}
-            Some(version) => statistics["statsz"]["peer_protocol"] = version.into(),
-            None => statistics["statsz"]["raft_extensions"] = true.into(),
+        if !profile.is_like_go {
+            statistics["statsz"]["peer_protocol"] = profile.protocol.into();
         }
         let subject = format!("$SYS.SERVER.{id}.STATSZ");
         let mut port = Port { router: &mut self.router, server, shard: META_SHARD };

@@ -18,9 +18,8 @@ pub struct Profile {
     /// Like a Go server, the server speaks none of the protocols that we have added. How such a
     /// server differs within RAFT is simulated in `cluster_raft::sim::go_member`.
     pub is_like_go: bool,
-    /// The version of our protocol that the server reports in its statistics; `None` reports no
-    /// version, like releases 0.1 and 0.2.
-    pub protocol: Option<u32>,
+    /// The version of our protocol that the server reports in its statistics.
+    pub protocol: u32,
     /// The limit of all streams in memory, in bytes.
     pub max_memory: i64,
     /// The limit of all streams in files, in bytes.
@@ -50,7 +49,7 @@ impl Default for Profile {
             tags: Vec::new(),
             shards: 1,
             is_like_go: false,
-            protocol: Some(crate::meta::nodes::PROTOCOL),
+            protocol: crate::meta::nodes::PROTOCOL,
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),

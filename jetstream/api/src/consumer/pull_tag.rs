@@ -24,7 +24,7 @@ pub const FIRST: &str = "first";
 /// earlier deliveries, so the owner then knows exactly how many messages and bytes remain.
 pub const PROBES: &str = "probes";
 /// The API level that a probe claims to require. A consumer that knows [`PROBES`] ignores the
-/// level. Go servers from 2.12 on, and our version 0.3, refuse the probe with the status 412, and
+/// level. Go servers from 2.12 on refuse the probe with the status 412, and
 /// change nothing.
 pub const PROBE_LEVEL: &str = "2147483647";
 /// The description in the status 409 that answers [`PROBES`].

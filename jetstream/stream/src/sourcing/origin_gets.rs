@@ -40,9 +40,7 @@ pub struct Withdrawal {
     pub account: String,
     /// The mirror's name.
     pub stream: String,
-    /// The mirror differs from its origin, and does not merely lag. Version 0.3 does not send this
-    /// field.
-    #[serde(default)]
+    /// The mirror differs from its origin, and does not merely lag.
     pub is_stopped: bool,
 }
 
