@@ -36,8 +36,9 @@
 
 pub mod entries;
 pub mod inspect;
-pub mod meta;
+
 mod recovery;
 pub mod shard;
 
+pub use cluster_meta as meta;
 pub use recovery::recover_store;

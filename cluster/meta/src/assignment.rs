@@ -26,7 +26,7 @@ pub struct Requester {
     pub cluster: String,
     /// The other clusters, the nearest to that server first.
     pub alternates: Vec<String>,
-    pub(crate) unknown: UnknownFields,
+    pub unknown: UnknownFields,
 }
 
 impl Requester {
@@ -55,7 +55,7 @@ impl Requester {
     }
 
     /// Encodes all fields, including unknown ones.
-    pub(crate) fn encode_whole(&self) -> Vec<u8> {
+    pub fn encode_whole(&self) -> Vec<u8> {
         self.encode(Detail::Proposal)
     }
 
@@ -212,7 +212,7 @@ pub struct StreamAssignment {
     pub reply: String,
     /// The state with which the stream is restored, as recorded in the archive.
     pub restore_state: Option<Arc<[u8]>>,
-    pub(crate) unknown: UnknownFields,
+    pub unknown: UnknownFields,
 }
 
 /// A consumer's configuration and the servers assigned to it.
@@ -236,7 +236,7 @@ pub struct ConsumerAssignment {
     pub reply: String,
     /// The JSON of the consumer's initial state; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
-    pub(crate) unknown: UnknownFields,
+    pub unknown: UnknownFields,
 }
 
 fn requester(fields: &mut Fields<'_>) -> Result<Requester, DecodeError> {
@@ -276,7 +276,7 @@ impl StreamAssignment {
 
     /// Gives the stream a new identity, because it starts again without its messages. Stored files
     /// and sources use the creation time to distinguish streams of the same name.
-    pub(crate) fn start_over(&mut self, now: Timestamp) {
+    pub fn start_over(&mut self, now: Timestamp) {
         // The new creation time must be later than the old one, even if an earlier meta leader's
         // clock was ahead.
         let earliest = self.created.to_timestamp().saturating_add(Duration::from_nanos(1));
@@ -285,7 +285,7 @@ impl StreamAssignment {
 
     /// Returns whether this assignment is the result of applying [`StreamAssignment::start_over`]
     /// to `earlier`. A stream that was deleted and recreated has a different catch-up subject.
-    pub(crate) fn has_started_over_since(&self, earlier: &StreamAssignment) -> bool {
+    pub fn has_started_over_since(&self, earlier: &StreamAssignment) -> bool {
         self.created.to_timestamp() > earlier.created.to_timestamp()
             && self.sync == earlier.sync
             && !self.sync.is_empty()

@@ -1,9 +1,9 @@
 //! Tests of what the planner records about a change in progress.
 
 use super::*;
-use crate::meta::assignment::Requester;
-use crate::meta::nodes::Nodes;
-use crate::meta::placement::{Loads, Rules};
+use crate::assignment::Requester;
+use crate::nodes::Nodes;
+use crate::placement::{Loads, Rules};
 use jetstream_api::config::Placement;
 use jetstream_api::config::RetentionPolicy::{Interest, Limits};
 use jetstream_util::time::DateTime;

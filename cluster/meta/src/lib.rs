@@ -6,18 +6,21 @@
 //! computes new assignments, and [`convergence`] moves groups from their current peers to the
 //! desired ones. Nothing here has a socket, a thread or a clock.
 
+#![forbid(unsafe_code)]
+#![warn(unreachable_pub)]
+
 pub mod assignment;
-pub(crate) mod assignments;
-pub(crate) mod balance;
-pub(crate) mod clocks;
-pub(crate) mod consumer_request;
+pub mod assignments;
+pub mod balance;
+pub mod clocks;
+pub mod consumer_request;
 pub mod convergence;
 pub mod group;
-pub(crate) mod json;
+pub mod json;
 pub mod nodes;
 pub mod op;
 pub mod placement;
-pub(crate) mod planner;
+pub mod planner;
 mod snapshot;
 pub mod status;
 
@@ -27,7 +30,7 @@ mod tests;
 pub use assignments::{Assignments, Change};
 
 /// The name of the meta group.
-pub(crate) const NAME: &str = "_meta_";
+pub const NAME: &str = "_meta_";
 
 /// Data from another server cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -19,7 +19,7 @@ const CONFIRM_AFTER: Time = Time::from_secs(5);
 
 /// The clocks of the JetStream servers. The clock of an offline server still counts.
 #[derive(Debug, Default)]
-pub(crate) struct Clocks {
+pub struct Clocks {
     known: BTreeMap<PeerId, Clock>,
 }
 
@@ -33,7 +33,7 @@ struct Clock {
 
 /// What the known clocks say.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Agreement {
+pub enum Agreement {
     /// Too few clocks are known yet.
     #[default]
     Awaited,
@@ -46,7 +46,7 @@ pub(crate) enum Agreement {
 impl Agreement {
     /// Returns the latest time by which messages may expire, if any may. `now` is this server's time
     /// after `uptime`.
-    pub(crate) fn expiry_limit(self, now: Timestamp, uptime: Time) -> Option<Timestamp> {
+    pub fn expiry_limit(self, now: Timestamp, uptime: Time) -> Option<Timestamp> {
         let (Agreement::Majority(origin) | Agreement::Earliest(origin)) = self else { return None };
         let safe = origin.saturating_add(uptime);
         let tolerated = safe.saturating_add(TOLERANCE);
@@ -69,7 +69,7 @@ impl Clock {
 
 impl Clocks {
     /// Takes the latest reports from `nodes`.
-    pub(crate) fn follow(&mut self, nodes: &Nodes) {
+    pub fn follow(&mut self, nodes: &Nodes) {
         self.known.retain(|peer, _| nodes.get(*peer).is_some_and(|node| node.jetstream));
         for (peer, node) in nodes.iter().filter(|(_, node)| node.jetstream) {
             let Some(origin) = node.clock_origin else { continue };
@@ -84,13 +84,13 @@ impl Clocks {
     }
 
     /// Returns the origin of a server's clock, if the server has reported it.
-    pub(crate) fn origin(&self, peer: PeerId) -> Option<Timestamp> {
+    pub fn origin(&self, peer: PeerId) -> Option<Timestamp> {
         self.known.get(&peer).map(|clock| clock.origin)
     }
 }
 
 /// Compares the `origins` that are known of the clocks of `voters` servers.
-pub(crate) fn compare(mut origins: Vec<Timestamp>, voters: usize) -> Agreement {
+pub fn compare(mut origins: Vec<Timestamp>, voters: usize) -> Agreement {
     origins.sort_unstable();
     let (Some(earliest), Some(median)) = (origins.first(), origins.get(origins.len() / 2)) else {
         return Agreement::Awaited;

@@ -16,10 +16,10 @@ use xxhash_rust::xxh64::xxh64;
 const HEADROOM_PARTS: u64 = 10;
 
 /// The sizes of streams in bytes, by group name. A stream without an entry is not moved.
-pub(crate) type Sizes = BTreeMap<String, u64>;
+pub type Sizes = BTreeMap<String, u64>;
 
 /// One move of a plan.
-pub(crate) struct Move<'a> {
+pub struct Move<'a> {
     pub stream: &'a Stream,
     pub from: PeerId,
     pub to: PeerId,
@@ -29,7 +29,7 @@ pub(crate) struct Move<'a> {
 
 /// The resources that replicas need on the server that they move to.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Demand {
+pub struct Demand {
     memory_bytes: u64,
     file_bytes: u64,
     groups: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Demand {
 
 impl Demand {
     /// Adds a replica of a stream that holds `bytes`.
-    pub(crate) fn with(mut self, stream: &Stream, bytes: u64) -> Demand {
+    pub fn with(mut self, stream: &Stream, bytes: u64) -> Demand {
         let config = &stream.assignment.stream.config;
         let reserved = u64::try_from(config.max_bytes).unwrap_or(0);
         let sum = match config.storage {
@@ -56,7 +56,7 @@ impl Demand {
 
 /// Returns `peers` with `from` replaced by `to`. Returns `None` if the placement rules forbid the
 /// replacement, or if `to` lacks the resources in `demand`.
-pub(crate) fn replace(
+pub fn replace(
     choice: &Choice<'_>,
     stream: &Stream,
     peers: &[PeerId],
@@ -95,7 +95,7 @@ pub(crate) fn replace(
 }
 
 /// Plans at most `limit` moves. Peer changes in progress are treated as already complete.
-pub(crate) fn plan<'a>(
+pub fn plan<'a>(
     choice: &Choice<'_>,
     assignments: &'a Assignments,
     sizes: &Sizes,
@@ -210,11 +210,11 @@ impl<'a> Layout<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::assignment::{Requester, StreamAssignment};
-    use crate::meta::group::{DesiredState, Group};
-    use crate::meta::nodes::{Capacity, Node, Nodes, Usage, peer_id};
-    use crate::meta::op::Op;
-    use crate::meta::placement::{Rules, shuffle};
+    use crate::assignment::{Requester, StreamAssignment};
+    use crate::group::{DesiredState, Group};
+    use crate::nodes::{Capacity, Node, Nodes, Usage, peer_id};
+    use crate::op::Op;
+    use crate::placement::{Rules, shuffle};
     use jetstream_api::config::{Placement, StreamConfig};
     use jetstream_util::random::Random;
     use jetstream_util::time::DateTime;

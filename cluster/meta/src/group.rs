@@ -29,7 +29,7 @@ pub struct Group {
     /// Our extension: the moves of a stream that have not started yet, in the order in which they
     /// will run.
     pub queued_moves: Vec<PacedMove>,
-    pub(crate) unknown: UnknownFields,
+    pub unknown: UnknownFields,
 }
 
 /// The move of one replica in a balancing or an evacuation. A server takes part in one such move at
@@ -75,7 +75,7 @@ pub struct DesiredState {
     pub created: Option<DateTime>,
     /// Our extension: the queued move that this change carries out.
     pub paced_move: Option<PacedMove>,
-    pub(crate) unknown: UnknownFields,
+    pub unknown: UnknownFields,
 }
 
 /// The state to which an asset reverts when its change is cancelled.
@@ -176,7 +176,7 @@ impl Group {
     }
 
     /// Whether a server runs the asset in both groups.
-    pub(crate) fn shares_peer_with(&self, other: &Group) -> bool {
+    pub fn shares_peer_with(&self, other: &Group) -> bool {
         self.peers.iter().any(|peer| other.has(*peer))
     }
 

@@ -15,7 +15,7 @@ use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_util::random::Random;
 
 /// Computes new assignments for the meta leader.
-pub(crate) struct Planner<'a> {
+pub struct Planner<'a> {
     /// The servers to choose from.
     pub choice: Choice<'a>,
     /// Used to break ties, and to generate names and ids.
@@ -24,7 +24,7 @@ pub(crate) struct Planner<'a> {
 
 /// How a peer leaves a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Departure {
+pub enum Departure {
     /// The peer leaves immediately, and the other peers may continue without it.
     Remove,
     /// The peer leaves after its replacement has the data.
@@ -32,12 +32,12 @@ pub(crate) enum Departure {
 }
 
 /// `num_replicas` as a count of peers.
-pub(crate) fn count(replicas: i64) -> usize {
+pub fn count(replicas: i64) -> usize {
     usize::try_from(replicas).unwrap_or(1).max(1)
 }
 
 /// A new group name; `kind` is `S` for streams and `C` for consumers.
-pub(crate) fn group_name(
+pub fn group_name(
     kind: char,
     peers: usize,
     storage: StorageType,
@@ -54,7 +54,7 @@ pub(crate) fn group_name(
 
 /// Returns the number of replicas that a consumer needs. With interest or work-queue retention, the
 /// consumer must be on every peer of the stream.
-pub(crate) fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
+pub fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
     match stream.retention {
         RetentionPolicy::Limits => count(config.replicas(stream)),
         _ => count(stream.num_replicas),
@@ -82,12 +82,12 @@ impl StreamAssignment {
     }
 
     /// Whether a change of peers of any kind is under way.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub fn is_changing(&self) -> bool {
         self.group.desired.is_some() || self.is_moving()
     }
 
     /// Whether the change in progress is known to add a replica on the server `peer`.
-    pub(crate) fn is_joining(&self, peer: PeerId) -> bool {
+    pub fn is_joining(&self, peer: PeerId) -> bool {
         self.group.desired.as_ref().is_some_and(|desired| {
             let before = desired.origin.as_ref().map_or(&self.group.peers, |origin| &origin.peers);
             let is_destination = desired.paced_move.is_some_and(|it| it.to == Some(peer));
@@ -99,7 +99,7 @@ impl StreamAssignment {
     /// its consumers, has no quorum without its `offline` peers. A changing group continues without
     /// a new peer that is offline, so such a peer is not counted. Whether the group has actually
     /// stalled on that new peer is known only to the group's members.
-    pub(crate) fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
+    pub fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
         let online = group.peers.iter().filter(|peer| !offline.contains(peer));
         // An evacuation records no origin. However, if the group had only one peer, `preferred`
         // names that peer, so all other peers are new.
@@ -177,7 +177,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// No cluster has enough suitable servers.
-    pub(crate) fn stream_group(
+    pub fn stream_group(
         &mut self,
         config: &StreamConfig,
         nearest: &[String],
@@ -218,7 +218,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// Too few of the stream's peers are online, or a peer has reached `max_ha_assets`.
-    pub(crate) fn consumer_group(
+    pub fn consumer_group(
         &mut self,
         stream: &StreamAssignment,
         config: &ConsumerConfig,
@@ -287,7 +287,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// The change conflicts with a change in progress, or no suitable servers exist.
-    pub(crate) fn update_stream(
+    pub fn update_stream(
         &mut self,
         old: &StreamAssignment,
         config: &StreamConfig,
@@ -349,7 +349,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// `source` is not a peer of the stream, or no suitable servers exist.
-    pub(crate) fn destination(
+    pub fn destination(
         &mut self,
         stream: &StreamAssignment,
         source: Option<PeerId>,
@@ -377,7 +377,7 @@ impl Planner<'_> {
 
     /// Returns the assignment that reverts the stream's change in progress, or `None` if there is
     /// no state to revert to.
-    pub(crate) fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
+    pub fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
             None if old.is_moving() => old.as_origin(),
@@ -407,7 +407,7 @@ impl Planner<'_> {
     /// Returns the stream's group without the peers in `leaving`. As many missing replicas as
     /// possible are placed on servers that are not in `ignored`. Returns `None` if the group would
     /// be unchanged or would have no peer.
-    pub(crate) fn replace_peers(
+    pub fn replace_peers(
         &mut self,
         old: &StreamAssignment,
         leaving: &[PeerId],
@@ -472,7 +472,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// The consumer's stream has too few other peers.
-    pub(crate) fn resize_consumer(
+    pub fn resize_consumer(
         &mut self,
         stream: &StreamAssignment,
         group: &Group,
@@ -498,7 +498,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// The consumer's stream has no other peer.
-    pub(crate) fn replace_consumer_peer(
+    pub fn replace_consumer_peer(
         &mut self,
         stream: &StreamAssignment,
         old: &ConsumerAssignment,
@@ -515,7 +515,7 @@ impl Planner<'_> {
 
     /// Returns the operation that moves a consumer onto the target peers of its stream, if a move
     /// is needed.
-    pub(crate) fn remap_consumer(
+    pub fn remap_consumer(
         &mut self,
         old: &ConsumerAssignment,
         stream: &StreamAssignment,
@@ -566,7 +566,7 @@ impl Planner<'_> {
     /// The 2.14 servers form a quorum of the stream or of a durable consumer, so they may have the
     /// only copies of acknowledged data. Also fails if a remaining peer is offline or another
     /// change is in progress.
-    pub(crate) fn drop_old_peers(
+    pub fn drop_old_peers(
         &mut self,
         stream: &Stream,
         group: &mut Group,
@@ -604,7 +604,7 @@ impl Planner<'_> {
     /// Rewrites a desired state for servers of version 2.14, which do not support desired states.
     /// New peers are listed immediately, and the peers that leave are listed before the peers that
     /// stay.
-    pub(crate) fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
+    pub fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
         let DesiredState { mut peers, cluster, preferred, scale_down, .. } = *desired;
         if scale_down {

@@ -8,11 +8,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The fields of an object that have not been taken yet, with their raw JSON values.
-pub(crate) struct Fields<'a>(Vec<(String, &'a [u8])>);
+pub struct Fields<'a>(Vec<(String, &'a [u8])>);
 
 /// Fields that this version does not know, with their raw JSON values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UnknownFields(Vec<(String, Box<[u8]>)>);
+pub struct UnknownFields(Vec<(String, Box<[u8]>)>);
 
 impl UnknownFields {
     /// Removes a field. Returns whether the field was present.
@@ -24,7 +24,7 @@ impl UnknownFields {
 }
 
 impl<'a> Fields<'a> {
-    pub(crate) fn of(json: &'a [u8]) -> Result<Fields<'a>, DecodeError> {
+    pub fn of(json: &'a [u8]) -> Result<Fields<'a>, DecodeError> {
         let end = check_next(json, 0).map_err(|error| DecodeError(error.to_string()))?;
         if !json.get(end..).unwrap_or_default().trim_ascii().is_empty() {
             return Err(DecodeError("more than one value".to_owned()));
@@ -40,7 +40,7 @@ impl<'a> Fields<'a> {
 
     /// Returns the value of a field, or `None` if it is missing or `null`. If the field is
     /// repeated, the last value counts.
-    pub(crate) fn raw(&mut self, name: &str) -> Option<&'a [u8]> {
+    pub fn raw(&mut self, name: &str) -> Option<&'a [u8]> {
         let mut found = None;
         self.0.retain(|(own, value)| {
             let is_it = own.eq_ignore_ascii_case(name);
@@ -53,7 +53,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The value of a field, or the type's default if it is missing.
-    pub(crate) fn take<T: DeserializeOwned + Default>(
+    pub fn take<T: DeserializeOwned + Default>(
         &mut self,
         name: &str,
     ) -> Result<T, DecodeError> {
@@ -78,15 +78,15 @@ impl<'a> Fields<'a> {
 }
 
 /// An object being written, field by field.
-pub(crate) struct Object(Vec<u8>);
+pub struct Object(Vec<u8>);
 
 impl Object {
-    pub(crate) fn new() -> Object {
+    pub fn new() -> Object {
         Object(vec![b'{'])
     }
 
     /// Adds a field whose value is already encoded.
-    pub(crate) fn raw(&mut self, name: &str, json: &[u8]) -> &mut Object {
+    pub fn raw(&mut self, name: &str, json: &[u8]) -> &mut Object {
         if self.0.len() > 1 {
             self.0.push(b',');
         }
@@ -97,12 +97,12 @@ impl Object {
     }
 
     /// Adds a field.
-    pub(crate) fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> &mut Object {
+    pub fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> &mut Object {
         self.raw(name, &json_of(value))
     }
 
     /// Adds a field unless it has the default value.
-    pub(crate) fn unless_default<T: Serialize + Default + PartialEq>(
+    pub fn unless_default<T: Serialize + Default + PartialEq>(
         &mut self,
         name: &str,
         value: &T,
@@ -118,14 +118,14 @@ impl Object {
         self
     }
 
-    pub(crate) fn end(&mut self) -> Vec<u8> {
+    pub fn end(&mut self) -> Vec<u8> {
         self.0.push(b'}');
         std::mem::take(&mut self.0)
     }
 }
 
 /// Encodes a value as JSON. The types here always serialise: they are plain, with string keys.
-pub(crate) fn json_of(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
+pub fn json_of(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
     gojson::to_vec(value).unwrap_or_default()
 }
 

@@ -19,7 +19,7 @@ const COMPRESSED: u8 = 1;
 
 /// A request to assign or remove a consumer.
 #[derive(Debug)]
-pub(crate) struct ConsumerRequest {
+pub struct ConsumerRequest {
     /// The consumer.
     pub asset: Asset,
     /// The consumer's creation time, which distinguishes it from a later consumer of the same name.
@@ -33,7 +33,7 @@ impl ConsumerRequest {
     ///
     /// # Errors
     /// The payload is not a JSON object, a field has the wrong type, or it names no consumer.
-    pub(crate) fn decode(payload: &[u8]) -> Result<ConsumerRequest, DecodeError> {
+    pub fn decode(payload: &[u8]) -> Result<ConsumerRequest, DecodeError> {
         let json = match payload.split_first() {
             Some((&COMPRESSED, rest)) => decompress(rest)?,
             Some((&PLAIN, rest)) => rest.to_vec(),
@@ -59,7 +59,7 @@ impl ConsumerRequest {
     ///
     /// # Errors
     /// The request has no configuration, or `place` fails.
-    pub(crate) fn into_assignment(
+    pub fn into_assignment(
         self,
         place: impl FnOnce(&ConsumerConfig) -> Result<Group, String>,
     ) -> Result<ConsumerAssignment, String> {

@@ -172,7 +172,7 @@ impl Assignments {
     }
 
     /// The streams of that name in all accounts.
-    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Stream> {
+    pub fn named(&self, name: &str) -> impl Iterator<Item = &Stream> {
         self.accounts.values().filter_map(move |streams| streams.get(name))
     }
 
@@ -415,6 +415,6 @@ fn settle_consumer(consumer: &mut ConsumerAssignment) {
 }
 
 /// Whether `removal` applies to a stored stream, rather than to an earlier one of the same name.
-pub(crate) fn is_removed_by(created: DateTime, removal: &StreamAssignment) -> bool {
+pub fn is_removed_by(created: DateTime, removal: &StreamAssignment) -> bool {
     created.to_timestamp() <= removal.created.to_timestamp()
 }

@@ -26,7 +26,7 @@ const FOREIGN_FOR: Duration = Duration::from_secs(2);
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
 /// The maximum time that statistics may be in transit. The sender's clock appears to be behind by
 /// the transit time.
-pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
+pub const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
 /// The version of the protocol between our servers (docs/internals/peer-protocol.md).
 pub const PROTOCOL: u32 = 1;
@@ -38,7 +38,7 @@ pub fn peer_id(server_name: &str) -> PeerId {
 
 /// The subject on which a process takes requests for its statistics. Without a reply subject, the
 /// process broadcasts them.
-pub(crate) fn statsz_subject(server_id: &str) -> String {
+pub fn statsz_subject(server_id: &str) -> String {
     format!("$SYS.REQ.SERVER.{server_id}.STATSZ")
 }
 
@@ -221,7 +221,7 @@ impl Node {
     }
 
     /// See [`statsz_subject`].
-    pub(crate) fn statsz_subject(&self) -> String {
+    pub fn statsz_subject(&self) -> String {
         statsz_subject(&self.server_id)
     }
 
@@ -305,7 +305,7 @@ impl Nodes {
     }
 
     /// Whether a server before version 2.15 has or will get a replica of the group.
-    pub(crate) fn has_old_peer(&self, group: &Group) -> bool {
+    pub fn has_old_peer(&self, group: &Group) -> bool {
         group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
     }
 
@@ -316,24 +316,24 @@ impl Nodes {
     }
 
     /// The servers whose running processes are known to speak our protocol.
-    pub(crate) fn our_servers(&self) -> BTreeSet<PeerId> {
+    pub fn our_servers(&self) -> BTreeSet<PeerId> {
         let found = self.iter().filter(|(_, node)| node.is_ours() && node.is_reachable);
         found.map(|(peer, _)| peer).collect()
     }
 
     /// Whether a server is known to speak only the Go server's protocol.
-    pub(crate) fn is_go(&self, peer: PeerId) -> bool {
+    pub fn is_go(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(Node::is_go)
     }
 
     /// Whether a Go server with JetStream is online under this id.
-    pub(crate) fn is_online_go_server(&self, peer: PeerId) -> bool {
+    pub fn is_online_go_server(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online && node.is_go() && node.jetstream)
     }
 
     /// Returns how far the clocks of the JetStream servers may be apart, or zero if they appear
     /// synchronized. Offline servers are included, because their timestamps are still in use.
-    pub(crate) fn clock_skew(&self) -> Duration {
+    pub fn clock_skew(&self) -> Duration {
         let origins =
             || self.nodes.values().filter(|it| it.jetstream).filter_map(|it| it.clock_origin);
         let spread =
@@ -367,41 +367,41 @@ impl Nodes {
 
     /// Returns whether a server's disk refuses writes, or a disk error has stopped one of its
     /// replicas.
-    pub(crate) fn is_unwritable(&self, peer: PeerId) -> bool {
+    pub fn is_unwritable(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.status.is_unwritable)
     }
 
     /// Whether a server cannot read a block of the stream with this group.
-    pub(crate) fn cannot_read(&self, peer: PeerId, stream: &Group) -> bool {
+    pub fn cannot_read(&self, peer: PeerId, stream: &Group) -> bool {
         let mut unreadable = self.get(peer).into_iter().flat_map(|node| &node.status.unreadable);
         unreadable.any(|it| it.group == stream.name)
     }
 
     /// Whether a server cannot read a block of some stream.
-    pub(crate) fn has_unreadable(&self, peer: PeerId) -> bool {
+    pub fn has_unreadable(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| !node.status.unreadable.is_empty())
     }
 
     /// Whether a server has released its disk reserve.
-    pub(crate) fn is_full(&self, peer: PeerId) -> bool {
+    pub fn is_full(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.status.is_full)
     }
 
     /// Returns whether a group needs a member with a full disk for its quorum, because the other
     /// online members are not a majority.
-    pub(crate) fn needs_full_server(&self, members: &[PeerId]) -> bool {
+    pub fn needs_full_server(&self, members: &[PeerId]) -> bool {
         let others = members.iter().filter(|peer| !self.is_full(**peer) && self.is_online(**peer));
         members.iter().any(|peer| self.is_full(*peer)) && others.count() <= members.len() / 2
     }
 
     /// Returns whether a replica on a server is fetching messages, so that a consumer on that
     /// server might have to wait.
-    pub(crate) fn is_refilling(&self, peer: PeerId) -> bool {
+    pub fn is_refilling(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.status.is_refilling)
     }
 
     /// Records the health status that a server reports.
-    pub(crate) fn set_status(&mut self, peer: PeerId, status: Status, now: Time) {
+    pub fn set_status(&mut self, peer: PeerId, status: Status, now: Time) {
         let Some(node) = self.nodes.get_mut(&peer) else { return };
         // Do not update the time for a healthy status. The table then stays unchanged, and need not
         // be copied to the stream shards.
@@ -440,7 +440,7 @@ impl Nodes {
 
     /// Records which kind of responsive link leads to a server now. Returns whether the server has
     /// just become unreachable.
-    pub(crate) fn set_link(&mut self, peer: PeerId, found: Option<Link>, now: Time) -> bool {
+    pub fn set_link(&mut self, peer: PeerId, found: Option<Link>, now: Time) -> bool {
         let Some(node) = self.nodes.get_mut(&peer) else { return false };
         let is_reachable = match found {
             Some(Link::Route) => true,
@@ -458,7 +458,7 @@ impl Nodes {
     }
 
     /// Whether a server is online, but without JetStream or in another meta group.
-    pub(crate) fn runs_without_voting(&self, peer: PeerId) -> bool {
+    pub fn runs_without_voting(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| {
             // A server that has disabled JetStream still sets the JetStream flag, but reports no
             // capacity.
@@ -468,7 +468,7 @@ impl Nodes {
     }
 
     /// Records a server's report that it is in another meta group.
-    pub(crate) fn mark_foreign(&mut self, peer: PeerId, now: Time) {
+    pub fn mark_foreign(&mut self, peer: PeerId, now: Time) {
         if let Some(node) = self.nodes.get_mut(&peer) {
             node.foreign_at = Some(now);
         }
@@ -497,7 +497,7 @@ impl Nodes {
     /// Returns the current name of the cluster that an assignment has `recorded` for these peers.
     /// If no online server is in a cluster of that name, the name is taken from the peers: their
     /// cluster may have been renamed, and old versions recorded no name.
-    pub(crate) fn cluster_of<'a>(&'a self, recorded: &'a str, peers: &[PeerId]) -> &'a str {
+    pub fn cluster_of<'a>(&'a self, recorded: &'a str, peers: &[PeerId]) -> &'a str {
         if self.nodes.values().any(|node| node.online && node.cluster == recorded) {
             return recorded;
         }

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// How often a server repeats a status that is not the default.
-pub(crate) const REPEAT_INTERVAL: Time = Time::from_secs(1);
+pub const REPEAT_INTERVAL: Time = Time::from_secs(1);
 /// How long a status stays valid unless a newer status replaces it.
-pub(crate) const VALID_FOR: Time = Time::from_secs(4);
+pub const VALID_FOR: Time = Time::from_secs(4);
 
 /// The health that a server reports about itself. The default value describes a healthy server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -348,7 +348,7 @@ fn tag_with<'n>(node: &'n Node, prefix: &str) -> Option<&'n str> {
 }
 
 /// The Fisher-Yates shuffle.
-pub(crate) fn shuffle<T>(items: &mut [T], random: &mut Random) {
+pub fn shuffle<T>(items: &mut [T], random: &mut Random) {
     for last in (1..items.len()).rev() {
         let other = usize::try_from(random.below(last as u64 + 1)).unwrap_or(0);
         items.swap(last, other);

@@ -599,7 +599,7 @@ fn leave_behind(view: &View<'_>, desired: &DesiredState, unwanted: &[PeerId]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::group::PacedMove;
+    use crate::group::PacedMove;
 
     const A: PeerId = PeerId(*b"aaaaaaaa");
     const B: PeerId = PeerId(*b"bbbbbbbb");
