@@ -34,11 +34,11 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
-pub mod entries;
 pub mod inspect;
 
 mod recovery;
 pub mod shard;
 
 pub use cluster_meta as meta;
+pub use cluster_replication::entries;
 pub use recovery::recover_store;

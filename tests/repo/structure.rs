@@ -9,13 +9,14 @@ const MAX_METHODS: usize = 150;
 const MAX_FILES: usize = 12;
 
 /// Each type with its folder, and how many of its fields other modules may see.
-const OWNERS: [(&str, &str, usize); 6] = [
+const OWNERS: [(&str, &str, usize); 7] = [
     ("jetstream/src/shard", "Shard", 0),
     ("jetstream/src/shard", "StreamEntry", 12),
     ("jetstream/src/shard", "ShardContext", 19),
-    ("cluster/src/shard", "ClusterState", 0),
-    ("cluster/src/shard", "Replicas", 0),
-    ("cluster/src/shard", "StreamReplica", 0),
+    ("cluster/src/shard", "MetaShard", 10),
+    ("cluster/src/shard", "StreamShard", 4),
+    ("cluster/replication/src", "Replicas", 0),
+    ("cluster/replication/src", "StreamReplica", 0),
 ];
 
 fn is_test(root: &Path, path: &Path) -> bool {

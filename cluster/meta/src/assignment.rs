@@ -26,6 +26,7 @@ pub struct Requester {
     pub cluster: String,
     /// The other clusters, the nearest to that server first.
     pub alternates: Vec<String>,
+    /// The JSON fields that this server does not know, which it passes on unchanged.
     pub unknown: UnknownFields,
 }
 
@@ -212,6 +213,7 @@ pub struct StreamAssignment {
     pub reply: String,
     /// The state with which the stream is restored, as recorded in the archive.
     pub restore_state: Option<Arc<[u8]>>,
+    /// The JSON fields that this server does not know, which it passes on unchanged.
     pub unknown: UnknownFields,
 }
 
@@ -236,6 +238,7 @@ pub struct ConsumerAssignment {
     pub reply: String,
     /// The JSON of the consumer's initial state; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
+    /// The JSON fields that this server does not know, which it passes on unchanged.
     pub unknown: UnknownFields,
 }
 

@@ -20,8 +20,11 @@ pub type Sizes = BTreeMap<String, u64>;
 
 /// One move of a plan.
 pub struct Move<'a> {
+    /// The stream to move.
     pub stream: &'a Stream,
+    /// The server that gives up its replica.
     pub from: PeerId,
+    /// The server that gets a replica.
     pub to: PeerId,
     /// The size of the stream.
     pub bytes: u64,

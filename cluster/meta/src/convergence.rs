@@ -596,6 +596,12 @@ fn leave_behind(view: &View<'_>, desired: &DesiredState, unwanted: &[PeerId]) ->
     drop_one(view, unwanted, &desired.peers).unwrap_or(MigrationAction::Done)
 }
 
+/// Builds the name of a stream or, if `consumer` is given, of one of the stream's consumers.
+pub fn asset(account: &str, stream: &str, consumer: Option<&str>) -> Asset {
+    let (account, stream) = (account.to_owned(), stream.to_owned());
+    Asset { account, stream, consumer: consumer.map(str::to_owned) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,6 +29,7 @@ pub struct Group {
     /// Our extension: the moves of a stream that have not started yet, in the order in which they
     /// will run.
     pub queued_moves: Vec<PacedMove>,
+    /// The JSON fields that this server does not know, which it passes on unchanged.
     pub unknown: UnknownFields,
 }
 
@@ -75,6 +76,7 @@ pub struct DesiredState {
     pub created: Option<DateTime>,
     /// Our extension: the queued move that this change carries out.
     pub paced_move: Option<PacedMove>,
+    /// The JSON fields that this server does not know, which it passes on unchanged.
     pub unknown: UnknownFields,
 }
 

@@ -24,6 +24,7 @@ impl UnknownFields {
 }
 
 impl<'a> Fields<'a> {
+    /// Splits a JSON object into its fields.
     pub fn of(json: &'a [u8]) -> Result<Fields<'a>, DecodeError> {
         let end = check_next(json, 0).map_err(|error| DecodeError(error.to_string()))?;
         if !json.get(end..).unwrap_or_default().trim_ascii().is_empty() {
@@ -53,10 +54,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The value of a field, or the type's default if it is missing.
-    pub fn take<T: DeserializeOwned + Default>(
-        &mut self,
-        name: &str,
-    ) -> Result<T, DecodeError> {
+    pub fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, DecodeError> {
         let Some(value) = self.raw(name) else { return Ok(T::default()) };
         serde_json::from_slice(value).map_err(|error| DecodeError(format!("{name}: {error}")))
     }
@@ -80,7 +78,14 @@ impl<'a> Fields<'a> {
 /// An object being written, field by field.
 pub struct Object(Vec<u8>);
 
+impl Default for Object {
+    fn default() -> Object {
+        Object::new()
+    }
+}
+
 impl Object {
+    /// Begins an empty object.
     pub fn new() -> Object {
         Object(vec![b'{'])
     }
@@ -118,6 +123,7 @@ impl Object {
         self
     }
 
+    /// Closes the object, and returns its JSON.
     pub fn end(&mut self) -> Vec<u8> {
         self.0.push(b'}');
         std::mem::take(&mut self.0)

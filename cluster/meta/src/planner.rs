@@ -37,12 +37,7 @@ pub fn count(replicas: i64) -> usize {
 }
 
 /// A new group name; `kind` is `S` for streams and `C` for consumers.
-pub fn group_name(
-    kind: char,
-    peers: usize,
-    storage: StorageType,
-    random: &mut Random,
-) -> String {
+pub fn group_name(kind: char, peers: usize, storage: StorageType, random: &mut Random) -> String {
     let letter = match storage {
         StorageType::File => 'F',
         StorageType::Memory => 'M',
@@ -566,11 +561,7 @@ impl Planner<'_> {
     /// The 2.14 servers form a quorum of the stream or of a durable consumer, so they may have the
     /// only copies of acknowledged data. Also fails if a remaining peer is offline or another
     /// change is in progress.
-    pub fn drop_old_peers(
-        &mut self,
-        stream: &Stream,
-        group: &mut Group,
-    ) -> Result<(), ApiError> {
+    pub fn drop_old_peers(&mut self, stream: &Stream, group: &mut Group) -> Result<(), ApiError> {
         let nodes = self.choice.nodes;
         let before = &stream.assignment.group;
         let can_do_without = |group: &Group| {

@@ -193,11 +193,13 @@ impl ConsumerSet {
         }
     }
 
-    pub(crate) fn get(&self, id: ConsumerId) -> Option<&ConsumerEntry> {
+    /// Returns a consumer of this stream.
+    pub fn get(&self, id: ConsumerId) -> Option<&ConsumerEntry> {
         self.by_id.get(&id).map(Box::as_ref)
     }
 
-    pub(crate) fn get_mut(&mut self, id: ConsumerId) -> Option<&mut ConsumerEntry> {
+    /// Returns a consumer of this stream, for changes.
+    pub fn get_mut(&mut self, id: ConsumerId) -> Option<&mut ConsumerEntry> {
         self.by_id.get_mut(&id).map(Box::as_mut)
     }
 

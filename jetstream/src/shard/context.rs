@@ -28,11 +28,14 @@ use jetstream_util::time::Timestamp;
 /// job or a step.
 pub struct ShardContext<'a> {
     pub(super) now: Timestamp,
-    pub(super) out: &'a mut dyn Host,
+    /// The rest of the server.
+    pub out: &'a mut dyn Host,
     pub(super) shard: ShardId,
-    pub(super) settings: &'a Settings,
+    /// The settings of the server's JetStream.
+    pub settings: &'a Settings,
     pub(super) catalog: &'a Catalog,
-    pub(super) files: &'a Files,
+    /// The store directory.
+    pub files: &'a Files,
     pub(super) accounts: &'a Accounts,
     pub(super) requests: &'a Requests,
     pub(super) backlog: &'a Backlog,

@@ -277,6 +277,14 @@ pub trait Host {
         false
     }
 
+    /// Returns whether a loop that has processed `served` entries or groups must leave the rest for
+    /// the next turn. The clock is read only at intervals, so the loop always makes some progress,
+    /// even if the turn is already over.
+    fn is_turn_over_after(&self, served: usize) -> bool {
+        const SERVED_PER_CLOCK_READ: usize = 64;
+        served > 0 && served.is_multiple_of(SERVED_PER_CLOCK_READ) && self.is_turn_over()
+    }
+
     /// Reports that a message on `subject` was dropped or rewritten, for the driver to count and log.
     fn intervene(&mut self, account: &str, reason: Intervention, subject: &[u8]) {
         let subject = String::from_utf8_lossy(subject);

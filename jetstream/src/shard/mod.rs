@@ -319,13 +319,26 @@ impl Shard {
         out: &mut dyn Host,
         f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
     ) -> Option<R> {
-        let (entry, mut cx) = self.split(Some(id), now, out);
-        Some(f(entry?, &mut cx))
+        let (entry, mut cx) = self.open_entry(id, now, out)?;
+        Some(f(entry, &mut cx))
     }
 
     /// The services of this shard.
     pub fn context<'a>(&'a mut self, now: Timestamp, out: &'a mut dyn Host) -> ShardContext<'a> {
         self.split(None::<StreamId>, now, out).1
+    }
+
+    /// Borrows the entry of a stream, or of a consumer's stream, and the services. Returns `None` if
+    /// the stream no longer exists.
+    #[inline]
+    pub fn open_entry<'a>(
+        &'a mut self,
+        id: impl Into<AssetId>,
+        now: Timestamp,
+        out: &'a mut dyn Host,
+    ) -> Option<(&'a mut StreamEntry, ShardContext<'a>)> {
+        let (entry, cx) = self.split(Some(id), now, out);
+        Some((entry?, cx))
     }
 
     /// Borrows one entry, if it exists, and the services.

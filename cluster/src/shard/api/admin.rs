@@ -10,14 +10,16 @@ use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{PacedMove, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::shard::ClusterContext;
-use crate::shard::assets::Assets;
 use crate::shard::assets::advisories;
+use crate::shard::meta::context::LeaderContext;
+use crate::shard::meta::leadership;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
-use crate::shard::requests::request::{PendingRequest, Request};
 use cluster_raft::RaftError;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
+use cluster_replication::request::PendingRequest;
+use cluster_replication::request::Request;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::requests::{MoveRequest, PeerRequest, RescueRequest};
@@ -61,15 +63,15 @@ impl Admin {
     pub(crate) fn serve(
         &mut self,
         request: &Request<'_>,
-        assets: &mut Assets,
+
         reconciler: &mut Reconciler,
         delayed: &mut DelayedReplies,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
         let is_owner =
             matches!(tokens[..], ["ACCOUNT", "STREAM", _, of, _] if of == request.account);
-        if request.account != cx.settings.system_account && !is_owner {
+        if request.account != cx.facts.settings.system_account && !is_owner {
             return;
         }
 
@@ -83,15 +85,22 @@ impl Admin {
         let level = check_level(request);
         let (name, outcome) = match tokens[..] {
             ["META", "LEADER", "STEPDOWN"] => {
-                let group = Some(cx.meta.id());
-                let body =
-                    level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
-                let done = body.and_then(|body| assets.step_down(group, body, cx));
+                let body = level.and_then(|()| {
+                    request.read_optional(&shapes::STEPDOWN_REQUEST, &mut cx.local())
+                });
+                let done = body.and_then(|body| leadership::step_down_on_request(body, cx));
                 let name = "meta_leader_stepdown_response";
                 if done.is_ok() {
                     let kind = response_type(name);
                     let body = Success { success: true };
-                    delayed.hold(cx.meta.id(), ReplyCondition::Successor, request, kind, body, cx);
+                    delayed.hold(
+                        cx.meta.id(),
+                        ReplyCondition::Successor,
+                        request,
+                        kind,
+                        body,
+                        &mut cx.local(),
+                    );
                 }
                 (name, done)
             }
@@ -133,21 +142,21 @@ impl Admin {
                 };
                 let kind = response_type(ACCOUNT_PURGE_RESPONSE);
                 let body = InitiationResponse { initiated: false };
-                return request.respond(kind, Some(error), body, cx);
+                return request.respond(kind, Some(error), body, &mut cx.local());
             }
             _ => return,
         };
 
         // A request that succeeds is answered when its change has been made.
         if let Err(error) = outcome {
-            request.respond(response_type(name), Some(error), EmptyBody {}, cx);
+            request.respond(response_type(name), Some(error), EmptyBody {}, &mut cx.local());
         }
     }
 
     fn remove_server(
         &mut self,
         request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         if cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.membership_change_in_progress()) {
             return Err(ErrorKind::ClusterServerMemberChangeInflight.into());
@@ -162,7 +171,7 @@ impl Admin {
 
     /// Replies to the pending removal request after the meta group has committed the removal of
     /// `peer`.
-    pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut LocalContext<'_>) {
         if let Some((_, request)) = self.removal.take_if(|(removed, _)| *removed == peer) {
             let kind = response_type(SERVER_REMOVE_RESPONSE);
             request.resume(|it| it.respond(kind, None, Success { success: true }, cx));
@@ -171,8 +180,8 @@ impl Admin {
 }
 
 /// Parses a request and returns the meta group member that the request names.
-fn read_server(request: &Request<'_>, cx: &mut ClusterContext<'_>) -> Result<PeerId, ApiError> {
-    let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, cx)?;
+fn read_server(request: &Request<'_>, cx: &mut LeaderContext<'_>) -> Result<PeerId, ApiError> {
+    let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, &mut cx.local())?;
     let peer = match body.peer_id.as_str() {
         "" => Some(peer_id(&body.peer)),
         id => peer_of(id),
@@ -185,7 +194,7 @@ fn read_server(request: &Request<'_>, cx: &mut ClusterContext<'_>) -> Result<Pee
 fn evacuate_server(
     request: &Request<'_>,
     reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> Result<(), ApiError> {
     let peer = read_server(request, cx)?;
     // Check every stream, because an earlier task may still place a stream on the evacuated server.
@@ -213,12 +222,12 @@ fn reply_after_leader_tasks(
 ) {
     let request = PendingRequest::new(request);
     reconciler.after_commit(move |_, cx| {
-        request.resume(|it| it.respond(response_type(name), None, body, cx))
+        request.resume(|it| it.respond(response_type(name), None, body, &mut cx.local()))
     });
 }
 
-fn check_account(account: &str, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
-    let has_streams = cx.meta.planned().streams(account).next().is_some();
+fn check_account(account: &str, cx: &LeaderContext<'_>) -> Result<(), ApiError> {
+    let has_streams = cx.planned().streams(account).next().is_some();
     if has_streams || cx.engine.accounts().is_enabled(account) {
         return Ok(());
     }
@@ -230,19 +239,19 @@ fn move_stream(
     stream: &str,
     request: &Request<'_>,
     reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> Result<(), ApiError> {
     let MoveRequest { server, cluster, domain, tags } =
-        request.read(&shapes::STREAM_MOVE_REQUEST, cx)?;
+        request.read(&shapes::STREAM_MOVE_REQUEST, &mut cx.local())?;
     check_account(account, cx)?;
-    let old = cx.meta.planned_stream(account, stream)?;
+    let old = cx.planned_stream(account, stream)?;
 
     let source = (!server.is_empty()).then(|| peer_id(&server));
     if let Some(source) = source {
-        let node = cx.nodes.get(source);
+        let node = cx.facts.nodes.get(source);
         let is_named = cx.meta_members().contains(&source)
             && node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
-            && (domain.is_empty() || domain == cx.settings.domain);
+            && (domain.is_empty() || domain == cx.facts.settings.domain);
         if !is_named {
             return Err(ErrorKind::ClusterServerNotMember.into());
         }
@@ -252,8 +261,8 @@ fn move_stream(
     let text = format!(
         "Requested move for stream '{account} > {stream}' R={} from [{}] to [{}]",
         old.replicas(),
-        cx.nodes.names(old.target_peers()),
-        cx.nodes.names(&place.peers),
+        cx.facts.nodes.names(old.target_peers()),
+        cx.facts.nodes.names(&place.peers),
     );
     StreamApi::new(request, reconciler).reconfigure(
         &old,
@@ -270,16 +279,16 @@ fn purge_account(
     account: &str,
     request: &Request<'_>,
     reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
-    let (streams, consumers) = cx.meta.planned().counts(account);
+    let (streams, consumers) = cx.planned().counts(account);
     let text = format!(
         "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
         cx.engine.accounts().is_enabled(account)
     );
     cx.out.log(Level::Info, &text);
 
-    let streams = cx.meta.planned().streams(account).map(|found| found.assignment.clone());
+    let streams = cx.planned().streams(account).map(|found| found.assignment.clone());
     reconciler.add_stream_tasks(streams.collect(), |_, stream, cx| {
         let removal = StreamAssignment { reply: String::new(), ..stream.clone() };
         cx.propose(Op::RemoveStream(removal));
@@ -293,12 +302,12 @@ fn purge_account(
 }
 
 /// Lowers the quorum that this server requires in the meta group. Every server replies separately.
-fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-    let (server, server_id) = (&cx.settings.server_name, &cx.settings.server_id);
+fn rescue(request: &Request<'_>, cx: &mut LeaderContext<'_>) {
+    let (server, server_id) = (&cx.facts.settings.server_name, &cx.facts.settings.server_id);
     let mut body = json!({ "server": server, "server_id": server_id });
     let outcome = check_level(request).and_then(|()| {
         let RescueRequest { quorum_needed } =
-            request.read_required(&shapes::META_RESCUE_REQUEST, cx)?;
+            request.read_required(&shapes::META_RESCUE_REQUEST, &mut cx.local())?;
         let quorum = usize::try_from(quorum_needed).unwrap_or(0);
         let rescued = cx.with_raft(cx.meta.id(), |raft, time, _| raft.rescue(quorum, time));
         rescued.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
@@ -313,11 +322,19 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
         body["prev_quorum"] = before.into();
         body["new_quorum"] = after.into();
         let mut advisory = body.clone();
-        advisory["cluster"] = cx.settings.cluster.clone().into();
-        advisories::system("SERVER.META_RESCUE", "meta_rescue", advisory, cx);
+        advisory["cluster"] = cx.facts.settings.cluster.clone().into();
+        advisories::system(
+            "SERVER.META_RESCUE",
+            "meta_rescue",
+            advisory,
+            cx.facts,
+            cx.now,
+            cx.random,
+            cx.out,
+        );
     }
 
-    request.respond(response_type("meta_rescue_response"), outcome.err(), body, cx);
+    request.respond(response_type("meta_rescue_response"), outcome.err(), body, &mut cx.local());
 }
 
 #[cfg(test)]

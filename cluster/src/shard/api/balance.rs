@@ -10,14 +10,16 @@ use super::admin::response_type;
 use super::lists::Lists;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::balance::{self, Sizes};
+use crate::meta::convergence::asset;
 use crate::meta::group::PacedMove;
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
+use crate::shard::meta::context::LeaderContext;
 use crate::shard::meta::evacuation_room::size_in;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
-use crate::shard::requests::request::{PendingRequest, Request};
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
+use cluster_replication::request::PendingRequest;
+use cluster_replication::request::Request;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::responses::EmptyBody;
@@ -71,7 +73,7 @@ impl BalanceApi {
     pub(super) fn begin(
         &mut self,
         request: &Request<'_>,
-        cx: &ClusterContext<'_>,
+        cx: &LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         let options = match request.message.payload.trim_ascii() {
             b"" => Options::default(),
@@ -99,10 +101,13 @@ impl BalanceApi {
         &mut self,
         request: &Request<'_>,
         reconciler: &mut Reconciler,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         if let Some(survey) = self.survey.take() {
-            survey.refuse(ErrorKind::StreamGeneral.with("the balancing was cancelled"), cx);
+            survey.refuse(
+                ErrorKind::StreamGeneral.with("the balancing was cancelled"),
+                &mut cx.local(),
+            );
         }
         cx.out.log(Level::Info, "Requested to cancel all queued moves");
 
@@ -130,24 +135,24 @@ impl BalanceApi {
         &mut self,
         lists: &mut Lists,
         reconciler: &mut Reconciler,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let is_due = |survey: &mut Survey| survey.awaited.is_empty() || survey.until <= cx.time;
         let Some(mut survey) = self.survey.take_if(is_due) else { return };
         if let Err(error) = check_ready(cx) {
-            return survey.refuse(error, cx);
+            return survey.refuse(error, &mut cx.local());
         }
 
         // Wait for the reconciler's tasks, because one of them may be about to queue moves.
         if survey.unasked.is_empty() && !reconciler.has_tasks() {
             return survey.finish(reconciler, cx);
         }
-        survey.ask_batch(lists, cx);
+        survey.ask_batch(lists, &mut cx.local());
         self.survey = Some(survey);
     }
 }
 
-fn check_ready(cx: &ClusterContext<'_>) -> Result<(), ApiError> {
+fn check_ready(cx: &LeaderContext<'_>) -> Result<(), ApiError> {
     if !cx.meta.leads() {
         return Err(ErrorKind::ClusterNotAvail.into());
     }
@@ -162,12 +167,12 @@ fn check_ready(cx: &ClusterContext<'_>) -> Result<(), ApiError> {
 }
 
 impl Survey {
-    fn refuse(self, error: ApiError, cx: &mut ClusterContext<'_>) {
+    fn refuse(self, error: ApiError, cx: &mut LocalContext<'_>) {
         self.request
             .resume(|it| it.respond(response_type(RESPONSE), Some(error), EmptyBody {}, cx));
     }
 
-    fn ask_batch(&mut self, lists: &mut Lists, cx: &mut ClusterContext<'_>) {
+    fn ask_batch(&mut self, lists: &mut Lists, cx: &mut LocalContext<'_>) {
         self.awaited.clear();
         self.until = cx.time + TIMEOUT;
 
@@ -186,7 +191,7 @@ impl Survey {
         }
     }
 
-    fn plan(&self, cx: &mut ClusterContext<'_>) -> Vec<StreamMove> {
+    fn plan(&self, cx: &mut LeaderContext<'_>) -> Vec<StreamMove> {
         let limit = if self.options.limit == 0 { usize::MAX } else { self.options.limit };
         cx.plan(|planner, assignments| {
             let moves = balance::plan(&planner.choice, assignments, &self.sizes, limit);
@@ -200,14 +205,16 @@ impl Survey {
     }
 
     /// Makes the plan, queues its moves unless this is a dry run, and replies.
-    fn finish(self, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+    fn finish(self, reconciler: &mut Reconciler, cx: &mut LeaderContext<'_>) {
         let plan = self.plan(cx);
-        let streams = cx.meta.planned().all();
+        let streams = cx.planned().all();
         let silent = streams.filter(|it| !self.sizes.contains_key(&it.assignment.group.name));
         let skipped = Some(silent.count()).filter(|count| *count > 0);
         let request = self.request;
         if self.options.dry_run {
-            return request.resume(|it| Report { skipped, ..Report::new(&plan, cx) }.send(&it, cx));
+            return request.resume(|it| {
+                Report { skipped, ..Report::new(&plan, cx) }.send(&it, &mut cx.local())
+            });
         }
 
         cx.out.log(Level::Info, &format!("Requested balancing: moving {} replicas", plan.len()));
@@ -221,14 +228,15 @@ impl Survey {
             reconciler.add_stream_task(stream, |_, old, cx| move_queue::set_queue(old, queue, cx));
         }
         reconciler.after_commit(move |_, cx| {
-            request.resume(|it| Report { skipped, ..Report::new(&[], cx) }.send(&it, cx));
+            request
+                .resume(|it| Report { skipped, ..Report::new(&[], cx) }.send(&it, &mut cx.local()));
         });
     }
 }
 
 /// Replies with the moves that are queued or in progress.
-pub(super) fn show_progress(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-    Report::new(&[], cx).send(request, cx);
+pub(super) fn show_progress(request: &Request<'_>, cx: &mut LeaderContext<'_>) {
+    Report::new(&[], cx).send(request, &mut cx.local());
 }
 
 /// The response to `META.BALANCE`, `META.BALANCE.INFO` and `META.BALANCE.CANCEL`.
@@ -275,10 +283,10 @@ enum State {
 
 impl Report {
     /// Builds a report of the moves in the assignments and of the `planned` moves of a dry run.
-    fn new(planned: &[StreamMove], cx: &ClusterContext<'_>) -> Report {
+    fn new(planned: &[StreamMove], cx: &LeaderContext<'_>) -> Report {
         let mut moves: Vec<(State, &StreamAssignment, &PacedMove)> =
             planned.iter().map(|(stream, it)| (State::Planned, &**stream, it)).collect();
-        for stream in cx.meta.planned().all().map(|it| &*it.assignment) {
+        for stream in cx.planned().all().map(|it| &*it.assignment) {
             moves.extend(stream.group.paced_move().map(|it| (State::Moving, stream, it)));
             let queued = stream.group.queued_moves.iter();
             let needed = queued.filter(|it| !it.is_evacuation || stream.group.has(it.from));
@@ -302,8 +310,8 @@ impl Report {
         let listed = moves.iter().take(MAX_LISTED).map(|(state, stream, it)| MoveReport {
             account: stream.account().to_owned(),
             stream: stream.name().to_owned(),
-            from: cx.nodes.name(it.from),
-            to: it.to.map(|peer| cx.nodes.name(peer)),
+            from: cx.facts.nodes.name(it.from),
+            to: it.to.map(|peer| cx.facts.nodes.name(peer)),
             reason: if it.is_evacuation { "evacuation" } else { "balance" },
             state: *state,
         });
@@ -317,15 +325,15 @@ impl Report {
         }
     }
 
-    fn send(self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+    fn send(self, request: &Request<'_>, cx: &mut LocalContext<'_>) {
         request.respond(response_type(RESPONSE), None, self, cx);
     }
 }
 
 /// Describes a peer change in progress that may keep queued moves from starting, if there is such a
 /// change.
-fn other_change(cx: &ClusterContext<'_>) -> Option<String> {
-    let stream = &cx.meta.planned().all().find(|it| it.assignment.is_changing())?.assignment;
+fn other_change(cx: &LeaderContext<'_>) -> Option<String> {
+    let stream = &cx.planned().all().find(|it| it.assignment.is_changing())?.assignment;
     Some(format!("{} is changing its peers", asset(stream.account(), stream.name(), None)))
 }
 
@@ -333,19 +341,19 @@ fn other_change(cx: &ClusterContext<'_>) -> Option<String> {
 /// `to_come`.
 fn server_reports(
     to_come: impl Iterator<Item = PacedMove>,
-    cx: &ClusterContext<'_>,
+    cx: &LeaderContext<'_>,
 ) -> Vec<ServerReport> {
     let empty = |peer: PeerId| ServerReport {
-        name: cx.nodes.name(peer),
-        cluster: cx.nodes.get(peer).map(|node| node.cluster.clone()).unwrap_or_default(),
-        online: cx.nodes.is_online(peer),
+        name: cx.facts.nodes.name(peer),
+        cluster: cx.facts.nodes.get(peer).map(|node| node.cluster.clone()).unwrap_or_default(),
+        online: cx.facts.nodes.is_online(peer),
         replicas: 0,
         target: 0,
     };
     let mut servers: BTreeMap<PeerId, ServerReport> =
         cx.meta_members().iter().map(|peer| (*peer, empty(*peer))).collect();
 
-    for stream in cx.meta.planned().all().map(|it| &it.assignment) {
+    for stream in cx.planned().all().map(|it| &it.assignment) {
         for peer in &stream.group.peers {
             servers.entry(*peer).and_modify(|it| it.replicas += 1);
         }
@@ -367,10 +375,10 @@ fn server_reports(
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::Settings;
     use crate::shard::tests::balancing::{column, finish, grown};
     use crate::shard::tests::operator::{assert_has, assert_refused};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use cluster_replication::settings::Settings;
     use serde_json::{Value, json};
 
     #[test]

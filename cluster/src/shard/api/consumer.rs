@@ -7,12 +7,12 @@ use super::stream::find_peer;
 use crate::meta::assignment::{ConsumerAssignment, ProposedConfig, StreamAssignment};
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::op::Op;
 use crate::meta::planner::{Departure, consumer_replicas};
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
+use crate::shard::meta::context::LeaderContext;
 use crate::shard::meta::reconcile::propose_consumer_change;
-use crate::shard::requests::request::Request;
+use cluster_replication::request::Request;
 use jetstream::shard::{Level, PlannedConsumer};
 use jetstream_api::command::check_identity;
 use jetstream_api::config::ConsumerConfig;
@@ -38,11 +38,11 @@ impl<'a> ConsumerApi<'a> {
     pub(super) fn create(
         &self,
         body: CreateConsumerRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
         let account = &request.account;
-        let parent = cx.meta.planned_stream(account, stream)?;
+        let parent = cx.planned_stream(account, stream)?;
         if body.config.is_internal() {
             check_identity(
                 &source_names::identity(parent.created.to_timestamp()),
@@ -50,16 +50,19 @@ impl<'a> ConsumerApi<'a> {
             )?;
         }
 
-        let planned =
-            cx.engine.context(cx.now, cx.out).plan_consumer(cx.meta.planned(), account, body);
+        let planned = cx.engine.context(cx.now, cx.out).plan_consumer(
+            cx.meta.planned(&cx.facts.assignments),
+            account,
+            body,
+        );
         let (name, config) = match planned? {
             PlannedConsumer::There(name) => (name, None),
             PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
         };
 
-        let assignment = match (cx.meta.planned_consumer(account, stream, &name), config) {
+        let assignment = match (cx.planned_consumer(account, stream, &name), config) {
             (Ok(old), config) => {
-                cx.meta.check_available(&asset(account, stream, Some(&name)), cx.nodes)?;
+                cx.check_available(&asset(account, stream, Some(&name)))?;
                 match config {
                     Some(config) if takes_away_deliveries(&old, &config, cx) => {
                         return Err(ErrorKind::ConsumerNameExist.into());
@@ -69,7 +72,7 @@ impl<'a> ConsumerApi<'a> {
                 }
             }
             (Err(_), Some(config)) => {
-                let found = cx.meta.planned().stream(account, stream);
+                let found = cx.planned().stream(account, stream);
                 if let Some(reason) = found.and_then(|stream| stream.offline_reason()) {
                     return Err(ErrorKind::StreamOfflineReason.with(reason));
                 }
@@ -87,10 +90,10 @@ impl<'a> ConsumerApi<'a> {
     pub(super) fn delete(
         &self,
         consumer: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
-        let assignment = cx.meta.planned_consumer(&request.account, stream, consumer)?;
+        let assignment = cx.planned_consumer(&request.account, stream, consumer)?;
         cx.propose(Op::RemoveConsumer(requested_by(assignment, request)));
         Ok(())
     }
@@ -99,10 +102,10 @@ impl<'a> ConsumerApi<'a> {
         &self,
         consumer: &str,
         body: &PauseRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<PauseResponse, ApiError> {
         let ConsumerApi { request, stream } = *self;
-        let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
+        let old = cx.planned_consumer(&request.account, stream, consumer)?;
         if let Some(reason) = old.consumer.unsupported() {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
@@ -126,11 +129,11 @@ impl<'a> ConsumerApi<'a> {
         consumer: &str,
         peer: &str,
         call: &Call<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
-        let parent = cx.meta.planned_stream(&request.account, stream)?;
-        let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
+        let parent = cx.planned_stream(&request.account, stream)?;
+        let old = cx.planned_consumer(&request.account, stream, consumer)?;
         let peer = find_peer(&old.group, peer)?;
         let departure = match call {
             Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
@@ -141,7 +144,7 @@ impl<'a> ConsumerApi<'a> {
             cx.plan_without_loads(|p| p.replace_consumer_peer(&parent, &old, peer, departure));
         let group = group.map_err(|_| ErrorKind::PeerRemap)?;
         propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
-        request.reply_success(call, Ok(()), cx);
+        request.reply_success(call, Ok(()), &mut cx.local());
         Ok(())
     }
 }
@@ -152,7 +155,7 @@ impl<'a> ConsumerApi<'a> {
 fn takes_away_deliveries(
     old: &ConsumerAssignment,
     new: &ConsumerConfig,
-    cx: &ClusterContext<'_>,
+    cx: &LeaderContext<'_>,
 ) -> bool {
     let subject = &old.consumer.config.deliver_subject;
     *subject != new.deliver_subject
@@ -176,7 +179,7 @@ fn reconfigure_consumer(
     stream: &StreamAssignment,
     mut old: ConsumerAssignment,
     config: ConsumerConfig,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> Result<ConsumerAssignment, ApiError> {
     let replicas = consumer_replicas(&config, &stream.stream.config);
     if replicas != consumer_replicas(&old.consumer.config, &stream.stream.config) {
@@ -188,10 +191,10 @@ fn reconfigure_consumer(
 
 /// Assigns a consumer from a backup that a Go server has restored. A repeated request has no
 /// effect.
-pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut ClusterContext<'_>) {
+pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut LeaderContext<'_>) {
     let asset = request.asset.clone();
-    let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
-    if cx.meta.planned().has(&asset) {
+    let Ok(stream) = cx.planned_stream(&asset.account, &asset.stream) else { return };
+    if cx.planned().has(&asset) {
         return;
     }
     let assignment = request.into_assignment(|config| {
@@ -206,9 +209,9 @@ pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut Cluste
 
 /// Removes a consumer that a Go server has found inactive, unless a newer consumer has taken its
 /// name.
-pub(crate) fn remove_inactive_consumer(request: &ConsumerRequest, cx: &mut ClusterContext<'_>) {
+pub(crate) fn remove_inactive_consumer(request: &ConsumerRequest, cx: &mut LeaderContext<'_>) {
     let Asset { account, stream, consumer: Some(name) } = &request.asset else { return };
-    if let Ok(found) = cx.meta.planned_consumer(account, stream, name)
+    if let Ok(found) = cx.planned_consumer(account, stream, name)
         && found.created.to_timestamp() == request.created.to_timestamp()
     {
         cx.propose(Op::RemoveConsumer(found));

@@ -6,10 +6,12 @@
 //! [`MAX_PAUSE_WAIT`].
 
 use crate::meta::convergence::Asset;
-use crate::shard::ClusterContext;
-use crate::shard::requests::request::{PendingRequest, Request};
 use cluster_raft::Raft;
 use cluster_raft::types::{PeerId, Position};
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::request::PendingRequest;
+use cluster_replication::request::Request;
 use jetstream::shard::GroupId;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::responses::{EmptyBody, Response};
@@ -75,7 +77,7 @@ impl PauseQuery {
     }
 
     /// Requests the consumer's info if a request is due. The interval doubles after each request.
-    fn ask_if_due(&mut self, cx: &mut ClusterContext<'_>) {
+    fn ask_if_due(&mut self, cx: &mut LocalContext<'_>) {
         if self.ask_at <= cx.time
             && let Asset { account, stream, consumer: Some(name) } = &self.consumer
         {
@@ -88,22 +90,22 @@ impl PauseQuery {
     /// Returns whether the committed pause is in effect. This is the case if the leader has applied
     /// the pause, the consumer is deleted, or too few of the consumer's servers are running to
     /// elect a leader.
-    fn is_in_effect(&self, cx: &ClusterContext<'_>) -> bool {
+    fn is_in_effect(&self, facts: &ClusterFacts) -> bool {
         // Also count a server in lame duck mode as running. It counts as offline, but may still
         // deliver.
-        let runs = |peer: &&PeerId| cx.nodes.is_online(**peer) || cx.has_extensions(**peer);
+        let runs = |peer: &&PeerId| facts.nodes.is_online(**peer) || facts.has_extensions(**peer);
         self.is_applied
-            || cx.meta.assigned_group(&self.consumer, cx.nodes).is_none_or(|(group, _)| {
+            || facts.assigned_group(&self.consumer).is_none_or(|(group, _)| {
                 group.peers.iter().filter(runs).count() <= group.peers.len() / 2
             })
     }
 
     /// Returns whether a consumer's info shows the pause that is currently assigned. A later
     /// request may have assigned that pause.
-    fn is_confirmed_by(&self, json: &[u8], cx: &ClusterContext<'_>) -> bool {
+    fn is_confirmed_by(&self, json: &[u8], facts: &ClusterFacts) -> bool {
         let Asset { account, stream, consumer: Some(name) } = &self.consumer else { return false };
         let Ok(info) = serde_json::from_slice::<Info>(json) else { return false };
-        let assigned = cx.meta.assignments().consumer(account, stream, name);
+        let assigned = facts.assignments.consumer(account, stream, name);
         assigned.is_some_and(|it| it.consumer.config.pause_until == info.config.pause_until)
     }
 }
@@ -132,7 +134,7 @@ impl DelayedReply {
     }
 
     /// Returns the request's outcome if the wait is over.
-    fn poll(&mut self, cx: &mut ClusterContext<'_>) -> Poll<Result<(), ApiError>> {
+    fn poll(&mut self, cx: &mut LocalContext<'_>) -> Poll<Result<(), ApiError>> {
         if cx.groups.raft(self.group).is_some_and(|raft| self.is_committed(raft)) {
             let wait = match self.until {
                 ReplyCondition::Successor => PROPAGATION_DELAY,
@@ -146,7 +148,9 @@ impl DelayedReply {
             ReplyCondition::Successor if is_due => Poll::Ready(Ok(())),
             ReplyCondition::Successor => Poll::Pending,
             ReplyCondition::PauseApplied(_) if self.due == Time::MAX => Poll::Pending,
-            ReplyCondition::PauseApplied(query) if query.is_in_effect(cx) => Poll::Ready(Ok(())),
+            ReplyCondition::PauseApplied(query) if query.is_in_effect(cx.facts) => {
+                Poll::Ready(Ok(()))
+            }
             ReplyCondition::PauseApplied(_) if is_due => {
                 let reason = "the change is stored, but the consumer's leader has not confirmed it";
                 Poll::Ready(Err(ErrorKind::ClusterNotAvail.because(reason)))
@@ -158,7 +162,7 @@ impl DelayedReply {
         }
     }
 
-    fn send(self, outcome: Result<(), ApiError>, cx: &mut ClusterContext<'_>) {
+    fn send(self, outcome: Result<(), ApiError>, cx: &mut LocalContext<'_>) {
         self.request.resume(|request| match outcome {
             Ok(()) => request.send_and_record(&self.json, false, cx),
             Err(error) => request.respond(self.kind, Some(error), EmptyBody {}, cx),
@@ -185,7 +189,7 @@ impl DelayedReplies {
         request: &Request<'_>,
         kind: String,
         body: impl Serialize,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) {
         let json = Response { kind: kind.clone(), error: None, body }.to_json();
         let fits =
@@ -210,11 +214,11 @@ impl DelayedReplies {
     }
 
     /// Handles a consumer's info. If the info confirms a pause, the next tick sends the reply.
-    pub(super) fn info_received(&mut self, subject: &str, json: &[u8], cx: &ClusterContext<'_>) {
+    pub(super) fn info_received(&mut self, subject: &str, json: &[u8], facts: &ClusterFacts) {
         for reply in &mut self.all {
             if let ReplyCondition::PauseApplied(query) = &mut reply.until
                 && query.inbox == subject
-                && query.is_confirmed_by(json, cx)
+                && query.is_confirmed_by(json, facts)
             {
                 query.is_applied = true;
             }
@@ -222,9 +226,9 @@ impl DelayedReplies {
     }
 
     /// Sends the replies that are due, and drops the replies whose proposals may have been lost.
-    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(super) fn tick(&mut self, cx: &mut LocalContext<'_>) {
         for mut reply in std::mem::take(&mut self.all) {
-            let leads = cx.groups.raft(reply.group).and_then(Raft::leader) == Some(cx.own);
+            let leads = cx.groups.raft(reply.group).and_then(Raft::leader) == Some(cx.facts.own);
             match reply.poll(cx) {
                 Poll::Ready(outcome) => reply.send(outcome, cx),
                 Poll::Pending if reply.due < Time::MAX || leads => self.all.push(reply),

@@ -5,19 +5,18 @@
 //!
 //! Invariant: each list request is answered exactly once, at the latest after the timeout.
 
-use super::remote_consumers;
 use crate::meta::convergence::Asset;
-use crate::shard::ClusterContext;
-use crate::shard::assets::Assets;
-use crate::shard::assets::info::{peer_info, show_asset};
-use crate::shard::control::asset;
+use crate::meta::convergence::asset;
+use crate::shard::assets::info::peer_info;
+use crate::shard::meta::context::LeaderContext;
 use crate::shard::requests::inbox::{Inbox, RequestId};
-use crate::shard::requests::request::{PendingRequest, Request};
 use bytes::Bytes;
-use cluster_raft::types::Index;
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::request::PendingRequest;
+use cluster_replication::request::Request;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::gojson;
 use jetstream_api::message::Incoming;
 use jetstream_api::requests::PageRequest;
 use jetstream_api::responses::{
@@ -29,7 +28,7 @@ use jetstream_api::types::StreamState;
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 use sublist::subject::Tokenized;
 
@@ -121,9 +120,9 @@ impl Lists {
         &mut self,
         requested: &PageRequest,
         request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let named = (stream_names(requested, request, cx), requested);
+        let named = (stream_names(requested, request, cx.facts), requested);
         let asset = |name: &str| asset(&request.account, name, None);
         self.list(Call::StreamList, "streams", named, request, &asset, cx)
     }
@@ -133,9 +132,9 @@ impl Lists {
         stream: &str,
         requested: &PageRequest,
         request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let named = (consumer_names(stream, request, cx).unwrap_or_default(), requested);
+        let named = (consumer_names(stream, request, cx.facts).unwrap_or_default(), requested);
         let asset = |name: &str| asset(&request.account, stream, Some(name));
         let call = Call::Stream { stream, call: StreamCall::ConsumerList };
         self.list(call, "consumers", named, request, &asset, cx)
@@ -148,14 +147,14 @@ impl Lists {
         (names, requested): (Vec<String>, &PageRequest),
         request: &Request<'_>,
         asset: &dyn Fn(&str) -> Asset,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         self.check_room(&request.account)?;
         let (mut page, part) = Page::of(&names, requested.offset, LIST_LIMIT);
         if part.is_empty() {
             page.total = 0;
         }
-        let assignments = cx.meta.assignments();
+        let assignments = &cx.facts.assignments;
         let account = &request.account;
         let bytes = if let Call::Stream { stream, .. } = call {
             let found = part.iter().filter_map(|name| assignments.consumer(account, stream, name));
@@ -183,14 +182,14 @@ impl Lists {
 
         for name in part {
             let asset = asset(name);
-            if let Some(reason) = offline_reason(&asset, cx) {
+            if let Some(reason) = offline_reason(&asset, cx.facts) {
                 list.offline.insert(name.clone(), reason);
                 list.found.insert(name.clone(), None);
                 continue;
             }
 
             let mut known = None;
-            if cx.meta.check_available(&asset, cx.nodes).is_err() {
+            if cx.check_available(&asset).is_err() {
                 list.unreachable.push(name.clone());
                 known = assigned_info(&asset, cx).map(Bytes::from);
             }
@@ -201,13 +200,13 @@ impl Lists {
                     None => format!("$JSC.SI.{account}.{stream}"),
                     Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
                 };
-                cx.send_request(&subject, &inbox, b"");
+                cx.local().send_request(&subject, &inbox, b"");
             }
             list.found.insert(name.clone(), known);
         }
 
         if list.missing == 0 || self.pending.len() >= MAX_LISTS {
-            end_list(list, cx);
+            end_list(list, &mut cx.local());
         } else {
             self.pending.insert(id, list);
         }
@@ -215,7 +214,7 @@ impl Lists {
     }
 
     /// Adds a received info to its list, and sends the list if it is now complete.
-    pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut LocalContext<'_>) {
         let Some(id) = self.inbox.request_of(&message.subject) else { return };
         let Some(list) = self.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<AssetNames>(&message.payload) else { return };
@@ -233,7 +232,7 @@ impl Lists {
         }
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut LocalContext<'_>) {
         while let Some((id, _)) = self.pending.iter().find(|(_, list)| list.until <= cx.time) {
             let id = *id;
             if let Some(list) = self.pending.remove(&id) {
@@ -251,11 +250,11 @@ impl Lists {
 fn stream_names(
     requested: &PageRequest,
     request: &Request<'_>,
-    cx: &ClusterContext<'_>,
+    facts: &ClusterFacts,
 ) -> Vec<String> {
     let filter = Tokenized::new(requested.subject.as_bytes());
     let collides = |own: &String| filter.collides_with(own.as_bytes());
-    let streams = cx.meta.assignments().streams(&request.account);
+    let streams = facts.assignments.streams(&request.account);
     let configs = streams.map(|stream| &stream.assignment.stream.config);
     let wanted = configs
         .filter(|config| requested.subject.is_empty() || config.subjects.iter().any(collides));
@@ -266,18 +265,18 @@ fn stream_names(
 fn consumer_names(
     stream: &str,
     request: &Request<'_>,
-    cx: &ClusterContext<'_>,
+    facts: &ClusterFacts,
 ) -> Option<Vec<String>> {
-    let found = cx.meta.assignments().stream(&request.account, stream)?;
+    let found = facts.assignments.stream(&request.account, stream)?;
     Some(found.consumers.keys().cloned().collect())
 }
 
 pub(crate) fn name_streams(
     requested: &PageRequest,
     request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) {
-    let names = stream_names(requested, request, cx);
+    let names = stream_names(requested, request, cx.facts);
     let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
     let names = StreamNames { page, streams: (!names.is_empty()).then(|| part.to_vec()) };
     request.respond(Call::StreamNames.response_type(), None, names, cx);
@@ -287,17 +286,17 @@ pub(crate) fn name_consumers(
     stream: &str,
     requested: &PageRequest,
     request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Result<(), ApiError> {
-    let names = consumer_names(stream, request, cx).ok_or(ErrorKind::StreamNotFound)?;
+    let names = consumer_names(stream, request, cx.facts).ok_or(ErrorKind::StreamNotFound)?;
     let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
     let kind = Call::Stream { stream, call: StreamCall::ConsumerNames }.response_type();
     request.respond(kind, None, ConsumerNames { page, consumers: part.to_vec() }, cx);
     Ok(())
 }
 
-fn offline_reason(asset: &Asset, cx: &ClusterContext<'_>) -> Option<String> {
-    let stream = cx.meta.assignments().stream(&asset.account, &asset.stream)?;
+fn offline_reason(asset: &Asset, facts: &ClusterFacts) -> Option<String> {
+    let stream = facts.assignments.stream(&asset.account, &asset.stream)?;
     match &asset.consumer {
         None => stream.offline_reason(),
         Some(name) => stream.consumer_offline_reason(stream.consumers.get(name)?),
@@ -306,8 +305,8 @@ fn offline_reason(asset: &Asset, cx: &ClusterContext<'_>) -> Option<String> {
 
 /// Builds the info of an asset for which no server can reply: the asset's assignment with an empty
 /// state.
-fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
-    let stream = cx.meta.assignments().stream(&asset.account, &asset.stream)?;
+fn assigned_info(asset: &Asset, cx: &LeaderContext<'_>) -> Option<Vec<u8>> {
+    let stream = cx.facts.assignments.stream(&asset.account, &asset.stream)?;
     let (mut info, group) = match &asset.consumer {
         None => {
             let state =
@@ -332,71 +331,15 @@ fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
 
     info["ts"] = json!(cx.now);
     info["cluster"] = json!(ClusterInfo {
-        name: cx.nodes.cluster_of(&group.cluster, &group.peers).to_owned(),
+        name: cx.facts.nodes.cluster_of(&group.cluster, &group.peers).to_owned(),
         raft_group: group.name.clone(),
-        replicas: group.peers.iter().map(|peer| peer_info(*peer, cx.nodes)).collect(),
+        replicas: group.peers.iter().map(|peer| peer_info(*peer, &cx.facts.nodes)).collect(),
         ..ClusterInfo::default()
     });
     Some(info.to_string().into_bytes())
 }
 
-/// Returns the info of an asset if this server leads the asset, or has a replica of a stream
-/// without a leader.
-fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Option<Vec<u8>> {
-    let stands_in = asset.consumer.is_none() && assets.is_leaderless_member(asset, cx);
-    if !assets.serves_reads(asset, cx) && !stands_in {
-        return None;
-    }
-    show_asset(asset, None, assets, cx);
-    let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
-    match &asset.consumer {
-        None => gojson::to_vec(&cx.with_stream(stream, |it, cx| it.listed_stream(cx))?).ok(),
-        Some(name) => {
-            let id = cx.engine.hosted_consumer(stream, name)?;
-            gojson::to_vec(&cx.with_stream(id, |it, cx| it.consumer_info(id, false, cx))??).ok()
-        }
-    }
-}
-
-/// Answers the meta leader's request for an asset's info, which the meta leader needs for a list.
-pub(crate) fn info_requested(
-    subject: &str,
-    message: &Incoming,
-    assets: &Assets,
-    cx: &mut ClusterContext<'_>,
-) {
-    let asset = match *subject.split('.').collect::<Vec<_>>() {
-        ["$JSC", "SI", account, stream] => asset(account, stream, None),
-        ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
-        _ => return,
-    };
-
-    let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-    if request.get("state") == Some(&Value::Bool(true)) {
-        // A Go leader asks all replicas for their state before it finishes a change of peers.
-        if let Some(state) = assets.replicas().complete_state(&asset, Index(1), cx) {
-            let report = serde_json::json!({ "peer": cx.own.to_string(), "state": state });
-            cx.send_response(&message.reply, report.to_string().as_bytes());
-        }
-    } else if let Some(mut json) = info_of(&asset, assets, cx) {
-        if message.payload == remote_consumers::REQUEST {
-            json = with_backup_fields(&json, &asset, cx).unwrap_or(json);
-        }
-        cx.send_response(&message.reply, &json);
-    }
-}
-
-/// Adds the fields that a backup needs to a consumer's info. Returns `None` for a stream.
-fn with_backup_fields(info: &[u8], asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
-    let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
-    let id = cx.engine.hosted_consumer(stream, asset.consumer.as_deref()?)?;
-    let consumer = cx.engine.consumer(id)?;
-    let state = Value::from(consumer.encode_for_backup(remote_consumers::MAX_ENTRIES, cx.now));
-    let fields = format!(",\"stream_end\":{},\"encoded_state\":{state}}}", consumer.stream_end());
-    Some([info.strip_suffix(b"}")?, fields.as_bytes()].concat())
-}
-
-fn end_list(list: PendingList, cx: &mut ClusterContext<'_>) {
+fn end_list(list: PendingList, cx: &mut LocalContext<'_>) {
     let PendingList { request, kind, assets, page, found, offline, unreachable, .. } = list;
     let is_missing =
         |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());

@@ -1,7 +1,9 @@
 //! The JetStream API of a cluster: choosing the server that serves a request, and serving it.
 
 pub(crate) mod admin;
+pub(crate) mod asset_infos;
 mod balance;
+mod calls;
 pub(crate) mod consumer;
 mod delayed_replies;
 pub(crate) mod large_requests;
@@ -9,3 +11,5 @@ pub(crate) mod lists;
 pub(crate) mod remote_consumers;
 pub(crate) mod router;
 pub(crate) mod stream;
+pub(crate) mod stream_router;
+mod waiting;

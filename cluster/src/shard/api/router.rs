@@ -6,70 +6,53 @@
 //! reply.
 //!
 //! Within a server, the meta shard receives all requests, and forwards requests for a stream or
-//! consumer leader to the stream's shard. If this server is the meta leader, the stream's shard
+//! consumer leader to the [stream's shard](super::stream_router). If this server is the meta leader, the stream's shard
 //! sends back the requests that it cannot answer.
-//!
-//! Invariant: both the number of waiting requests and the time that each request waits are bounded.
 
 use super::admin::Admin;
+use super::calls::{asset_of, consumer_to_reset, is_info, is_read};
 use super::consumer::ConsumerApi;
 use super::delayed_replies::{DelayedReplies, PauseQuery, ReplyCondition};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
-use super::remote_consumers::RemoteConsumers;
 use super::stream::StreamApi;
+use super::waiting::{WaitingRequest, WaitingRequests};
 use crate::meta::Assignments;
 use crate::meta::convergence::Asset;
-use crate::shard::assets::Assets;
-use crate::shard::assets::failures::Failures;
-use crate::shard::assets::info::show_asset;
-use crate::shard::control::asset;
-use crate::shard::exchange::META_SHARD;
-use crate::shard::groups::partners::Suspicion;
+use crate::meta::convergence::asset;
+use crate::shard::meta::context::LeaderContext;
 use crate::shard::meta::foreign_cluster;
 use crate::shard::meta::membership::{expects_servers, usable_servers};
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::monitor::usage::Usage;
-use crate::shard::replica::reads::{Read, is_strong};
-use crate::shard::requests::passed_requests::{self, is_copy};
+use crate::shard::requests::forwarding;
+use crate::shard::requests::passed_requests::is_copy;
 use crate::shard::requests::relay::{self, Relay, RepeatPolicy};
-use crate::shard::requests::request::{PendingRequest, Request, request_info};
-use crate::shard::{ClusterContext, Settings};
 use cluster_raft::types::Index;
-use jetstream::shard::{ConsumerEntry, ConsumerId, Requester as Sender, StreamId, Target};
-use jetstream_api::command::{self, Command};
+use cluster_replication::context::LocalContext;
+use cluster_replication::request::Request;
+use cluster_replication::request::request_info;
+use cluster_replication::settings::Settings;
+use jetstream::shard::{Requester as Sender, Target};
+use jetstream_api::command::Command;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::message::Incoming;
-use jetstream_api::responses::Success;
-use jetstream_api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
+use jetstream_api::subjects::{Call, is_for_cluster};
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// How long a request waits for the claims of its account, or for a leader.
-const REQUEST_WAIT: Time = Time::from_secs(2);
-/// The maximum number of waiting requests. Further requests are served without waiting.
-const MAX_WAITING: usize = 1_024;
 /// The period after this server's startup during which other servers may be starting too.
 const START_PERIOD: Time = Time::from_secs(30);
 
-/// The condition that a request waits for.
+/// What a request waits for.
 enum WaitCondition {
     /// This server has loaded the account.
     Account(String),
     /// This server has applied the meta log up to this entry.
     Applied(Index),
-    /// This server leads the stream or consumer, and hears from its quorum.
-    Lead(Asset),
-    /// The stream or consumer has a leader.
-    Election(Asset),
-    /// The work queue has applied its deferred removals, or has a new leader.
-    Removals(Asset),
-    /// The stream or consumer that this server led until recently has a new leader, to which the
-    /// request can be passed.
-    Successor(Asset),
     /// This server, which was elected meta leader, has applied its log.
     MetaLead,
     /// This server is the meta leader, and either has more than this number of usable servers or
@@ -77,15 +60,6 @@ enum WaitCondition {
     Servers(usize),
     /// The stream that is scaling down has chosen which peers stay.
     Peers(Asset),
-    /// Other servers have sent the consumer states for a backup of the stream.
-    Consumers(Asset, RemoteConsumers),
-}
-
-/// A request that this server cannot serve yet.
-struct WaitingRequest {
-    awaited: WaitCondition,
-    request: PendingRequest,
-    until: Time,
 }
 
 /// Returns whether a message without `Nats-Request-Info` is a request from a user of the system
@@ -99,72 +73,6 @@ fn is_from_system_user(message: &Incoming) -> bool {
     !(reply.is_empty() || reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK."))
 }
 
-/// Returns the stream or consumer whose leader answers a call, or `None` if no asset leader does.
-/// For the creation of a consumer, see [`creates_direct_consumer`].
-fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
-    match *call {
-        Call::Stream {
-            stream,
-            call:
-                StreamCall::Info
-                | StreamCall::Purge
-                | StreamCall::MessageGet
-                | StreamCall::MessageDelete
-                | StreamCall::LeaderStepdown
-                | StreamCall::Snapshot,
-        }
-        | Call::ConsumerCreate { stream } => Some(asset(account, stream, None)),
-        Call::Consumer {
-            stream,
-            consumer,
-            call:
-                ConsumerCall::Info
-                | ConsumerCall::Unacked
-                | ConsumerCall::Unpin
-                | ConsumerCall::LeaderStepdown,
-        } => Some(asset(account, stream, Some(consumer))),
-        _ => None,
-    }
-}
-
-/// Returns whether a leader answers a call from its local state. Other calls need a commit, which
-/// proves that the leader still leads.
-fn is_read(call: &Call<'_>) -> bool {
-    match call {
-        Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
-        Call::Stream { call, .. } => matches!(
-            call,
-            StreamCall::Info
-                | StreamCall::MessageGet
-                | StreamCall::Snapshot
-                | StreamCall::ConsumerNames
-                | StreamCall::ConsumerList
-        ),
-        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info | ConsumerCall::Unacked),
-        _ => false,
-    }
-}
-
-/// Returns whether a call asks for the info of a stream or consumer. A client may ask while another
-/// client is creating the asset.
-fn is_info(call: &Call<'_>) -> bool {
-    matches!(
-        call,
-        Call::Stream { call: StreamCall::Info, .. }
-            | Call::Consumer { call: ConsumerCall::Info, .. }
-    )
-}
-
-/// Returns whether it is harmless for two leaders of an asset to both serve a call.
-fn is_repeatable(call: &Call<'_>) -> bool {
-    is_info(call)
-        || matches!(
-            call,
-            Call::Stream { call: StreamCall::MessageGet, .. }
-                | Call::Consumer { call: ConsumerCall::Unacked, .. }
-        )
-}
-
 /// Returns how to repeat a local client's request that a starting cluster may drop, or `None` if
 /// the request is not repeated.
 ///
@@ -173,9 +81,9 @@ fn is_repeatable(call: &Call<'_>) -> bool {
 fn repeat_at_start(
     account: &str,
     request: &Incoming,
-    cx: &ClusterContext<'_>,
+    cx: &LeaderContext<'_>,
 ) -> Option<RepeatPolicy> {
-    let assignments = cx.meta.assignments();
+    let assignments = &cx.facts.assignments;
     let is_recovering = assignments.is_recovering();
     if !is_recovering && START_PERIOD <= cx.time {
         return None;
@@ -188,7 +96,8 @@ fn repeat_at_start(
             .then_some(RepeatPolicy::Once);
     }
     let stream = assignments.stream(account, call.stream());
-    let is_old = stream.is_some_and(|it| cx.started_after(it.assignment.created.to_timestamp()));
+    let is_old = stream
+        .is_some_and(|it| cx.facts.started_after(it.assignment.created.to_timestamp(), cx.time));
     (is_info(&call) && (is_recovering || is_old)).then_some(RepeatPolicy::UntilAnswered)
 }
 
@@ -227,33 +136,6 @@ fn creates_named_watcher(body: &[u8]) -> bool {
     })
 }
 
-/// Returns whether the leader of an asset may serve a request that is not repeatable.
-fn admit_once(
-    asset: &Asset,
-    request: &Request<'_>,
-    assets: &mut Assets,
-    cx: &ClusterContext<'_>,
-) -> bool {
-    match assets.led_term_mut(asset, cx.engine) {
-        Some(led) => led.admit(request.message, cx.time),
-        None => !is_copy(request.message),
-    }
-}
-
-/// Returns the id of `asset` if the asset is a stream that this server leads and that has deferred
-/// removals.
-fn deferring_stream(asset: &Asset, cx: &ClusterContext<'_>) -> Option<StreamId> {
-    let id = cx.engine.hosted(&asset.account, &asset.stream)?;
-    (asset.consumer.is_none() && cx.engine.stream(id)?.has_deferred_removals()).then_some(id)
-}
-
-/// Returns the consumer that a request asks to reset, or `None` for any other request.
-fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
-    let (stream, consumer) =
-        request.subject.strip_prefix("$JS.API.CONSUMER.RESET.")?.split_once('.')?;
-    Some(asset(&request.account, stream, Some(consumer)))
-}
-
 /// Returns whether the cause of an error can disappear when a server joins or comes back.
 fn is_for_lack_of_servers(error: &ApiError) -> bool {
     use ErrorKind::{ClusterNoPeers, ConsumerOffline, InsufficientResources, StreamOffline};
@@ -264,8 +146,6 @@ fn is_for_lack_of_servers(error: &ApiError) -> bool {
 
 /// The parts of a shard that requests are passed to.
 pub(crate) struct Handlers<'a> {
-    pub assets: &'a mut Assets,
-    pub failures: &'a Failures,
     pub reconciler: &'a mut Reconciler,
     pub usage: &'a Usage,
 }
@@ -276,7 +156,7 @@ pub(crate) struct Router {
     lists: Lists,
     admin: Admin,
     delayed: DelayedReplies,
-    waiting: Vec<WaitingRequest>,
+    waiting: WaitingRequests<WaitCondition>,
     /// The per-account budgets for large requests to this meta leader.
     large_requests: LargeRequests,
     /// The per-account budgets for large replies to this server's clients.
@@ -290,7 +170,7 @@ impl Router {
             lists: Lists::new(random),
             admin: Admin::default(),
             delayed: DelayedReplies::default(),
-            waiting: Vec::new(),
+            waiting: WaitingRequests::new(),
             large_requests: LargeRequests::default(),
             large_replies: LargeRequests::default(),
         }
@@ -317,24 +197,20 @@ impl Router {
 
     /// Finishes the lists that have timed out, and expires or repeats the relayed requests that are
     /// due.
-    pub(crate) fn tick(&mut self, to: &mut Handlers<'_>, cx: &mut ClusterContext<'_>) {
-        self.lists.tick(cx);
-        self.relay.tick(cx);
+    pub(crate) fn tick(&mut self, to: &mut Handlers<'_>, cx: &mut LeaderContext<'_>) {
+        self.lists.tick(&mut cx.local());
+        self.relay.tick(&mut cx.local());
 
-        let can_reply = cx.meta.leader().is_some() && !cx.meta.assignments().is_recovering();
+        let can_reply = cx.meta.leader().is_some() && !cx.facts.assignments.is_recovering();
         for outbound in self.relay.take_repetitions(can_reply, cx.time) {
             let Some(info) = request_info(&outbound) else { continue };
-            relay::publish(&cx.settings.system_account, &outbound, cx.out);
+            relay::publish(&cx.facts.settings.system_account, &outbound, cx.out);
             self.serve(&outbound, info, true, to, cx);
         }
     }
 
     /// Continues the pending request to balance the cluster, if any.
-    pub(crate) fn tick_balance(
-        &mut self,
-        reconciler: &mut Reconciler,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(crate) fn tick_balance(&mut self, reconciler: &mut Reconciler, cx: &mut LeaderContext<'_>) {
         self.admin.balance_mut().tick(&mut self.lists, reconciler, cx);
     }
 
@@ -344,18 +220,14 @@ impl Router {
         &mut self,
         subject: &str,
         message: &Incoming,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) -> bool {
         if !self.lists.is_for(subject) {
             return self.relay.forward_reply(message, cx);
         }
-        for request in &mut self.waiting {
-            if let WaitCondition::Consumers(_, remote) = &mut request.awaited {
-                remote.received(subject, &message.payload);
-            }
-        }
+
         self.admin.balance_mut().on_reply(subject, &message.payload);
-        self.delayed.info_received(subject, &message.payload, cx);
+        self.delayed.info_received(subject, &message.payload, cx.facts);
         self.lists.listed(message, cx);
         true
     }
@@ -367,12 +239,12 @@ impl Router {
         message: Incoming,
         sender: &dyn Sender,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
-        if account != cx.settings.system_account {
+        if account != cx.facts.settings.system_account {
             return self.relay_request(account, message, sender, to, cx);
         }
-        if foreign_cluster::is_foreign_request(&message, cx) {
+        if foreign_cluster::is_foreign_request(&message, cx.groups) {
             return;
         }
 
@@ -402,7 +274,7 @@ impl Router {
         message: Incoming,
         sender: &dyn Sender,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let mut members = match sender.info() {
             Value::Object(members) => members,
@@ -414,9 +286,9 @@ impl Router {
             members.insert("svc".to_owned(), account.into());
         }
 
-        let own = &cx.settings.cluster;
+        let own = &cx.facts.settings.cluster;
         members.insert("cluster".to_owned(), own.clone().into());
-        let mut alternates = cx.nodes.clusters();
+        let mut alternates = cx.facts.nodes.clusters();
         alternates.retain(|cluster| cluster != own);
         if !alternates.is_empty() {
             // Clusters without a gateway connection, such as leafnode clusters, come last.
@@ -429,44 +301,31 @@ impl Router {
         let info = Value::Object(members);
         let reply = self.relay.expect(account, &message, cx.time);
         let mut outbound = relay::outbound(message, reply, &info);
-        foreign_cluster::address_request(&mut outbound, cx);
+        foreign_cluster::address_request(&mut outbound, cx.facts, cx.groups);
         if let Some(call) = std::str::from_utf8(&outbound.subject).ok().and_then(Call::parse)
             && let Err(error) =
-                self.large_replies.admit_reply(account, &call, cx.meta.assignments(), cx.time)
+                self.large_replies.admit_reply(account, &call, &cx.facts.assignments, cx.time)
             && let Some(request) = Request::new(&outbound, info.clone())
         {
-            return request.refuse(&call, error, cx);
+            return request.refuse(&call, error, &mut cx.local());
         }
 
         if let Some(repeat) = repeat_at_start(account, &outbound, cx) {
             self.relay.keep_copy(&outbound, repeat);
         }
-        relay::publish(&cx.settings.system_account, &outbound, cx.out);
+        relay::publish(&cx.facts.settings.system_account, &outbound, cx.out);
         self.serve(&outbound, info, true, to, cx);
     }
 
-    /// Handles a request that another shard has forwarded.
-    pub(crate) fn forwarded(
-        &mut self,
-        message: &Incoming,
-        to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Some(request) = request_info(message).and_then(|info| Request::new(message, info))
-        else {
-            return;
-        };
-        cx.shards.shared().forwarded.remove(cx.shard.index, &request);
-        if !cx.shards.is_meta_shard() {
-            return self.serve_request(&request, true, to, cx);
-        }
-        // The stream's shard sent the request back because it does not lead the asset. If no other
-        // server can lead the asset either, the meta leader replies with the reason.
-        if cx.meta.leads()
+    /// Handles a request that the stream's shard has sent back because it does not lead the asset. If
+    /// no other server can lead the asset either, the meta leader replies with the reason.
+    pub(crate) fn forwarded(message: &Incoming, cx: &mut LeaderContext<'_>) {
+        if let Some(request) = forwarding::receive(message, cx.facts)
+            && cx.meta.leads()
             && let Some(call) = Call::parse(request.subject)
             && let Some(asset) = asset_of(&call, &request.account)
         {
-            request.refuse_unavailable(&asset, &call, cx);
+            refuse_unavailable(&request, &asset, &call, cx);
         }
     }
 
@@ -475,7 +334,7 @@ impl Router {
         &mut self,
         copy: &Incoming,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         if let Some(info) = request_info(copy) {
             self.serve(copy, info, true, to, cx);
@@ -488,35 +347,11 @@ impl Router {
         info: Value,
         may_wait: bool,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         if let Some(request) = Request::new(message, info) {
             self.serve_request(&request, may_wait, to, cx);
         }
-    }
-
-    fn serve_request(
-        &mut self,
-        request: &Request<'_>,
-        may_wait: bool,
-        to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        if cx.shards.is_disabled() {
-            return;
-        }
-        let may_wait = may_wait && self.waiting.len() < MAX_WAITING;
-        if cx.shards.is_meta_shard() {
-            self.serve_on_meta_shard(request, may_wait, to, cx);
-        } else {
-            self.serve_on_stream_shard(request, may_wait, to.assets, to.failures, cx);
-        }
-    }
-
-    fn wait(&mut self, request: &Request<'_>, awaited: WaitCondition, cx: &ClusterContext<'_>) {
-        let request = PendingRequest::new(request);
-        let until = cx.time + REQUEST_WAIT;
-        self.waiting.push(WaitingRequest { awaited, request, until });
     }
 
     /// Holds a request that the meta leader would reject with `error`, if an expected server may
@@ -525,22 +360,26 @@ impl Router {
         &mut self,
         request: &Request<'_>,
         error: &ApiError,
-        cx: &ClusterContext<'_>,
+        cx: &LeaderContext<'_>,
     ) -> bool {
         let waits = is_for_lack_of_servers(error) && expects_servers(cx);
         if waits {
-            self.wait(request, WaitCondition::Servers(usable_servers(cx)), cx);
+            self.waiting.hold(request, WaitCondition::Servers(usable_servers(cx)), cx.time);
         }
         waits
     }
 
-    fn serve_on_meta_shard(
+    fn serve_request(
         &mut self,
         request: &Request<'_>,
         may_wait: bool,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
+        if cx.facts.is_disabled() {
+            return;
+        }
+        let may_wait = may_wait && self.waiting.has_room();
         let account = &request.account;
         if may_wait
             && cx.meta.leads()
@@ -548,11 +387,11 @@ impl Router {
             && cx.out.load_account(account)
         {
             let awaited = WaitCondition::Account(account.clone());
-            return self.wait(request, awaited, cx);
+            return self.waiting.hold(request, awaited, cx.time);
         }
 
         if is_for_cluster(request.subject) {
-            return self.admin.serve(request, to.assets, to.reconciler, &mut self.delayed, cx);
+            return self.admin.serve(request, to.reconciler, &mut self.delayed, cx);
         }
 
         let call = Call::parse(request.subject);
@@ -566,8 +405,7 @@ impl Router {
             Some(call) => asset_of(call, account),
         };
         if let Some(asset) = asset {
-            if let Some(call) = call.filter(|it| is_info(it) && !cx.meta.assignments().has(&asset))
-            {
+            if let Some(call) = call.filter(|it| is_info(it) && !cx.facts.assignments.has(&asset)) {
                 return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
             }
 
@@ -575,40 +413,45 @@ impl Router {
             // request, a later request may have created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown =
-                cx.meta.leads() && !is_known(cx.meta.planned()) && !is_known(cx.meta.assignments());
+                cx.meta.leads() && !is_known(cx.planned()) && !is_known(&cx.facts.assignments);
             if let Some(call) = call
                 && is_unknown
             {
-                return request.refuse_unavailable(&asset, &call, cx);
+                return refuse_unavailable(request, &asset, &call, cx);
             }
             if may_wait
                 && cx.meta.leads()
-                && let Err(error) = cx.meta.check_available(&asset, cx.nodes)
+                && let Err(error) = cx.check_available(&asset)
                 && self.hold_for_servers(request, &error, cx)
             {
                 return;
             }
-            return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
+            return forwarding::forward(
+                cx.facts.shard.holder_of(account, &asset.stream),
+                request,
+                &mut cx.local(),
+            );
         }
 
         if is_copy(request.message) {
             return;
         }
         let Some(call) = call else { return };
-        if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
+        if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.facts.own) {
             // This server was elected meta leader but is not ready to serve yet. Hold the request,
             // because the other servers already expect this server to reply.
-            return self.wait(request, WaitCondition::MetaLead, cx);
+            return self.waiting.hold(request, WaitCondition::MetaLead, cx.time);
         }
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
             && may_wait
             && cx.meta.leads()
-            && cx.meta.planned().is_choosing_peers(account, stream)
+            && cx.planned().is_choosing_peers(account, stream)
         {
             // Wait until the stream has chosen which peers stay. A consumer that is placed on a
             // departing peer would have to move while it delivers.
-            let awaited = WaitCondition::Peers(crate::shard::control::asset(account, stream, None));
-            return self.wait(request, awaited, cx);
+            let awaited =
+                WaitCondition::Peers(crate::meta::convergence::asset(account, stream, None));
+            return self.waiting.hold(request, awaited, cx.time);
         }
 
         let may_be_stale = is_read(&call) && cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
@@ -616,11 +459,11 @@ impl Router {
             || cx.meta.is_leaderless(cx.groups, cx.time)
             || cx.meta.lacks_successor(cx.groups)
         {
-            request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
+            request.refuse(&call, ErrorKind::ClusterNotAvail.into(), &mut cx.local());
         } else if cx.meta.leads() && cx.engine.takes_request(account, &call, cx.now) {
             let Err(error) = self.serve_as_meta_leader(&call, request, to, cx) else { return };
             if !(may_wait && self.hold_for_servers(request, &error, cx)) {
-                request.refuse(&call, error, cx);
+                request.refuse(&call, error, &mut cx.local());
             }
         }
     }
@@ -636,7 +479,7 @@ impl Router {
         call: &Call<'_>,
         request: &Request<'_>,
         may_wait: bool,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let leads = cx.meta.leads();
         if let Some(raft) = cx.groups.raft(cx.meta.id())
@@ -645,167 +488,53 @@ impl Router {
             let (committed, applied) = raft.progress();
             let awaited = if leads { committed } else { raft.last().index };
             if applied < awaited && cx.meta.leader().is_some() {
-                return self.wait(request, WaitCondition::Applied(awaited), cx);
+                return self.waiting.hold(request, WaitCondition::Applied(awaited), cx.time);
             }
         }
 
         if !leads {
-            return cx.forward(cx.shard.holder_of(&asset.account, &asset.stream), request);
+            return forwarding::forward(
+                cx.facts.shard.holder_of(&asset.account, &asset.stream),
+                request,
+                &mut cx.local(),
+            );
         }
-        let missing = match cx.meta.assignments().stream(&asset.account, &asset.stream) {
+        let missing = match cx.facts.assignments.stream(&asset.account, &asset.stream) {
             Some(_) => ErrorKind::ConsumerNotFound,
             None => ErrorKind::StreamNotFound,
         };
         // The Go server checks the body first for a consumer, but not for a stream.
-        let malformed = asset.consumer.as_ref().and_then(|_| request.parse(call, cx).err());
-        request.refuse_as_meta_leader(call, Err(malformed.unwrap_or_else(|| missing.into())), cx);
-    }
-
-    fn serve_on_stream_shard(
-        &mut self,
-        request: &Request<'_>,
-        may_wait: bool,
-        assets: &mut Assets,
-        failures: &Failures,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Some(call) = Call::parse(request.subject) else {
-            let Some(consumer) = consumer_to_reset(request) else { return };
-            if may_wait && self.hold_between_leaders(&consumer, request, assets, cx) {
-                return;
-            }
-            if assets.leads_asset(&consumer, cx.engine)
-                && admit_once(&consumer, request, assets, cx)
-            {
-                show_asset(&consumer, None, assets, cx);
-                request.serve_locally(cx);
-            }
-            return;
-        };
-
-        let Some(asset) = asset_of(&call, &request.account) else { return };
-        if let Some(error) = failures.offline_error(&asset, cx) {
-            return request.refuse(&call, error, cx);
-        }
-        if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
-            cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
-        }
-
-        if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {
-            // Hold the request until the asset has a leader, because no server would reply during
-            // the election.
-            return self.wait(request, WaitCondition::Election(asset), cx);
-        }
-        if may_wait
-            && !is_repeatable(&call)
-            && self.hold_between_leaders(&asset, request, assets, cx)
-        {
-            return;
-        }
-        if may_wait
-            && is_read(&call)
-            && assets.leads_asset(&asset, cx.engine)
-            && !assets.serves_reads(&asset, cx)
-        {
-            // The followers may merely be slow, so wait. If they have instead elected another
-            // leader, that leader's reply arrives first.
-            return self.wait(request, WaitCondition::Lead(asset), cx);
-        }
-        if may_wait
-            && is_repeatable(&call)
-            && let Some(stream) = deferring_stream(&asset, cx)
-        {
-            // Apply the deferred removals first. Otherwise the reply would include messages that
-            // have already been acknowledged.
-            cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
-            return self.wait(request, WaitCondition::Removals(asset), cx);
-        }
-
-        self.serve_asset_request(&asset, &call, request, assets, cx);
-    }
-
-    /// Holds a non-repeatable request if this server is the former leader of the asset, has
-    /// received the request from the former leader (see [`passed_requests`]), or leads the asset
-    /// but may not serve yet. Returns whether the request is held.
-    fn hold_between_leaders(
-        &mut self,
-        asset: &Asset,
-        request: &Request<'_>,
-        assets: &mut Assets,
-        cx: &ClusterContext<'_>,
-    ) -> bool {
-        if (is_copy(request.message) && assets.awaits_leader(asset, cx))
-            || assets.prepares_to_serve(asset, cx.engine)
-        {
-            self.wait(request, WaitCondition::Lead(asset.clone()), cx);
-            return true;
-        }
-
-        if !assets.is_leaderless_member(asset, cx)
-            && let Some(id) = assets.replicas().group_of(asset, cx.engine)
-            && let Some(raft) = cx.groups.raft(id)
-            && let Some(led) = assets.led_term_mut(asset, cx.engine)
-            && let Some(message) =
-                led.copy_for_successor(request.message, raft.handed_over_in(), cx.time)
-            && let Some(copy) = Request::new(&message, request.info.clone())
-        {
-            self.wait(&copy, WaitCondition::Successor(asset.clone()), cx);
-            return true;
-        }
-        false
+        let malformed =
+            asset.consumer.as_ref().and_then(|_| request.parse(call, &mut cx.local()).err());
+        refuse_as_meta_leader(request, call, Err(malformed.unwrap_or_else(|| missing.into())), cx);
     }
 
     /// Serves the waiting requests that are ready or have timed out.
     pub(crate) fn serve_waiting_requests(
         &mut self,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
-        self.delayed.tick(cx);
-        for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
+        self.delayed.tick(&mut cx.local());
+        for WaitingRequest { awaited, request, until } in self.waiting.take() {
             let is_ready = match &awaited {
                 WaitCondition::Account(account) => cx.engine.accounts().is_enabled(account),
                 WaitCondition::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
-                WaitCondition::Election(asset) | WaitCondition::Removals(asset)
-                    if to.assets.successor(asset, cx).is_some() =>
-                {
-                    // Publish the request again: when it first arrived, the successor may still
-                    // have expected this server to reply.
-                    request.resume(|it| {
-                        relay::publish(&cx.settings.system_account, it.message, cx.out)
-                    });
-                    continue;
+                WaitCondition::MetaLead => {
+                    cx.meta.leads() || cx.meta.leader() != Some(cx.facts.own)
                 }
-                WaitCondition::Successor(asset) => {
-                    if let Some(successor) = to.assets.successor(asset, cx) {
-                        passed_requests::send(request.message(), successor, cx);
-                        continue;
-                    }
-                    to.assets.leads_asset(asset, cx.engine)
-                        || to.assets.is_leaderless_member(asset, cx)
-                }
-                WaitCondition::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
                 WaitCondition::Servers(usable) => {
                     usable_servers(cx) > *usable || !expects_servers(cx)
                 }
-                WaitCondition::Lead(asset) | WaitCondition::Election(asset) => {
-                    to.assets.serves_reads(asset, cx)
-                }
-                WaitCondition::Removals(asset) => {
-                    to.assets.serves_reads(asset, cx) && deferring_stream(asset, cx).is_none()
-                }
                 WaitCondition::Peers(Asset { account, stream, .. }) => {
-                    !cx.meta.planned().is_choosing_peers(account, stream)
+                    !cx.planned().is_choosing_peers(account, stream)
                 }
-                WaitCondition::Consumers(_, remote) => remote.is_due(cx.time),
             };
 
             if !is_ready && cx.time < until {
                 self.waiting.push(WaitingRequest { awaited, request, until });
-            } else if let WaitCondition::Consumers(stream, remote) = awaited {
-                request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
             } else {
                 // A new meta leader may have to wait for an account and for several servers in
                 // turn. The request keeps its original deadline.
@@ -823,73 +552,23 @@ impl Router {
         }
     }
 
-    /// Starts a backup when this server has the state of every assigned consumer. Rejects the
-    /// request if the states have not arrived by `until`.
-    fn back_up(
-        &mut self,
-        stream: Asset,
-        request: &Request<'_>,
-        mut remote: RemoteConsumers,
-        until: Time,
-        assets: &Assets,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let call = Call::Stream { stream: &stream.stream, call: StreamCall::Snapshot };
-        let id = match cx.engine.hosted(&stream.account, &stream.stream) {
-            Some(id) if assets.leads_asset(&stream, cx.engine) => id,
-            _ => return request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx),
-        };
-
-        let has_state = |consumer: ConsumerId| {
-            assets.replicas().group_id(consumer).is_none()
-                || cx.engine.consumer(consumer).is_some_and(ConsumerEntry::has_start)
-        };
-        let assigned = cx.meta.assignments().stream(&stream.account, &stream.stream);
-        let mut wanted: Vec<_> =
-            assigned.iter().flat_map(|it| it.consumers.values()).map(|it| &**it).collect();
-        wanted.retain(|consumer| {
-            // Also request the state of a local consumer that is moving to another server, because
-            // its replica may be deleted before the engine has copied its state.
-            let stays = consumer.group.has(cx.own) && consumer.group.desired.is_none();
-            !(stays && cx.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
-        });
-
-        match remote.collect(&wanted, &cx.settings.system_account, cx.time, cx.out) {
-            Ok(consumers) => {
-                if let Some(entry) = cx.engine.entry_mut(id) {
-                    entry.consumers_mut().set_remote(consumers);
-                }
-                request.serve_locally(cx);
-            }
-            Err(_) if cx.time < until && self.waiting.len() < MAX_WAITING => {
-                let awaited = WaitCondition::Consumers(stream, remote);
-                let request = PendingRequest::new(request);
-                self.waiting.push(WaitingRequest { awaited, request, until });
-            }
-            Err(name) => {
-                let text = format!("the state of consumer {name:?} is not available");
-                request.refuse(&call, ErrorKind::StreamSnapshot.with(text), cx);
-            }
-        }
-    }
-
     /// Serves a request, or returns the reason to reject it. A rejected request proposes nothing.
     fn serve_as_meta_leader(
         &mut self,
         call: &Call<'_>,
         request: &Request<'_>,
         to: &mut Handlers<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
         self.large_requests.admit(&request.account, request.message.payload.len(), cx.time)?;
 
         let (stream, consumer) = (call.stream(), call.consumer());
         let mut streams = StreamApi::new(request, to.reconciler);
         let consumers = ConsumerApi::new(request, stream);
-        match request.parse(call, cx)? {
-            Command::AccountInfo => account_info(call, request, to.usage, cx),
+        match request.parse(call, &mut cx.local())? {
+            Command::AccountInfo => account_info(call, request, to.usage, &mut cx.local()),
             Command::StreamNames(page) => {
-                lists::name_streams(&page, request, cx);
+                lists::name_streams(&page, request, &mut cx.local());
                 Ok(())
             }
             Command::StreamList(page) => self.lists.list_streams(&page, request, cx),
@@ -902,7 +581,9 @@ impl Router {
                 streams.remove_peer(stream, &peer, call, cx)
             }
             Command::RemovePeer(peer) => consumers.remove_peer(consumer, &peer, call, cx),
-            Command::ConsumerNames(page) => lists::name_consumers(stream, &page, request, cx),
+            Command::ConsumerNames(page) => {
+                lists::name_consumers(stream, &page, request, &mut cx.local())
+            }
             Command::ConsumerList(page) => self.lists.list_consumers(stream, &page, request, cx),
             Command::CreateConsumer(body) => consumers.create(body, cx),
             Command::DeleteConsumer => consumers.delete(consumer, cx),
@@ -917,7 +598,7 @@ impl Router {
                     request,
                     kind,
                     paused,
-                    cx,
+                    &mut cx.local(),
                 );
             }),
             // These commands go to an asset's leader (`asset_of`) or to `Admin::serve`.
@@ -933,129 +614,22 @@ impl Router {
             | Command::PurgeAccount(_) => Ok(()),
         }
     }
-
-    /// Serves a request for the leader of a stream or consumer. Other servers reply only when the
-    /// leader cannot.
-    fn serve_asset_request(
-        &mut self,
-        asset: &Asset,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let serves = if is_read(call) {
-            assets.serves_reads(asset, cx)
-        } else {
-            assets.leads_asset(asset, cx.engine)
-        };
-        if serves {
-            if is_repeatable(call) || admit_once(asset, request, assets, cx) {
-                self.serve_as_leader(asset, call, request, assets, cx);
-            }
-            return;
-        }
-
-        if assets.is_leaderless_member(asset, cx) {
-            if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
-                // Operators need to see the peers of a stream that has lost its quorum.
-                show_asset(asset, Some(&request.client), assets, cx);
-                return request.serve_locally(cx);
-            }
-            return request.refuse(call, ErrorKind::ClusterNotAvail.into(), cx);
-        }
-
-        if cx.shards.view().is_led_here {
-            cx.forward(META_SHARD, request);
-        } else if cx.shards.view().is_leaderless {
-            // Delay the error. The asset may still have a leader, whose reply must arrive first.
-            let error = ErrorKind::ClusterNotAvail.into();
-            let json = command::error_response(call, call.response_type(), error);
-            cx.engine_context().reply_later(&request.message.reply, json);
-        }
-    }
-
-    fn serve_as_leader(
-        &mut self,
-        asset: &Asset,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        match call {
-            Call::Stream { call: StreamCall::LeaderStepdown, .. }
-            | Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } => {
-                let group = assets.replicas().group_of(asset, cx.engine);
-                let outcome = request.parse(call, cx).and_then(|command| match command {
-                    Command::StepDown(body) => assets.step_down(group, body, cx),
-                    _ => Err(ErrorKind::BadRequest.into()),
-                });
-                // A consumer's reply need not be delayed, because the next request for the consumer
-                // waits for the election anyway.
-                match group {
-                    Some(id) if outcome.is_ok() && asset.consumer.is_none() => self.delayed.hold(
-                        id,
-                        ReplyCondition::Successor,
-                        request,
-                        call.response_type(),
-                        Success { success: true },
-                        cx,
-                    ),
-                    _ => request.reply_success(call, outcome, cx),
-                }
-            }
-            Call::Stream { call: StreamCall::Info, .. }
-            | Call::Consumer { call: ConsumerCall::Info, .. } => {
-                show_asset(asset, Some(&request.client), assets, cx);
-                request.serve_locally(cx);
-            }
-            Call::Stream { call: StreamCall::Snapshot, .. } => {
-                let has_old_peers = cx.meta_members().iter().any(|peer| cx.nodes.is_old(*peer));
-                cx.engine_context().set_old_peers(has_old_peers);
-                // If the request is invalid, the engine reports the error.
-                if matches!(request.parse(call, cx), Ok(Command::Snapshot(Ok(it))) if !it.no_consumers)
-                {
-                    let remote = RemoteConsumers::new(self.lists.new_inbox());
-                    let until = cx.time + REQUEST_WAIT;
-                    self.back_up(asset.clone(), request, remote, until, assets, cx);
-                } else {
-                    request.serve_locally(cx);
-                }
-            }
-            Call::Stream { call: StreamCall::MessageGet, .. } => {
-                let stream = cx.engine.hosted(&asset.account, &asset.stream);
-                match stream.filter(|stream| is_strong(*stream, cx.engine)) {
-                    Some(stream) => {
-                        let read = Read::MessageGet(PendingRequest::new(request));
-                        assets.replicas().read(stream, read, cx);
-                    }
-                    None => request.serve_locally(cx),
-                }
-            }
-            _ => {
-                if !assets.replicas().change_stream(&asset.stream, call, request, cx) {
-                    request.serve_locally(cx);
-                }
-            }
-        }
-    }
 }
 
 fn account_info(
     call: &Call<'_>,
     request: &Request<'_>,
     usage: &Usage,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Result<(), ApiError> {
-    let info = cx.engine.accounts().account_info_of(cx.meta.assignments(), &request.account);
+    let info = cx.engine.accounts().account_info_of(&cx.facts.assignments, &request.account);
     let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
 
     if !info.tiers.is_empty() {
         // A consumer counts in the tier of its own replica count, which may differ from its
         // stream's.
         info.tiers.values_mut().for_each(|tier| tier.consumers = 0);
-        for stream in cx.meta.assignments().streams(&request.account) {
+        for stream in cx.facts.assignments.streams(&request.account) {
             for found in stream.consumers.values() {
                 let replicas = found.consumer.config.replicas(&stream.assignment.stream.config);
                 if let Some(tier) = info.tiers.get_mut(&format!("R{replicas}")) {
@@ -1075,7 +649,7 @@ fn account_info(
 /// Returns whether a request creates a consumer that exists only on the leader of its stream, as
 /// the consumers of mirrors and sources do. On an interest stream or work queue, such consumers
 /// decide which messages are retained, so they are assigned like any other consumer.
-fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
+fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &LeaderContext<'_>) -> bool {
     let body = &request.message.payload;
     // Most consumers are not direct; avoid decoding their requests twice.
     if memchr::memmem::find(body, b"\"direct\"").is_none() {
@@ -1083,10 +657,39 @@ fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterCont
     }
 
     let Some(config) = RequestedConsumer::of(body) else { return false };
-    let origin = cx.meta.planned().stream(&request.account, stream);
+    let origin = cx.planned().stream(&request.account, stream);
     let has_retention = origin
         .is_some_and(|found| found.assignment.stream.config.retention != RetentionPolicy::Limits);
     config.direct && !(config.sourcing && !config.name.is_empty() && has_retention)
+}
+
+/// Replies with an error, as the meta leader, if no server can reply for an asset.
+fn refuse_unavailable(
+    request: &Request<'_>,
+    asset: &Asset,
+    call: &Call<'_>,
+    cx: &mut LeaderContext<'_>,
+) {
+    let verdict = cx.check_available(asset);
+    refuse_as_meta_leader(request, call, verdict, cx);
+}
+
+/// Replies with the error in `verdict`, if any. An admission error of the request itself takes
+/// precedence.
+fn refuse_as_meta_leader(
+    request: &Request<'_>,
+    call: &Call<'_>,
+    verdict: Result<(), ApiError>,
+    cx: &mut LeaderContext<'_>,
+) {
+    if let Err(error) = request.admission(cx.engine).check(&request.message.header).and(verdict) {
+        // Report the cluster as unavailable if this meta leader is isolated, because its error
+        // may be stale: a successor may have created the asset, or may be able to reach the
+        // asset's servers.
+        let is_isolated = cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
+        let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
+        request.refuse(call, error, &mut cx.local());
+    }
 }
 
 #[cfg(test)]

@@ -4,17 +4,18 @@
 //! nothing.
 
 use crate::meta::assignment::{ProposedConfig, StreamAssignment};
+use crate::meta::convergence::asset;
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::meta::placement::ChosenPeers;
 use crate::meta::planner::Departure;
-use crate::shard::ClusterContext;
 use crate::shard::assets::new_assignment;
-use crate::shard::control::asset;
+use crate::shard::meta::context::LeaderContext;
 use crate::shard::meta::reconcile::{Reconciler, check_single_move};
-use crate::shard::requests::request::Request;
 use cluster_raft::types::PeerId;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::request::Request;
 use jetstream::shard::PlannedStream;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -38,17 +39,17 @@ impl<'a> StreamApi<'a> {
         &mut self,
         stream: &str,
         StreamConfigRequest { config, pedantic }: StreamConfigRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let (catalogue, account) = (cx.meta.planned(), &self.request.account);
+        let (catalogue, account) = (cx.meta.planned(&cx.facts.assignments), &self.request.account);
         let assignment = match cx
             .engine
             .context(cx.now, cx.out)
             .plan_stream(catalogue, account, &config, pedantic)?
         {
             PlannedStream::There(_) => {
-                cx.meta.check_available(&asset(account, stream, None), cx.nodes)?;
-                (*cx.meta.planned_stream(account, stream)?).clone()
+                cx.check_available(&asset(account, stream, None))?;
+                (*cx.planned_stream(account, stream)?).clone()
             }
             PlannedStream::New(config) => self.assign_new_stream(config, cx)?,
         };
@@ -60,25 +61,31 @@ impl<'a> StreamApi<'a> {
     fn assign_new_stream(
         &mut self,
         config: StreamConfig,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<StreamAssignment, ApiError> {
-        let nearest = cx.settings.nearest_clusters(&self.request.client);
+        let nearest = cx.facts.settings.nearest_clusters(&self.request.client);
         let group = cx.plan(|planner, _| planner.stream_group(&config, &nearest))?;
-        Ok(new_assignment(self.request.client.clone(), cx.now.to_date_time(), config, group, cx))
+        Ok(new_assignment(
+            self.request.client.clone(),
+            cx.now.to_date_time(),
+            config,
+            group,
+            cx.random,
+        ))
     }
 
     pub(super) fn update(
         &mut self,
         stream: &str,
         StreamConfigRequest { config, pedantic }: StreamConfigRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let (catalogue, account) = (cx.meta.planned(), &self.request.account);
+        let (catalogue, account) = (cx.meta.planned(&cx.facts.assignments), &self.request.account);
         let config = cx
             .engine
             .context(cx.now, cx.out)
             .plan_stream_update(catalogue, account, stream, &config, pedantic)?;
-        let old = cx.meta.planned_stream(account, stream)?;
+        let old = cx.planned_stream(account, stream)?;
         self.reconfigure(&old, config, None, cx)
     }
 
@@ -89,15 +96,18 @@ impl<'a> StreamApi<'a> {
         old: &StreamAssignment,
         config: StreamConfig,
         destination: Option<ChosenPeers>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        cx.meta.check_available(&asset(old.account(), old.name(), None), cx.nodes)?;
-        let nearest = cx.settings.nearest_clusters(&self.request.client);
+        cx.check_available(&asset(old.account(), old.name(), None))?;
+        let nearest = cx.facts.settings.nearest_clusters(&self.request.client);
         let mut group =
             cx.plan(|planner, _| planner.update_stream(old, &config, &nearest, destination))?;
-        check_single_replica_is_at_rest(old, cx)?;
-        check_single_move(&group, usize::try_from(config.num_replicas).unwrap_or(1), cx)?;
-        if config.num_replicas == 1 && old.group.is_replicated() && cx.nodes.has_old_peer(&group) {
+        check_single_replica_is_at_rest(old, cx.facts)?;
+        check_single_move(&group, usize::try_from(config.num_replicas).unwrap_or(1), cx.facts)?;
+        if config.num_replicas == 1
+            && old.group.is_replicated()
+            && cx.facts.nodes.has_old_peer(&group)
+        {
             cx.plan(|planner, planned| {
                 let stream = planned.stream(old.account(), old.name());
                 planner.drop_old_peers(stream.ok_or(ErrorKind::StreamNotFound)?, &mut group)
@@ -113,10 +123,10 @@ impl<'a> StreamApi<'a> {
         &mut self,
         account: &str,
         stream: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let old = cx.meta.planned_stream(account, stream)?;
-        check_single_replica_is_at_rest(&old, cx)?;
+        let old = cx.planned_stream(account, stream)?;
+        check_single_replica_is_at_rest(&old, cx.facts)?;
         let new = cx.plan(|planner, _| planner.cancel(&old));
         let new = new.ok_or(ErrorKind::StreamReconfigureNotInProgress)?;
         self.reconciler.propose_stream_change(requested_by(new, self.request), cx);
@@ -126,9 +136,9 @@ impl<'a> StreamApi<'a> {
     pub(super) fn delete(
         &mut self,
         stream: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let assignment = (*cx.meta.planned_stream(&self.request.account, stream)?).clone();
+        let assignment = (*cx.planned_stream(&self.request.account, stream)?).clone();
         cx.propose(Op::RemoveStream(requested_by(assignment, self.request)));
         Ok(())
     }
@@ -139,9 +149,9 @@ impl<'a> StreamApi<'a> {
         stream: &str,
         peer: &str,
         call: &Call<'_>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let old = cx.meta.planned_stream(&self.request.account, stream)?;
+        let old = cx.planned_stream(&self.request.account, stream)?;
         let peer = find_peer(&old.group, peer)?;
         let departure = match call {
             Call::Stream { call: StreamCall::PeerRemove, .. } => Departure::Remove,
@@ -150,13 +160,13 @@ impl<'a> StreamApi<'a> {
 
         let group = cx.plan(|planner, _| planner.replace_peers(&old, &[peer], departure, &[]));
         let group = group.ok_or(ErrorKind::PeerRemap)?;
-        check_single_move(&group, old.replicas(), cx)?;
+        check_single_move(&group, old.replicas(), cx.facts)?;
         if group.target(old.replicas()).len() < old.replicas() {
             return Err(ErrorKind::PeerRemap.into());
         }
 
         self.reconciler.propose_stream_change(old.with_group(group), cx);
-        self.request.reply_success(call, Ok(()), cx);
+        self.request.reply_success(call, Ok(()), &mut cx.local());
         Ok(())
     }
 
@@ -165,10 +175,10 @@ impl<'a> StreamApi<'a> {
         &mut self,
         stream: &str,
         config: jetstream_api::config::StreamConfig,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Result<(), ApiError> {
-        let (catalogue, account) = (cx.meta.planned(), &self.request.account);
-        if cx.meta.planned().stream(account, stream).is_some() {
+        let (catalogue, account) = (cx.meta.planned(&cx.facts.assignments), &self.request.account);
+        if cx.planned().stream(account, stream).is_some() {
             // As on a standalone server, an invalid configuration is reported first.
             plan_restored(config, |it| {
                 cx.engine.context(cx.now, cx.out).validate_stream(catalogue, account, it)?;
@@ -193,18 +203,18 @@ impl<'a> StreamApi<'a> {
 
         // A Go server checks the settings that sealing has forced, and would have the stream removed
         // after the restore was confirmed.
-        if config.sealed && assignment.group.peers.iter().any(|peer| cx.nodes.is_go(*peer)) {
+        if config.sealed && assignment.group.peers.iter().any(|peer| cx.facts.nodes.is_go(*peer)) {
             let unsealed = StreamConfig { sealed: false, ..config };
             let engine = cx.engine.context(cx.now, cx.out);
-            engine.validate_stream(cx.meta.planned(), account, &unsealed)?;
+            engine.validate_stream(cx.meta.planned(&cx.facts.assignments), account, &unsealed)?;
         }
 
         // Prefer an online peer that is newer than version 2.14, because the preferred peer unpacks
         // the archive, and version 2.14 cannot read the archive format of 2.15.
         let group = &mut assignment.group;
         let candidates = group.preferred.iter().chain(&group.peers).copied();
-        let mut readers =
-            candidates.filter(|peer| cx.nodes.is_online(*peer) && !cx.nodes.is_old(*peer));
+        let mut readers = candidates
+            .filter(|peer| cx.facts.nodes.is_online(*peer) && !cx.facts.nodes.is_old(*peer));
         let reader = readers.next();
         group.preferred = reader.or(group.preferred);
 
@@ -238,9 +248,9 @@ fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAs
 /// assignment would make that server stop replicating.
 fn check_single_replica_is_at_rest(
     stream: &StreamAssignment,
-    cx: &ClusterContext<'_>,
+    facts: &ClusterFacts,
 ) -> Result<(), ApiError> {
-    if stream.replicas() == 1 && stream.is_moving() && cx.nodes.has_old_peer(&stream.group) {
+    if stream.replicas() == 1 && stream.is_moving() && facts.nodes.has_old_peer(&stream.group) {
         let text = "a single replica that moves from or to version 2.14 must arrive first";
         return Err(ErrorKind::StreamUpdate.with(text));
     }
@@ -249,11 +259,11 @@ fn check_single_replica_is_at_rest(
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::Settings;
     use crate::shard::tests::operator::{assert_has, assert_refused, durable};
     use crate::shard::tests::requests::{at_once, consumer};
     use crate::shard::tests::script::{error_code, numbers};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use cluster_replication::settings::Settings;
 
     use serde_json::{Value, json};
     use std::time::Duration;
@@ -376,7 +386,7 @@ mod tests {
             assert_eq!(error_code(&cluster.call(call, body.clone())), code, "{call} {body}");
         }
         assert!(
-            (0..3).all(|server| cluster.meta_of(server).meta.assignments().counts("A") == (1, 1))
+            (0..3).all(|server| cluster.meta_of(server).facts.assignments.counts("A") == (1, 1))
         );
         let of_system = cluster.administer("STREAM.CREATE.T", r#"{"name":"T"}"#);
         assert_eq!(of_system.iter().map(error_code).collect::<Vec<_>>(), [10039]);

@@ -4,10 +4,14 @@
 //! copy names the account.
 
 use super::info::ClusterView;
-use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
+use jetstream::shard::Host;
 use jetstream::shard::{ClientId, GroupId};
 use jetstream_api::message::Outgoing;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 
 /// The kind of an advisory, and its subject below `$JS.EVENT.ADVISORY`.
@@ -22,47 +26,51 @@ impl Advisory<'_> {
     fn publish(
         &self,
         account: &str,
-        fields: impl FnOnce(&ClusterContext<'_>) -> Value,
-        cx: &mut ClusterContext<'_>,
+        fields: impl FnOnce() -> Value,
+        facts: &ClusterFacts,
+        now: Timestamp,
+        random: &mut Random,
+        out: &mut dyn Host,
     ) {
         let Advisory { subject, kind } = self;
         let subject = format!("$JS.EVENT.ADVISORY.{subject}");
-        if !cx.out.has_interest(account, subject.as_bytes()) {
+        if !out.has_interest(account, subject.as_bytes()) {
             return;
         }
 
-        let Value::Object(mut advisory) = fields(cx) else { return };
+        let Value::Object(mut advisory) = fields() else { return };
         advisory.insert("type".to_owned(), format!("io.nats.jetstream.advisory.v1.{kind}").into());
-        advisory.insert("id".to_owned(), cx.random.id().into());
-        advisory.insert("timestamp".to_owned(), json!(cx.now));
-        if !cx.settings.domain.is_empty() {
-            advisory.insert("domain".to_owned(), cx.settings.domain.clone().into());
+        advisory.insert("id".to_owned(), random.id().into());
+        advisory.insert("timestamp".to_owned(), json!(now));
+        if !facts.settings.domain.is_empty() {
+            advisory.insert("domain".to_owned(), facts.settings.domain.clone().into());
         }
 
         let json = Value::Object(advisory).to_string();
-        cx.out.send(account, ClientId::API, Outgoing::event(subject.as_bytes(), json.as_bytes()));
+        out.send(account, ClientId::API, Outgoing::event(subject.as_bytes(), json.as_bytes()));
     }
 }
 
 /// Publishes an advisory in the system account.
-pub(crate) fn system(subject: &str, kind: &str, fields: Value, cx: &mut ClusterContext<'_>) {
-    Advisory { subject, kind }.publish(&cx.settings.system_account, |_| fields, cx);
+pub(crate) fn system(
+    subject: &str,
+    kind: &str,
+    fields: Value,
+    facts: &ClusterFacts,
+    now: Timestamp,
+    random: &mut Random,
+    out: &mut dyn Host,
+) {
+    let system = &facts.settings.system_account;
+    Advisory { subject, kind }.publish(system, || fields, facts, now, random, out);
 }
 
-pub(crate) fn meta_leader_elected(assets: &Assets, cx: &mut ClusterContext<'_>) {
-    let replicas = ClusterView::of(assets, cx).replica_infos(cx.meta.id(), cx.meta_members());
-    let leader = cx.own.to_string();
-    let cluster = &cx.settings.cluster;
-    let fields = json!({ "leader": leader, "replicas": replicas, "cluster": cluster });
-    system("DOMAIN.LEADER_ELECTED", "domain_leader_elected", fields, cx);
-}
-
-pub(crate) fn leader_elected(id: GroupId, assets: &Assets, cx: &mut ClusterContext<'_>) {
-    let leader = json!({ "leader": cx.settings.server_name });
+pub(crate) fn leader_elected(id: GroupId, assets: &Assets, cx: &mut ReplicationContext<'_>) {
+    let leader = json!({ "leader": cx.facts.settings.server_name });
     advise_group(id, "leader_elected", &leader, assets, cx);
 }
 
-pub(crate) fn quorum_lost(id: GroupId, assets: &Assets, cx: &mut ClusterContext<'_>) {
+pub(crate) fn quorum_lost(id: GroupId, assets: &Assets, cx: &mut ReplicationContext<'_>) {
     advise_group(id, "quorum_lost", &json!({}), assets, cx);
 }
 
@@ -72,7 +80,7 @@ fn advise_group(
     event: &str,
     extra: &Value,
     assets: &Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) {
     let Some(asset) = assets.registry().get(id).map(|group| &group.asset) else {
         return;
@@ -84,13 +92,20 @@ fn advise_group(
         Some(name) => (format!("CONSUMER.{token}.{stream}.{name}"), format!("consumer_{event}")),
     };
 
-    let system = &cx.settings.system_account;
+    let system = &cx.facts.settings.system_account;
     for account in [&asset.account, system] {
-        let fields = |cx: &ClusterContext<'_>| {
-            let peers = cx.groups.raft(id).map_or(&[][..], |raft| &raft.members().peers);
+        let view = ClusterView {
+            engine: cx.engine,
+            time: cx.time,
+            facts: cx.facts,
+            groups: cx.groups,
+            assets,
+        };
+        let fields = || {
+            let peers = view.groups.raft(id).map_or(&[][..], |raft| &raft.members().peers);
             let mut fields = extra.clone();
             fields["stream"] = stream.as_str().into();
-            fields["replicas"] = json!(ClusterView::of(assets, cx).replica_infos(id, peers));
+            fields["replicas"] = json!(view.replica_infos(id, peers));
             if let Some(name) = &asset.consumer {
                 fields["consumer"] = name.as_str().into();
             }
@@ -99,7 +114,8 @@ fn advise_group(
             }
             fields
         };
-        Advisory { subject: &subject, kind: &kind }.publish(account, fields, cx);
+        Advisory { subject: &subject, kind: &kind }
+            .publish(account, fields, cx.facts, cx.now, cx.random, cx.out);
     }
 }
 

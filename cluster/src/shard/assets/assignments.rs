@@ -13,9 +13,7 @@
 //! Invariant: a change is repeated until it has been carried out in full, and a scale-down deletes
 //! a log only after the asset's own files hold the asset's state.
 
-use super::changes::Origin;
 use super::failures::Failures;
-use super::held_requests::Fallbacks;
 use super::orphans::{self, Orphans};
 use super::replies::Reply;
 use super::restore::{Restores, lacks_archive};
@@ -25,13 +23,16 @@ use super::{Assets, Files, ready_if};
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
-use crate::shard::ClusterContext;
 use crate::shard::cluster_log::ClusterLog;
-use crate::shard::control::asset;
-use crate::shard::replica::reads::{Reads, is_strong};
-use crate::shard::replica::{emptied, standby};
-use crate::shard::requests::interest_barrier::literal;
+use crate::shard::requests::held_requests::Fallbacks;
+use cluster_replication::changes::Origin;
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::interest_barrier::literal;
+use cluster_replication::stream::emptied;
+use cluster_replication::work::reads::is_strong;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, DirectoryError, Level, ShardEvent, StreamEntry, StreamId,
     StreamKey,
@@ -139,7 +140,7 @@ impl Hosting {
     }
 
     /// Completes the restores whose archives have ended.
-    pub(crate) fn follow_restores(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn follow_restores(&mut self, assets: &Assets, cx: &mut ReplicationContext<'_>) {
         self.restores.follow(&mut self.failures, assets, cx);
     }
 
@@ -153,12 +154,12 @@ impl Hosting {
     /// Carries out a bounded number of queued changes. `is_settling` is passed on to
     /// [`Replicas::reassign`].
     ///
-    /// [`Replicas::reassign`]: crate::shard::replica::Replicas::reassign
+    /// [`Replicas::reassign`]: cluster_replication::replicas::Replicas::reassign
     pub(crate) fn host_queued(
         &mut self,
         is_settling: bool,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if let Some((stream, consumers)) = cx.changes.pop_reopening()
             && cx.engine.entry(stream).is_some_and(StreamEntry::is_starting)
@@ -171,9 +172,9 @@ impl Hosting {
             let Some((change, origin)) = cx.changes.pop() else { return };
             let stream = stream_of(&change);
             let is_behind = cx.changes.is_blocked(&stream.account, &stream.stream);
-            if is_behind || self.must_wait(&stream, &change, cx.time, cx) {
+            if is_behind || self.must_wait(&stream, &change, cx.time, &mut cx.local()) {
                 cx.changes.block(stream, change, origin, cx.time);
-            } else if !cx.shards.is_disabled() {
+            } else if !cx.facts.is_disabled() {
                 let attempt = Attempt {
                     origin,
                     is_starting: origin != Origin::Log,
@@ -204,7 +205,7 @@ impl Hosting {
         stream: &Asset,
         change: &Change,
         since: Time,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) -> bool {
         if let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) {
             let changed = match change {
@@ -225,7 +226,7 @@ impl Hosting {
         if cx.engine.openings().is_opening(&stream.account, &stream.stream) {
             return true;
         }
-        matches!(change, Change::Stream(new, _) if new.group.has(cx.own))
+        matches!(change, Change::Stream(new, _) if new.group.has(cx.facts.own))
             && !cx.engine.accounts().is_enabled(&stream.account)
             && !self.missing_accounts.contains_key(&stream.account)
             && cx.time < since + ACCOUNT_WAIT
@@ -235,12 +236,17 @@ impl Hosting {
     }
 
     /// Moves blocked changes that no longer need to wait back to the front of the queue.
-    pub(crate) fn retry_blocked(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_blocked(&mut self, cx: &mut ReplicationContext<'_>) {
         cx.changes.blocked_streams().into_iter().for_each(|stream| self.unblock(stream, cx));
     }
 
     /// Queues the blocked changes of one stream again, unless they must still wait.
-    pub(crate) fn retry_stream(&mut self, account: &str, name: &str, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_stream(
+        &mut self,
+        account: &str,
+        name: &str,
+        cx: &mut ReplicationContext<'_>,
+    ) {
         if cx.changes.is_blocked(account, name) {
             self.unblock(asset(account, name, None), cx);
         } else if !cx.changes.has_queued() {
@@ -257,7 +263,7 @@ impl Hosting {
         stream: &StreamKey,
         consumer: Option<&str>,
         error: ApiError,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let StreamKey { account, name } = stream;
         if cx.changes.is_blocked(account, name) {
@@ -266,9 +272,9 @@ impl Hosting {
         self.retry_stream(account, name, cx);
     }
 
-    fn unblock(&mut self, stream: Asset, cx: &mut ClusterContext<'_>) {
+    fn unblock(&mut self, stream: Asset, cx: &mut ReplicationContext<'_>) {
         let Some((first, since)) = cx.changes.first_blocked(&stream) else { return };
-        if self.must_wait(&stream, &first, since, cx) {
+        if self.must_wait(&stream, &first, since, &mut cx.local()) {
             return;
         }
         cx.changes.unblock(&stream);
@@ -279,13 +285,13 @@ impl Hosting {
 
     /// Queues a stream's changes again when a failed assignment of the stream, or of one of its
     /// consumers, is due for a retry.
-    pub(crate) fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_failures(&mut self, cx: &mut ReplicationContext<'_>) {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
-            let Some(found) = cx.meta.assignments().stream(&account, &stream) else { continue };
+            let Some(found) = cx.facts.assignments.stream(&account, &stream) else { continue };
             let assignment = found.assignment.clone();
             if lacks_archive(&assignment, cx) {
                 // A failed restore must not come back as an empty stream.
-                self.restores.repeat_failure(&assignment, &mut self.failures, cx);
+                self.restores.repeat_failure(&assignment, &mut self.failures, &mut cx.local());
             } else if cx.engine.accounts().is_enabled(&account) {
                 cx.requeue(&account, Some(&stream));
             }
@@ -295,7 +301,7 @@ impl Hosting {
     /// Forgets the retired logs of consumers that were closed before their state was saved. The log
     /// files are kept, because they may be the only copy of that state. Log files that are not
     /// needed are later removed as orphans.
-    pub(crate) fn forget_closed_consumers(&mut self, cx: &ClusterContext<'_>) {
+    pub(crate) fn forget_closed_consumers(&mut self, cx: &ReplicationContext<'_>) {
         self.retired_logs.retain(|id, _| cx.engine.consumer(*id).is_some());
     }
 
@@ -310,8 +316,8 @@ impl Hosting {
     }
 
     /// Starts the streams of newly loaded accounts, and stops the groups of removed accounts.
-    pub(crate) fn tick_accounts(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        self.fallbacks.follow_accounts(cx);
+    pub(crate) fn tick_accounts(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
+        self.fallbacks.follow_accounts(&mut cx.local());
         let accounts = self.accounts.iter();
         let gone: Vec<String> =
             accounts.filter(|name| !cx.engine.has_streams(name)).cloned().collect();
@@ -326,7 +332,7 @@ impl Hosting {
         for (account, mut retry) in std::mem::take(&mut self.missing_accounts) {
             if cx.engine.accounts().is_enabled(&account) {
                 cx.requeue(&account, None);
-            } else if cx.meta.assignments().streams(&account).next().is_some() {
+            } else if cx.facts.assignments.streams(&account).next().is_some() {
                 if retry <= cx.time {
                     retry = cx.time + ACCOUNT_RETRY;
                     cx.out.load_account(&account);
@@ -341,7 +347,7 @@ impl Hosting {
         change: &Change,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         // Rate limits apply on the publisher's server, whichever servers host the stream.
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
@@ -354,7 +360,7 @@ impl Hosting {
             );
         }
 
-        self.fallbacks.follow(change, cx);
+        self.fallbacks.follow(change, &mut cx.local());
         let failure = self.forget_failures(change);
         if try_defer(change, attempt.origin, assets, cx) {
             return Poll::Ready(());
@@ -396,7 +402,7 @@ impl Hosting {
         old: Option<&StreamAssignment>,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
@@ -409,19 +415,20 @@ impl Hosting {
         // If the stream starts over elsewhere because this server, its last peer, was removed, do
         // not set the local copy aside as a different stream. Remove the copy as on any other
         // removed peer, so that its clients follow their consumers to the new server.
-        let is_removed = !new.group.has(cx.own)
-            && old.is_some_and(|old| old.group.has(cx.own) && new.has_started_over_since(old));
+        let is_removed = !new.group.has(cx.facts.own)
+            && old
+                .is_some_and(|old| old.group.has(cx.facts.own) && new.has_started_over_since(old));
         if attempt.origin != Origin::Unconfirmed && !is_removed {
             ready!(self.orphans.set_aside_namesake(new, assets, cx));
         }
 
-        if !new.group.has(cx.own) {
+        if !new.group.has(cx.facts.own) {
             if let Some(id) = cx.engine.hosted(account, name) {
                 cx.with_stream(id, |it, _| it.consumers_mut().set_moved(None));
             }
             return assets.remove_local_stream(&stream, None, cx);
         }
-        let assigned = cx.meta.assignments().stream(account, name);
+        let assigned = cx.facts.assignments.stream(account, name);
         if let Some(reason) = assigned.and_then(|found| found.offline_reason()) {
             return assets.take_offline(&stream, &reason, cx);
         }
@@ -431,7 +438,7 @@ impl Hosting {
             Ok(true) => return Poll::Ready(()),
             Err(error) => {
                 let error = ErrorKind::StreamCreate.with(error);
-                self.failures.report(&stream, error, Reply::of_stream(new, old), cx);
+                self.failures.report(&stream, error, Reply::of_stream(new, old), &mut cx.local());
                 return Poll::Ready(());
             }
         }
@@ -441,25 +448,26 @@ impl Hosting {
         if attempt.origin != Origin::Log
             && !new.group.scale_up
             && self.restores.awaits_peer(&stream)
-            && let Some(found) = cx.meta.assignments().stream(account, name)
+            && let Some(found) = cx.facts.assignments.stream(account, name)
         {
             let preferred = found.assignment.group.preferred;
             let waiting = new.with_group(Group { scale_up: true, preferred, ..new.group.clone() });
             return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
-            let Some(waiting) = self.restores.begin(new, &mut self.failures, cx) else {
+            let Some(waiting) = self.restores.begin(new, &mut self.failures, &mut cx.local())
+            else {
                 return Poll::Ready(());
             };
             return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
 
         let reply = Reply::of_stream(new, old);
-        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
+        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.facts.own));
         let grown = grown.map(|group| new.with_group(group));
         self.host_stream(grown.as_ref().unwrap_or(new), attempt, assets, cx).map(|hosted| {
             if let Some(id) = cx.engine.hosted(account, name) {
-                standby::end_scaling(id, cx);
+                assets.replicas_mut().end_scaling(id);
             }
             match hosted {
                 Ok(id) => {
@@ -471,9 +479,11 @@ impl Hosting {
                         && attempt.origin == Origin::Log
                         && !old.group.shares_peer_with(&new.group)
                     {
-                        let removed = cx.nodes.names(&old.group.peers);
+                        let removed = cx.facts.nodes.names(&old.group.peers);
                         let cause = format!("Its messages were only on {removed}.");
-                        emptied::record(id, cause, cx);
+                        cx.engine.with_stream(id, cx.now, cx.out, |it, engine| {
+                            emptied::record(it, cause, cx.now, engine)
+                        });
                     }
                     assets.assignment_hosted(stream, id.into(), reply, cx);
                 }
@@ -481,7 +491,7 @@ impl Hosting {
                     if error.is(ErrorKind::NotEnabledForAccount) {
                         self.missing_accounts.insert(account.to_owned(), cx.time + ACCOUNT_RETRY);
                     }
-                    self.failures.report(&stream, error, reply, cx);
+                    self.failures.report(&stream, error, reply, &mut cx.local());
                 }
             }
         })
@@ -494,7 +504,7 @@ impl Hosting {
         new: &StreamAssignment,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<Result<StreamId, ApiError>> {
         let stream = asset(new.account(), new.name(), None);
         let failed = |error: DirectoryError| ErrorKind::StreamCreate.with(error);
@@ -520,7 +530,7 @@ impl Hosting {
                 // Start scaling only for a change from the log. After a gap in the log, another
                 // server may have been serving the stream.
                 if attempt.origin == Origin::Log {
-                    standby::start_scaling(id, is_replica, assets.replicas(), cx);
+                    assets.replicas_mut().start_scaling(id, is_replica, &mut cx.local());
                 }
                 let changed =
                     cx.with_stream(id, |it, cx| it.change_hosted_stream(config, is_replica, cx));
@@ -534,18 +544,21 @@ impl Hosting {
                 let created = new.created;
                 let is_replica = group.is_replicated();
                 if is_replica && !cx.engine.openings().is_created_ahead(account, new.name()) {
-                    if orphans::set_aside_unsynced(account, new.name(), cx).map_err(failed)? {
+                    if orphans::set_aside_unsynced(account, new.name(), &mut cx.local())
+                        .map_err(failed)?
+                    {
                         return Poll::Pending;
                     }
                     check_owner(new, cx).map_err(failed)?;
                 }
 
-                let is_restart = attempt.is_starting && cx.started_after(created.to_timestamp());
+                let is_restart =
+                    attempt.is_starting && cx.facts.started_after(created.to_timestamp(), cx.time);
                 if is_restart && !is_replica && orphans::take_back(new, cx).map_err(failed)? {
                     return Poll::Pending;
                 }
 
-                cx.engine.set_stale_assignments(cx.meta.assignments().is_recovering());
+                cx.engine.set_stale_assignments(cx.facts.assignments.is_recovering());
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;
@@ -561,20 +574,25 @@ impl Hosting {
                 let has_no_copy =
                     || !is_replica || (group.peers.len() == 1 && has_log(group, cx) == Ok(false));
                 if is_new && is_restart && has_no_copy() {
-                    ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
+                    ClusterLog::new(&cx.facts.nodes, cx.out)
+                        .recreated(new, &cx.facts.settings.server_name);
                     // A stream in memory is expected to start empty.
                     if new.stream.config.storage == StorageType::File {
                         let cause =
-                            format!("Its files were missing on {}.", cx.settings.server_name);
-                        emptied::record(id, cause, cx);
+                            format!("Its files were missing on {}.", cx.facts.settings.server_name);
+                        cx.engine.with_stream(id, cx.now, cx.out, |it, engine| {
+                            emptied::record(it, cause, cx.now, engine)
+                        });
                     }
                 }
 
                 if !is_new {
-                    emptied::recall(id, cx);
+                    cx.engine.with_stream(id, cx.now, cx.out, |it, engine| {
+                        emptied::recall(it, cx.now, engine)
+                    });
                 }
                 if !is_new && !is_replica {
-                    let assigned = cx.meta.assignments().stream(account, new.name());
+                    let assigned = cx.facts.assignments.stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
                     changes.retain(|change| matches!(change, Change::Consumer(..)));
                     self.reopen_consumers(id, changes.into(), attempt.is_starting, assets, cx);
@@ -586,9 +604,9 @@ impl Hosting {
         };
 
         if !group.is_replicated() && !attempt.has_synced {
-            ready!(ready_if(!standby::is_draining(id, assets.replicas(), cx)));
+            ready!(ready_if(!assets.replicas_mut().is_draining(id, cx)));
         }
-        ready!(sync_first(id, new, attempt, assets, cx));
+        ready!(sync_first(id, new, attempt, assets, &mut cx.local()));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // Sync the stream first, because the log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
@@ -637,7 +655,7 @@ impl Hosting {
         mut consumers: VecDeque<Change>,
         is_starting: bool,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         cx.with_stream(stream, StreamEntry::suspend);
         let attempt = Attempt {
@@ -667,7 +685,7 @@ impl Hosting {
     }
 
     /// Adds the subjects of an unreplicated stream that has just started to the [`StartupInterest`].
-    fn await_stream_interest(&mut self, id: StreamId, cx: &ClusterContext<'_>) {
+    fn await_stream_interest(&mut self, id: StreamId, cx: &ReplicationContext<'_>) {
         let Some((entry, stream)) = cx.engine.entry(id).zip(cx.engine.stream(id)) else { return };
         let config = stream.config();
         let publishes = config.subjects.last().map(|subject| literal(subject));
@@ -684,7 +702,7 @@ impl Hosting {
         group: &Group,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<Result<(), ApiError>> {
         let mut retired = self.retired_logs.remove(&id);
         if let Some(number) = assets.replicas().group_id(id)
@@ -695,7 +713,8 @@ impl Hosting {
                 // Acknowledgements that are not committed yet would be lost with the log. This
                 // server keeps leading until they are committed; otherwise `unreplayed_log` would
                 // wait for another election.
-                if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.own]) {
+                if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.facts.own])
+                {
                     cx.with_stream(id, |it, cx| it.drain_consumer(id, cx));
                     ready!(ready_if(cx.engine.consumer(id).is_none_or(ConsumerEntry::is_drained)));
                 }
@@ -707,9 +726,9 @@ impl Hosting {
         }
 
         let Some(log) = retired else { return Poll::Ready(Ok(())) };
-        let saved = convert_consumer(id, false, move || file.clear(), cx)?;
+        let saved = convert_consumer(id, false, move || file.clear(), &mut cx.local())?;
         if saved.is_ready() {
-            let dir = cx.log_dir(&log);
+            let dir = cx.facts.log_dir(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
         } else {
             self.retired_logs.insert(id, log);
@@ -723,7 +742,7 @@ impl Hosting {
         old: Option<&ConsumerAssignment>,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         let Some(stream) = cx.engine.hosted(new.account(), &new.stream) else {
             return Poll::Ready(());
@@ -735,11 +754,11 @@ impl Hosting {
         }
 
         if attempt.origin == Origin::Unconfirmed
-            && !(new.group.has(cx.own) && has_log(&new.group, cx) == Ok(true))
+            && !(new.group.has(cx.facts.own) && has_log(&new.group, cx) == Ok(true))
         {
             return Poll::Ready(());
         }
-        if cx.meta.assignments().is_recovering() {
+        if cx.facts.assignments.is_recovering() {
             let stored = cx.engine.files().stored_consumer(new.account(), &new.stream, &new.name);
             match stored {
                 Ok(Some(stored)) if stored.created.to_timestamp() > new.created.to_timestamp() => {
@@ -757,7 +776,7 @@ impl Hosting {
             }
         }
 
-        if !new.group.has(cx.own) {
+        if !new.group.has(cx.facts.own) {
             cx.with_stream(stream, |it, _| it.consumers_mut().set_moved(Some(&new.name)));
             assets.remove_local_consumer(&consumer, None, cx);
             return Poll::Ready(());
@@ -769,7 +788,7 @@ impl Hosting {
         }
 
         let reply = Reply::of_consumer(new, old);
-        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
+        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.facts.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
         let new = grown.as_ref().unwrap_or(new);
         // Only the request that creates a consumer chooses the consumer's start position.
@@ -780,7 +799,7 @@ impl Hosting {
             Err(error) => {
                 let reason = Some(DirectoryError::Unreadable(error.to_string()));
                 cx.with_stream(stream, |it, cx| it.set_consumer_offline(&new.name, reason, cx));
-                self.failures.report(&consumer, error, reply, cx);
+                self.failures.report(&consumer, error, reply, &mut cx.local());
             }
         })
     }
@@ -794,7 +813,7 @@ impl Hosting {
         is_creation: bool,
         attempt: &Attempt,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<Result<ConsumerId, ApiError>> {
         let consumer = asset(new.account(), &new.stream, Some(&new.name));
         let unreplayed = unreplayed_log(&consumer, &new.group, assets, cx);
@@ -818,7 +837,8 @@ impl Hosting {
             cx.out.log(Level::Warn, &text);
             None
         });
-        let is_restart = attempt.is_starting && cx.started_after(new.created.to_timestamp());
+        let is_restart =
+            attempt.is_starting && cx.facts.started_after(new.created.to_timestamp(), cx.time);
         let start = if is_restart && config.mem_storage {
             // A consumer in memory loses its state at every restart. Pass it the last sequence that
             // the stream had when it was opened, so that it does not redeliver all messages each
@@ -842,7 +862,7 @@ impl Hosting {
 
         let running = assets.replicas().group_id(id);
         if running.is_none() {
-            ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
+            ready!(convert_consumer(id, is_replica, || Ok(()), &mut cx.local()))?;
         }
         match running {
             // The reply shows the number of pending messages, so wait for the count. The reply for
@@ -863,7 +883,7 @@ fn convert_consumer(
     id: ConsumerId,
     is_replica: bool,
     after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Poll<Result<(), ApiError>> {
     let converted =
         cx.with_stream(id, |it, cx| it.convert_consumer(id, is_replica, after_write, cx));
@@ -875,11 +895,11 @@ fn convert_consumer(
 /// badly out of date.
 fn is_stored_as_assigned(
     assignment: &StreamAssignment,
-    cx: &ClusterContext<'_>,
+    cx: &ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
     let (group, config) = (&assignment.group, assignment.running_config());
-    if !group.has(cx.own) || config.storage == StorageType::Memory {
-        return Ok(group.has(cx.own));
+    if !group.has(cx.facts.own) || config.storage == StorageType::Memory {
+        return Ok(group.has(cx.facts.own));
     }
     let (account, name) = (assignment.account(), assignment.name());
     let stored = cx.engine.stored_stream(account, name)?;
@@ -888,7 +908,7 @@ fn is_stored_as_assigned(
     // that is opened without one of its consumers would remove the messages that only the missing
     // consumer needs.
     let is_assigned =
-        |consumer: &String| cx.meta.assignments().consumer(account, name, consumer).is_some();
+        |consumer: &String| cx.facts.assignments.consumer(account, name, consumer).is_some();
     Ok(has_log(group, cx)?
         && (config.retention == RetentionPolicy::Limits
             || cx.engine.consumer_names_of(account, name)?.iter().all(is_assigned))
@@ -903,7 +923,7 @@ fn is_stored_as_assigned(
 /// after any earlier stream with the same name was set aside.
 fn check_owner(
     assignment: &StreamAssignment,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<(), DirectoryError> {
     match cx.engine.stored_stream(assignment.account(), assignment.name()) {
         Ok(_) | Err(DirectoryError::Incomplete(_)) => Ok(()),
@@ -917,10 +937,10 @@ fn check_owner(
 }
 
 /// Returns whether a group has a log on disk or does not need a log on disk.
-fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, DirectoryError> {
+fn has_log(group: &Group, cx: &ReplicationContext<'_>) -> Result<bool, DirectoryError> {
     Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
-        || cx.engine.files().exists(&cx.log_dir(&group.name))?)
+        || cx.engine.files().exists(&cx.facts.log_dir(&group.name))?)
 }
 
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read. Returns
@@ -930,7 +950,7 @@ fn try_defer(
     change: &Change,
     origin: Origin,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> bool {
     let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
         return false;
@@ -938,7 +958,7 @@ fn try_defer(
     let stream = stream_of(change);
     let name = &consumer.name;
     let was_deferred = cx.changes.drop_deferred(&stream, name);
-    if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(cx.own) {
+    if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(cx.facts.own) {
         if was_deferred {
             cx.engine.files().remove_stored_consumer(&stream.account, &stream.stream, name, cx.out);
         }
@@ -967,7 +987,7 @@ fn try_defer(
     }
 
     let created = consumer.created.to_timestamp();
-    if is_current && Reads::may_start(group, (name, created), None, cx) {
+    if is_current && assets.replicas_mut().may_start(group, (name, created), cx) {
         return false;
     }
     cx.changes.defer(stream, name, change.clone(), origin);
@@ -982,7 +1002,7 @@ fn sync_first(
     new: &StreamAssignment,
     attempt: &Attempt,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Poll<()> {
     if attempt.has_synced {
         return Poll::Ready(());
@@ -1007,7 +1027,7 @@ fn sync_first(
 
 /// Lets a stream's replica apply entries again. Returns whether [`sync_first`] had stopped the
 /// replica.
-fn thaw(stream: &Asset, assets: &mut Assets, cx: &ClusterContext<'_>) -> bool {
+fn thaw(stream: &Asset, assets: &mut Assets, cx: &ReplicationContext<'_>) -> bool {
     let id = cx.engine.hosted(&stream.account, &stream.stream);
     id.and_then(|id| assets.stream_replica_mut(id)).is_some_and(|it| it.set_frozen(false))
 }
@@ -1017,7 +1037,7 @@ fn follow_stream_removal(
     reply: &str,
     origin: Origin,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Poll<()> {
     let keeps_files = origin == Origin::Recovery;
     if keeps_files {
@@ -1036,9 +1056,9 @@ fn follow_stream_removal(
         return Poll::Ready(());
     }
 
-    if hosted.is_none() && gone.group.has(cx.own) {
+    if hosted.is_none() && gone.group.has(cx.facts.own) {
         if !keeps_files {
-            orphans::remove_stored_stream(gone, cx);
+            orphans::remove_stored_stream(gone, &mut cx.local());
         }
         orphans::remove_unopened_log(&stream, &gone.group, cx);
     }
@@ -1049,7 +1069,7 @@ fn follow_consumer_removal(
     gone: &ConsumerAssignment,
     reply: &str,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) {
     let consumer = asset(gone.account(), &gone.stream, Some(&gone.name));
     let is_offline = gone.consumer.unsupported().is_some();
@@ -1073,7 +1093,7 @@ fn unreplayed_log(
     asset: &Asset,
     assigned: &Group,
     assets: &Assets,
-    cx: &ClusterContext<'_>,
+    cx: &ReplicationContext<'_>,
 ) -> Result<Option<Group>, DirectoryError> {
     let running =
         assets.replicas().group_of(asset, cx.engine).and_then(|id| assets.registry().get(id));

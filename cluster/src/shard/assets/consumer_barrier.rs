@@ -23,12 +23,12 @@
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::shard::ClusterContext;
-use crate::shard::replica::Replicas;
-use crate::shard::replica::reads::is_strong;
-use crate::shard::replica::streams::StreamReplica;
 use cluster_raft::Raft;
 use cluster_raft::types::{Index, PeerId, Position, Term};
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::replicas::Replicas;
+use cluster_replication::work::reads::is_strong;
 use jetstream::shard::{Announcement, AssetId, ConsumerId, Shard, StreamEntry, StreamId};
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::guarantees::READ_CONSISTENCY;
@@ -123,7 +123,7 @@ impl Confirmations {
         &mut self,
         key: Key,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Option<WaitingReply> {
         if self.0.get_mut(&key)?.lacks_confirmation(key, replicas, cx) {
             return None;
@@ -138,7 +138,7 @@ impl Confirmations {
         local: AssetId,
         reply: &Reply,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         let has_strong_reads = local.stream().is_some_and(|id| is_strong(id, cx.engine));
         let may_wait = asset.consumer.is_some()
@@ -152,7 +152,7 @@ impl Confirmations {
             asset: asset.clone(),
             local,
             reply: reply.clone(),
-            fence: cx.meta.progress().begun,
+            fence: cx.facts.progress.begun,
             since: cx.time,
             ask_at: cx.time,
             confirmed: BTreeSet::new(),
@@ -186,7 +186,7 @@ impl Confirmations {
         subject: &str,
         message: &Incoming,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Option<WaitingReply> {
         let last = subject.rsplit('.').next().unwrap_or_default();
         if last != ASK {
@@ -203,13 +203,12 @@ impl Confirmations {
         let is_true = match fact {
             Fact::Fence { term, index, with_removals } => {
                 let position = Position { term: Term(term), index: Index(index) };
-                let replica = replicas.stream_mut(replicas.group_id(stream)?)?;
-                confirms_fence(replica, position, with_removals, cx)
+                replicas.confirms_fence(replicas.group_id(stream)?, position, with_removals, cx)
             }
             Fact::Consistency(hash) => consistency(stream, cx.engine) == Some(hash),
         };
         if is_true {
-            cx.send_response(&message.reply, b"");
+            cx.local().send_response(&message.reply, b"");
         }
         None
     }
@@ -221,7 +220,7 @@ impl WaitingReply {
         &mut self,
         key: Key,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         // A deleted asset and an unreplicated stream need no confirmation.
         let Some(stream) = cx.engine.entry(self.local).map(StreamEntry::id) else { return false };
@@ -232,16 +231,14 @@ impl WaitingReply {
             let with_removals =
                 self.reply.narrows_filters && cx.time < self.since + MAX_REMOVAL_WAIT;
             if retention != Some(RetentionPolicy::Interest)
-                || !cx.meta.assignments().has(&self.asset)
+                || !cx.facts.assignments.has(&self.asset)
                 || !self.confirmed.is_empty()
-                || replicas
-                    .stream_mut(group)
-                    .is_some_and(|it| confirms_fence(it, self.fence, with_removals, cx))
+                || replicas.confirms_fence(group, self.fence, with_removals, cx)
             {
                 return false;
             }
             let leader = cx.groups.raft(group).and_then(Raft::leader);
-            let Some(leader) = leader.filter(|leader| *leader != cx.own) else { return true };
+            let Some(leader) = leader.filter(|leader| *leader != cx.facts.own) else { return true };
             let Position { term, index } = self.fence;
             (Fact::Fence { term: term.0, index: index.0, with_removals }, vec![leader])
         } else if is_strong(stream, cx.engine)
@@ -249,45 +246,35 @@ impl WaitingReply {
             && let Some(hash) = consistency(stream, cx.engine)
         {
             let members = cx.groups.peers(group).iter().copied();
-            (Fact::Consistency(hash), members.filter(|peer| cx.has_extensions(*peer)).collect())
+            (
+                Fact::Consistency(hash),
+                members.filter(|peer| cx.facts.has_extensions(*peer)).collect(),
+            )
         } else {
             return false;
         };
 
         peers.retain(|peer| {
-            *peer != cx.own && !cx.nodes.is_go(*peer) && !self.confirmed.contains(peer)
+            *peer != cx.facts.own && !cx.facts.nodes.is_go(*peer) && !self.confirmed.contains(peer)
         });
         if peers.is_empty() {
             return false;
         }
         if self.ask_at <= cx.time {
             self.ask_at = cx.time + MAX_ASK_INTERVAL.min(cx.time.saturating_sub(self.since) / 4);
-            self.ask(key, fact, &peers, cx);
+            self.ask(key, fact, &peers, &mut cx.local());
         }
         true
     }
 
-    fn ask(&self, key: Key, fact: Fact, peers: &[PeerId], cx: &mut ClusterContext<'_>) {
+    fn ask(&self, key: Key, fact: Fact, peers: &[PeerId], cx: &mut LocalContext<'_>) {
         let Asset { account, stream, .. } = self.asset.clone();
         let question = json!(BarrierRequest { account, stream, fact }).to_string();
         for peer in peers {
-            let reply = format!("{PREFIX}{}.{}-{peer}", cx.own, key.0);
+            let reply = format!("{PREFIX}{}.{}-{peer}", cx.facts.own, key.0);
             cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes());
         }
     }
-}
-
-/// Returns whether a replica confirms [`Fact::Fence`]. If not, and the replica is the leader, the
-/// replica starts to propose the fence and any removals.
-fn confirms_fence(
-    replica: &mut StreamReplica,
-    position: Position,
-    with_removals: bool,
-    cx: &mut ClusterContext<'_>,
-) -> bool {
-    let has_fence = replica.ensure_fence(position, cx);
-    let has_removals = !with_removals || replica.ensure_removals(position, cx);
-    has_fence && has_removals
 }
 
 /// Returns a hash of the read consistency that a running stream is configured with.

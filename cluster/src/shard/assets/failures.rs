@@ -6,9 +6,10 @@
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
-use crate::shard::replica::local_id;
+use crate::meta::convergence::asset;
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::replicas::local_id;
 use jetstream::shard::{Announcement, Level};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_util::time::Time;
@@ -48,12 +49,12 @@ impl Failures {
     pub(crate) fn offline_error(
         &self,
         wanted: &Asset,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) -> Option<ApiError> {
         if self.reasons.is_empty() || local_id(wanted, cx.engine).is_some() {
             return None;
         }
-        cx.meta.assigned_group(wanted, cx.nodes).filter(|(group, _)| group.peers == [cx.own])?;
+        cx.facts.assigned_group(wanted).filter(|(group, _)| group.peers == [cx.facts.own])?;
 
         match self.get(&asset(&wanted.account, &wanted.stream, None)) {
             Some(reason) => Some(ErrorKind::StreamOfflineReason.with(reason)),
@@ -77,7 +78,7 @@ impl Failures {
         asset: &Asset,
         error: ApiError,
         reply: Option<Reply>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) {
         cx.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
         self.record(asset.clone(), error.to_string());
@@ -99,7 +100,7 @@ impl Failures {
         report[field] = json!({ "type": kind, "error": error });
         report["is_update"] = is_update.into();
         report["group"] = reply.group.into();
-        report["peer"] = json!(cx.own.0);
+        report["peer"] = json!(cx.facts.own.0);
         cx.out.send_system(subject, report.to_string().as_bytes());
     }
 

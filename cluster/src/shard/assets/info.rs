@@ -7,19 +7,17 @@ use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
-use crate::shard::context::Services;
-use crate::shard::exchange::Shards;
-use crate::shard::groups::Groups;
-use crate::shard::meta_state::Meta;
-use crate::shard::replica::local_id;
-use crate::shard::replica::reads::is_strong;
-use crate::shard::{ClusterContext, Settings};
+use cluster_raft::Raft;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::Groups;
+use cluster_replication::replicas::local_id;
+use cluster_replication::work::reads::is_strong;
 use jetstream::shard::{AssetId, GroupId, Shard, StreamView};
 use jetstream_api::guarantees::answering_mirror;
 use jetstream_api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
 use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
 
 /// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
@@ -30,52 +28,22 @@ pub(crate) struct ClusterView<'a> {
     pub engine: &'a Shard,
     /// Monotonic time.
     pub time: Time,
-    pub settings: &'a Settings,
-    pub own: PeerId,
+    pub facts: &'a ClusterFacts,
     pub groups: &'a Groups,
-    pub nodes: &'a Nodes,
-    pub meta: &'a Meta,
-    pub shards: &'a Shards,
+
     pub assets: &'a Assets,
 }
 
 impl<'a> ClusterView<'a> {
-    /// Creates a view from the shard's parts, for use when no `ClusterContext` is available.
-    pub(crate) fn new(
-        assets: &'a Assets,
-        services: &'a Services,
-        engine: &'a Shard,
-        now: Timestamp,
-    ) -> ClusterView<'a> {
-        let Services { settings, own, since, groups, nodes, meta, shards, .. } = services;
-        let time = now.saturating_since(*since);
-        ClusterView { engine, time, settings, own: *own, groups, nodes, meta, shards, assets }
-    }
-
-    /// Creates a view from a `ClusterContext`.
-    pub(crate) fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
-        let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
-        ClusterView {
-            engine,
-            time: *time,
-            settings,
-            own: *own,
-            groups,
-            nodes,
-            meta,
-            shards,
-            assets,
-        }
-    }
-
-    pub(crate) fn meta_members(&self) -> &'a [PeerId] {
-        self.shards.meta_members(self.meta, self.groups)
+    /// Creates a view from a context.
+    pub(crate) fn of(assets: &'a Assets, cx: &'a ReplicationContext<'_>) -> ClusterView<'a> {
+        ClusterView { engine: cx.engine, time: cx.time, facts: cx.facts, groups: cx.groups, assets }
     }
 
     /// Returns a stream and its mirrors, nearest to the client first. The result is empty if the
     /// stream has no mirror.
     fn alternates(&self, stream: &Asset, client: &Requester) -> Vec<Alternate> {
-        let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
+        let all = self.facts.assignments.streams(&stream.account).map(|found| &found.assignment);
         let related = all.filter(|other| other.stream.unsupported().is_none()).filter(|other| {
             let mirror = other.stream.config.mirror.as_ref();
             other.name() == stream.stream
@@ -84,12 +52,16 @@ impl<'a> ClusterView<'a> {
         let mut alternates: Vec<Alternate> = related
             .map(|other| Alternate {
                 name: other.name().to_owned(),
-                domain: self.settings.domain.clone(),
-                cluster: self.nodes.cluster_of(&other.group.cluster, &other.group.peers).to_owned(),
+                domain: self.facts.settings.domain.clone(),
+                cluster: self
+                    .facts
+                    .nodes
+                    .cluster_of(&other.group.cluster, &other.group.peers)
+                    .to_owned(),
             })
             .collect();
 
-        let nearest = self.settings.nearest_clusters(client);
+        let nearest = self.facts.settings.nearest_clusters(client);
         alternates.sort_by_key(|alternate| {
             nearest.iter().position(|cluster| *cluster == alternate.cluster).unwrap_or(usize::MAX)
         });
@@ -98,18 +70,17 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the leader and the peers of an asset, as this server sees them.
     pub(crate) fn cluster_info(&self, asset: &Asset) -> ClusterInfo {
-        let name = self.settings.cluster.clone();
+        let name = self.facts.settings.cluster.clone();
         let running = self
             .assets
             .replicas()
             .group_of(asset, self.engine)
             .and_then(|id| Some((id, self.assets.registry().get(id)?)));
-        let (Some((id, running)), Some((group, _))) =
-            (running, self.meta.assigned_group(asset, self.nodes))
+        let (Some((id, running)), Some((group, _))) = (running, self.facts.assigned_group(asset))
         else {
             return ClusterInfo {
                 name,
-                leader: self.settings.server_name.clone(),
+                leader: self.facts.settings.server_name.clone(),
                 ..ClusterInfo::default()
             };
         };
@@ -117,13 +88,14 @@ impl<'a> ClusterView<'a> {
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
         let leader = if self.groups.is_isolated_leader(id, self.time) { None } else { leader };
         let mut replicas = self.replica_infos(id, &group.peers);
-        replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
+        replicas
+            .retain(|replica| leader.is_none() || replica.name != self.facts.settings.server_name);
         ClusterInfo {
             name,
             raft_group: running.group.clone(),
-            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+            leader: leader.map(|leader| self.facts.nodes.name(leader)).unwrap_or_default(),
             leader_since: leader.and(running.leads).map(|(_, since)| since),
-            system_account: self.groups.traffic_account(id) == self.settings.system_account,
+            system_account: self.groups.traffic_account(id) == self.facts.settings.system_account,
             traffic_account: self.groups.traffic_account(id).to_owned(),
             replicas,
             desired: self.desired_info(id, group).map(Box::new),
@@ -133,33 +105,8 @@ impl<'a> ClusterView<'a> {
     /// Returns info on the given peers of a RAFT group, sorted by name. Only a leader knows the
     /// progress of the other peers.
     pub(crate) fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
-        let raft = self.groups.raft(id);
-        let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
-        let leader = raft.and_then(|raft| raft.leader());
-        let info = |peer: &PeerId| {
-            let found = progress.iter().find(|replica| replica.peer == *peer);
-            let silence = found.map(|found| self.time.saturating_sub(found.last_seen));
-            let lag = self
-                .assets
-                .replicas()
-                .catch_up_lag(id, *peer)
-                .or(found.map(|found| found.lag))
-                .unwrap_or(0);
-            let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
-            let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
-            let info = peer_info(*peer, self.nodes);
-            ReplicaInfo {
-                current: leader == Some(*peer) || (is_member && keeps_up && !info.offline),
-                active: silence.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
-                lag,
-                pending: !is_member,
-                ..info
-            }
-        };
-
-        let mut replicas: Vec<ReplicaInfo> = peers.iter().map(info).collect();
-        replicas.sort_by(|a, b| a.name.cmp(&b.name));
-        replicas
+        let catch_up_lag = |peer| self.assets.replicas().catch_up_lag(id, peer);
+        replica_infos(self.groups.raft(id), peers, catch_up_lag, &self.facts.nodes, self.time)
     }
 
     fn desired_info(&self, id: GroupId, group: &Group) -> Option<DesiredInfo> {
@@ -176,7 +123,7 @@ impl<'a> ClusterView<'a> {
         Some(DesiredInfo {
             created: desired.created,
             name: desired.cluster.clone(),
-            replicas: peers.iter().map(|peer| peer_info(*peer, self.nodes)).collect(),
+            replicas: peers.iter().map(|peer| peer_info(*peer, &self.facts.nodes)).collect(),
             origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
                 replicas: origin.replicas,
                 placement: origin.placement.clone(),
@@ -193,7 +140,7 @@ pub(crate) fn show_asset(
     asset: &Asset,
     client: Option<&Requester>,
     assets: &Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) {
     let Some(local) = local_id(asset, cx.engine) else { return };
     let cluster = ClusterView::of(assets, cx).cluster_info(asset);
@@ -207,14 +154,14 @@ pub(crate) fn show_asset(
         }
     };
 
-    let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
+    let Some(stream) = cx.facts.assignments.stream(&asset.account, &asset.stream) else {
         return;
     };
     let config = &stream.assignment.stream.config;
     let stale_reads = || {
         let go_peer = assets.replicas().group_id(local).and_then(|id| cx.groups.go_server_in(id));
-        let streams = cx.meta.assignments().streams(&asset.account);
-        go_peer.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
+        let streams = cx.facts.assignments.streams(&asset.account);
+        go_peer.map(|peer| format!("{} is a Go server", cx.facts.nodes.name(peer))).or_else(|| {
             let configs = streams.map(|found| &found.assignment.stream.config);
             answering_mirror(&asset.stream, configs)
         })
@@ -240,6 +187,38 @@ pub(crate) fn peer_info(peer: PeerId, nodes: &Nodes) -> ReplicaInfo {
     let name = nodes.name(peer);
     let offline = !nodes.is_online(peer);
     ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
+}
+
+/// Describes the `peers` of the group `raft`, sorted by name. `catch_up_lag` returns how many sequences a
+/// peer still has to fetch from this server's store.
+pub(crate) fn replica_infos(
+    raft: Option<&Raft>,
+    peers: &[PeerId],
+    catch_up_lag: impl Fn(PeerId) -> Option<u64>,
+    nodes: &Nodes,
+    now: Time,
+) -> Vec<ReplicaInfo> {
+    let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
+    let leader = raft.and_then(|raft| raft.leader());
+    let info = |peer: &PeerId| {
+        let found = progress.iter().find(|replica| replica.peer == *peer);
+        let silence = found.map(|found| now.saturating_sub(found.last_seen));
+        let lag = catch_up_lag(*peer).or(found.map(|found| found.lag)).unwrap_or(0);
+        let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
+        let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
+        let info = peer_info(*peer, nodes);
+        ReplicaInfo {
+            current: leader == Some(*peer) || (is_member && keeps_up && !info.offline),
+            active: silence.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
+            lag,
+            pending: !is_member,
+            ..info
+        }
+    };
+
+    let mut replicas: Vec<ReplicaInfo> = peers.iter().map(info).collect();
+    replicas.sort_by(|a, b| a.name.cmp(&b.name));
+    replicas
 }
 
 #[cfg(test)]

@@ -5,11 +5,13 @@
 //! the unchecked set or the pending queue until the change has been applied to the group.
 
 use super::Assets;
+use super::lame_duck::LameDuck;
 use crate::meta::nodes::peer_id;
-use crate::shard::context::Services;
-use crate::shard::{ClusterContext, Settings, is_over_after};
+use cluster_raft::State;
 use cluster_raft::types::PeerId;
-use cluster_raft::{Raft, State};
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::successors::Successor;
 use jetstream::shard::{GroupId, Level};
 use jetstream_api::config::Placement;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -46,10 +48,6 @@ const COUNT_INTERVAL: Time = Time::from_millis(250);
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
-/// How long a server in lame duck mode waits for other servers to take over its leadership. The
-/// wait is limited because the other members may have stopped unnoticed.
-const MAX_SUCCESSION: Time = Time::from_secs(1);
-
 /// How long a route must have been known as broken before each round of transfers.
 const BROKEN_ROUTE_INTERVAL: Time = Time::from_millis(2_500);
 /// The minimum time between two transfers of the same group for a broken route. A transfer can fail
@@ -78,7 +76,7 @@ struct BalancingRound {
 /// Tracks the reasons why this server may not lead, and transfers leadership accordingly.
 #[derive(Default)]
 pub(crate) struct Leadership {
-    lame_duck_since: Option<Time>,
+    pub lame_duck: LameDuck,
     /// The groups that have not been updated since this server's permission to lead changed.
     unchecked: BTreeSet<GroupId>,
     /// The quiescent groups that this server still leads although it must not. Groups with clients
@@ -86,9 +84,6 @@ pub(crate) struct Leadership {
     pending: VecDeque<GroupId>,
     /// How many of the pending groups may be transferred now.
     allowed_transfers: usize,
-    /// Whether this server extends another cluster's domain over a leafnode connection. The meta
-    /// leader is then in the other cluster.
-    is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
     /// Accounts that will be added to `observed_accounts`, each with the time at which that
@@ -99,28 +94,12 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    pub(crate) fn new(settings: &Settings) -> Leadership {
-        Leadership {
-            allowed_transfers: FIRST_TRANSFERS,
-            is_meta_observer: settings.is_observer,
-            ..Leadership::default()
-        }
+    pub(crate) fn new() -> Leadership {
+        Leadership { allowed_transfers: FIRST_TRANSFERS, ..Leadership::default() }
     }
 
     pub(crate) fn is_lame_duck(&self) -> bool {
-        self.lame_duck_since.is_some()
-    }
-
-    /// Returns whether this server has just entered lame duck mode and another server is online to
-    /// take over.
-    pub(crate) fn expects_successors(&self, services: &Services, now: Time) -> bool {
-        let own = &services.settings.server_name;
-        self.lame_duck_since.is_some_and(|since| now < since + MAX_SUCCESSION)
-            && services.nodes.iter().any(|(_, it)| it.online && it.jetstream && it.name != *own)
-    }
-
-    pub(crate) fn is_meta_observer(&self) -> bool {
-        self.is_meta_observer
+        self.lame_duck.has_begun()
     }
 
     /// Schedules leader balancing, because a server has joined and does not lead any group yet.
@@ -134,26 +113,15 @@ impl Leadership {
         });
     }
 
-    /// Sets whether this server extends its hub's domain. Returns whether the value changed.
-    pub(crate) fn set_meta_observer(&mut self, observes: bool) -> bool {
-        std::mem::replace(&mut self.is_meta_observer, observes) != observes
-    }
-
     /// Returns whether [`Leadership::check_observed`] has something to do.
     pub(crate) fn has_work(&self) -> bool {
         !self.unchecked.is_empty() || (!self.pending.is_empty() && self.allowed_transfers > 0)
     }
 
     /// Returns whether this server must not lead a group.
-    pub(crate) fn must_observe(
-        &self,
-        id: GroupId,
-        assets: &Assets,
-        cx: &ClusterContext<'_>,
-    ) -> bool {
+    pub(crate) fn must_observe(&self, id: GroupId, assets: &Assets) -> bool {
         let account = assets.registry().get(id).map(|group| &group.asset.account);
         self.is_lame_duck()
-            || (id == cx.meta.id() && self.is_meta_observer)
             || account.is_some_and(|account| self.observed_accounts.contains(account))
     }
 
@@ -162,11 +130,11 @@ impl Leadership {
         &self,
         id: GroupId,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         // A group with a single member has no other member that could lead.
         let has_others = cx.groups.raft(id).is_some_and(|raft| raft.members().cluster_size > 1);
-        if has_others && self.must_observe(id, assets, cx) {
+        if has_others && self.must_observe(id, assets) {
             assets.withdraw(id, cx);
         }
     }
@@ -177,14 +145,13 @@ impl Leadership {
     pub(crate) fn enter_lame_duck(
         &mut self,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         if !self.is_lame_duck() {
-            self.lame_duck_since = Some(cx.time);
+            self.lame_duck.begin(cx.time);
             self.unchecked = assets.registry().iter().map(|(id, _)| id).collect();
         }
-        cx.nodes.gone(&cx.settings.server_name, cx.time);
-        self.apply_observer_rules(cx.meta.id(), assets, cx);
+
         self.check_observed(assets, cx)
     }
 
@@ -193,10 +160,10 @@ impl Leadership {
     pub(crate) fn check_observed(
         &mut self,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         let mut served = 0;
-        while self.has_work() && !is_over_after(served, cx.out) {
+        while self.has_work() && !cx.out.is_turn_over_after(served) {
             served += 1;
             if let Some(id) = self.unchecked.pop_first() {
                 self.check(id, assets, cx);
@@ -208,9 +175,9 @@ impl Leadership {
         self.has_work()
     }
 
-    fn check(&mut self, id: GroupId, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    fn check(&mut self, id: GroupId, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
         let raft = cx.groups.raft(id);
-        if !self.must_observe(id, assets, cx) {
+        if !self.must_observe(id, assets) {
             cx.with_raft(id, |raft, now, _| raft.set_observer(false, now));
         } else if !raft.is_some_and(|raft| raft.state() == State::Leader && raft.is_quiescent()) {
             self.apply_observer_rules(id, assets, cx);
@@ -228,7 +195,7 @@ impl Leadership {
         account: &str,
         delay: Option<Time>,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let pending = &mut self.observed_from;
         match delay {
@@ -242,7 +209,7 @@ impl Leadership {
         }
     }
 
-    pub(crate) fn tick_observers(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_observers(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
         if !cx.groups.work().has_backlog() {
             self.allowed_transfers =
                 FIRST_TRANSFERS.min(self.allowed_transfers + TRANSFERS_PER_TICK);
@@ -258,7 +225,7 @@ impl Leadership {
         account: &str,
         observes: bool,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let accounts = &mut self.observed_accounts;
         let has_changed =
@@ -273,7 +240,11 @@ impl Leadership {
     /// Transfers leadership while this server has no route to a running server, because the clients
     /// of that server cannot reach the leaders here. RAFT notices the broken route only in groups
     /// that include both servers.
-    pub(crate) fn tick_broken_route(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_broken_route(
+        &mut self,
+        assets: &mut Assets,
+        cx: &mut ReplicationContext<'_>,
+    ) {
         if !has_broken_route(cx) {
             self.broken_route = None;
             return;
@@ -315,7 +286,7 @@ impl Leadership {
     /// Transfers leadership to the peer that leads the fewest of the groups that it shares with
     /// this server. Only groups with clients are counted and moved, because an idle leader costs
     /// nothing.
-    pub(crate) fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
         let Some(balancing) = self.balancing.as_mut().filter(|it| it.count_due <= now) else {
@@ -341,7 +312,7 @@ impl Leadership {
                 continue;
             }
             in_use += 1;
-            if let Some(leader) = raft.leader().filter(|leader| *leader != cx.own) {
+            if let Some(leader) = raft.leader().filter(|leader| *leader != cx.facts.own) {
                 surplus.entry(leader).or_default().0 -= 1;
             }
 
@@ -360,11 +331,11 @@ impl Leadership {
 
         // Use the surplus of the whole server. Every shard has published its own surplus before any
         // shard starts to transfer groups.
-        let shared = cx.shards.shared().clone();
+        let shared = cx.facts.shared.clone();
         let mut by_shard = shared.surplus_leaders.lock();
         let mut own: BTreeMap<PeerId, i64> =
             surplus.iter().map(|(peer, (count, _))| (*peer, *count)).collect();
-        by_shard.insert(cx.shard.index, own.clone());
+        by_shard.insert(cx.facts.shard.index, own.clone());
         let total = |peer| by_shard.values().filter_map(|counts| counts.get(&peer)).sum::<i64>();
 
         let offers = surplus
@@ -386,7 +357,7 @@ impl Leadership {
             // twice for the successor.
             *count -= moved * if *other == peer { 2 } else { 1 };
         }
-        by_shard.insert(cx.shard.index, own);
+        by_shard.insert(cx.facts.shard.index, own);
         drop(by_shard);
 
         balancing.until = now + BALANCE_FOR;
@@ -400,47 +371,29 @@ impl Leadership {
 /// Returns whether this server is impaired because it cannot reach another server of its cluster,
 /// or because a route keeps stalling. A stalled disk is handled by RAFT instead, which compares the
 /// disk with the followers' disks.
-fn has_broken_route(cx: &ClusterContext<'_>) -> bool {
-    let Some(own) = cx.nodes.get(cx.own) else { return false };
-    let is_near =
-        |peer: &PeerId| cx.nodes.get(*peer).is_none_or(|node| node.cluster == cx.settings.cluster);
+fn has_broken_route(cx: &ReplicationContext<'_>) -> bool {
+    let Some(own) = cx.facts.nodes.get(cx.facts.own) else { return false };
+    let is_near = |peer: &PeerId| {
+        cx.facts.nodes.get(*peer).is_none_or(|node| node.cluster == cx.facts.settings.cluster)
+    };
     !cx.out.has_stalled_disk()
         && (own.has_stalling_route || (own.is_cut_off && own.status.missing.iter().any(is_near)))
-}
-
-/// Returns whether this server has transferred the leadership of a group whose successor can be
-/// elected, but has not committed an entry yet. Until that commit, some requests reach the
-/// successor only through this server.
-pub(crate) fn awaits_successor(services: &Services) -> bool {
-    let is_between_leaders = |raft: &Raft| {
-        let Some(ended) = raft.handed_over_in() else { return false };
-        let term = raft.hard_state().term;
-        let is_next = term.0 == ended.0.saturating_add(1);
-        term == ended || (is_next && !raft.is_of_current_term(raft.progress().0))
-    };
-    let can_elect = |raft: &Raft| {
-        let votes = |peer: &&PeerId| **peer == services.own || services.nodes.is_online(**peer);
-        raft.members().peers.iter().filter(votes).count() >= raft.quorum()
-    };
-
-    let mut groups = services.groups.awake().filter_map(|id| services.groups.raft(id));
-    groups.any(|raft| is_between_leaders(raft) && can_elect(raft))
 }
 
 /// Returns the member that matches the `placement` of a step-down request, or an error if no member
 /// matches.
 pub(crate) fn requested_successor(
-    id: GroupId,
     placement: &Placement,
-    assets: &Assets,
-    cx: &ClusterContext<'_>,
+    members: &[PeerId],
+    ranked: &[Successor],
+    facts: &ClusterFacts,
 ) -> Result<PeerId, ApiError> {
     let refuse = |text: String| ErrorKind::ClusterNoPeers.with(text);
     if !placement.preferred.is_empty() {
         let (name, peer) = (&placement.preferred, peer_id(&placement.preferred));
-        return if peer == cx.own {
+        return if peer == facts.own {
             Err(refuse(format!("preferred server {name:?} is already leader")))
-        } else if cx.groups.peers(id).contains(&peer) {
+        } else if members.contains(&peer) {
             Ok(peer)
         } else {
             Err(refuse(format!("preferred server {name:?} not known")))
@@ -448,13 +401,13 @@ pub(crate) fn requested_successor(
     }
 
     let suits = |peer: &PeerId| {
-        cx.nodes.get(*peer).is_some_and(|node| {
+        facts.nodes.get(*peer).is_some_and(|node| {
             node.online
                 && (placement.cluster.is_empty() || placement.cluster == node.cluster)
                 && placement.tags.iter().all(|tag| node.tags.contains(&tag.to_lowercase()))
         })
     };
-    let found = assets.replicas().successors(id, cx).into_iter().map(|it| it.peer).find(suits);
+    let found = ranked.iter().map(|it| it.peer).find(suits);
     found.ok_or_else(|| refuse("no replacement peer connected".to_owned()))
 }
 
@@ -497,7 +450,7 @@ mod tests {
             cluster.leadership.observe_account(
                 "A",
                 Some(Duration::from_secs(5)),
-                &mut cluster.assets,
+                cluster.assets,
                 cx,
             )
         });
@@ -510,7 +463,7 @@ mod tests {
             servers.step_down("S.c");
         }
         servers.inside(cut, "S", |cluster, cx| {
-            cluster.leadership.observe_account("A", None, &mut cluster.assets, cx)
+            cluster.leadership.observe_account("A", None, cluster.assets, cx)
         });
         servers.settled("S.c");
         servers.make_leader("S.c", cut);
@@ -522,14 +475,13 @@ mod tests {
         let mut cluster = crowded(3);
         cluster.shorten_turns();
         let led = |cluster: &TestCluster, server| {
-            let clusters =
-                cluster.shards(server).iter().filter_map(|shard| shard.cluster.as_deref());
+            let clusters = cluster.shards(server).iter().filter_map(|shard| shard.role.streams());
             let led = clusters.map(|it| {
-                let (replicas, services) = (it.state.assets.replicas(), &it.services);
+                let (replicas, services) = (it.assets.replicas(), &it.services);
                 let leader = |id| services.groups.raft(id).and_then(|raft| raft.leader());
                 let consumers =
                     replicas.groups().into_iter().filter(|id| replicas.consumer(*id).is_some());
-                consumers.filter(|id| leader(*id) == Some(services.own)).count()
+                consumers.filter(|id| leader(*id) == Some(services.facts.own)).count()
             });
             led.sum::<usize>()
         };
@@ -639,7 +591,7 @@ mod tests {
     #[ignore = "long"]
     fn balancing_does_not_move_groups_created_after_it_started() {
         let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(shard.assets, cx.time));
         add_consumers(&mut cluster, 0..6);
         (0..6).for_each(|number| cluster.hand_over(&name(number), 0));
         cluster.seconds(10);
@@ -661,7 +613,7 @@ mod tests {
             let body = json!({ "stream_name": "S", "config": config }).to_string();
             cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.{name}"), "updated", "", &body);
         }
-        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(shard.assets, cx.time));
         cluster.seconds(10);
         assert_eq!(led_by(&cluster, 0, 6), 6);
 

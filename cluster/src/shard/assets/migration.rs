@@ -12,16 +12,18 @@ use super::registry::{Registry, ReplicatedAsset};
 use super::scale_down_marker::ScaleDownMarker;
 use super::verification::Verification;
 use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::asset;
 use crate::meta::convergence::{
     self, Asset, Kind, Member, MigrationAction, ReconcileRequest, View,
 };
 use crate::meta::group::{Group, peer_of};
 use crate::meta::op::Op;
-use crate::shard::control::asset;
-use crate::shard::replica::Replicas;
-use crate::shard::replica::streams::StreamReplica;
-use crate::shard::{ClusterContext, is_over_after};
 use cluster_raft::types::{Index, PeerId, Term};
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::replicas::Replicas;
+use cluster_replication::stream::StreamReplica;
 use jetstream::shard::{AssetId, ClientId, GroupId, Level, ShardEvent};
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::responses::MigrationStatus;
@@ -103,19 +105,11 @@ struct Check {
 
 impl Migrations {
     pub(crate) fn new(random: &mut Random) -> Migrations {
-        let mut inbox = "$JSC.R.".to_owned();
-        random.append_name(8, &mut inbox);
-        inbox.push('.');
-        Migrations { inbox, ..Migrations::default() }
+        Migrations { inbox: new_inbox(random), ..Migrations::default() }
     }
 
     pub(crate) fn subjects(&self, own: PeerId) -> [String; 2] {
-        [format!("{CHECK_PREFIX}{own}"), self.responses()]
-    }
-
-    /// Returns the wildcard subject on which peers reply to this shard.
-    pub(crate) fn responses(&self) -> String {
-        format!("{}*.*", self.inbox)
+        [format!("{CHECK_PREFIX}{own}"), inbox_subjects(&self.inbox)]
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
@@ -156,7 +150,12 @@ impl Migrations {
 
     /// Handles a peer's reply to a check. `source` is the part of the reply subject after the inbox
     /// prefix.
-    pub(crate) fn peer_replied(&mut self, source: &str, payload: &[u8], cx: &ClusterContext<'_>) {
+    pub(crate) fn peer_replied(
+        &mut self,
+        source: &str,
+        payload: &[u8],
+        cx: &ReplicationContext<'_>,
+    ) {
         let response: Value = serde_json::from_slice(payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
@@ -176,12 +175,12 @@ impl Migrations {
         &mut self,
         registry: &Registry,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let mut served = 0;
         while let Some((at, id)) = self.due.first().copied()
             && at <= cx.time
-            && !is_over_after(served, cx.out)
+            && !cx.out.is_turn_over_after(served)
         {
             served += 1;
             self.due.pop_first();
@@ -199,16 +198,14 @@ impl Migrations {
         id: GroupId,
         replicated: &ReplicatedAsset,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         let asset = &replicated.asset;
         let leads = replicated.leads;
-        let assigned = cx
-            .meta
-            .assigned_group(asset, cx.nodes)
-            .filter(|(group, _)| group.name == replicated.group);
+        let assigned =
+            cx.facts.assigned_group(asset).filter(|(group, _)| group.name == replicated.group);
         let Some((group, wanted)) = assigned else { return false };
-        if cx.meta.assignments().is_recovering() {
+        if cx.facts.assignments.is_recovering() {
             return false;
         }
         let Some((term, _)) = leads else {
@@ -222,7 +219,7 @@ impl Migrations {
         let stream_group = replicas.group_of(&stream, cx.engine);
         let local = stream_group.and_then(|id| replicas.stream(id));
         let has_messages = |peer| match asset.consumer {
-            None => peer == cx.own || self.has_confirmed(id, peer, cx.time),
+            None => peer == cx.facts.own || self.has_confirmed(id, peer, cx.time),
             Some(_) => local.is_none_or(|local| self.can_deliver(peer, &stream, local, cx)),
         };
         let successors: Vec<PeerId> =
@@ -235,12 +232,12 @@ impl Migrations {
 
         match (&step, stream_group) {
             (MigrationAction::Wait(..), _) if asset.consumer.is_none() => {
-                self.check_peers(id, asset, cx)
+                self.check_peers(id, asset, &mut cx.local())
             }
             (MigrationAction::Wait("catchup", _), Some(id))
                 if !self.has_just_asked(id, cx.time) =>
             {
-                self.check_peers(id, &stream, cx);
+                self.check_peers(id, &stream, &mut cx.local());
             }
             _ => {}
         }
@@ -271,21 +268,21 @@ impl Migrations {
         peer: PeerId,
         stream: &Asset,
         local: &StreamReplica,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) -> bool {
-        let assigned = cx.meta.assignments().stream(&stream.account, &stream.stream);
+        let assigned = cx.facts.assignments.stream(&stream.account, &stream.stream);
         let Some(desired) = assigned.and_then(|it| it.assignment.group.desired.as_ref()) else {
             return true;
         };
         if desired.origin.as_ref().is_some_and(|origin| origin.peers.contains(&peer)) {
             return true;
         }
-        if peer == cx.own {
+        if peer == cx.facts.own {
             return local.current_at().is_some();
         }
         // Assume that an online Go server can deliver. Its health check cannot be used, because the
         // result may depend on this same consumer.
-        cx.nodes.is_online_go_server(peer) || self.has_confirmed(local.id(), peer, cx.time)
+        cx.facts.nodes.is_online_go_server(peer) || self.has_confirmed(local.id(), peer, cx.time)
     }
 
     fn next_step(
@@ -295,10 +292,10 @@ impl Migrations {
         (group, replicas): (&Group, usize),
         (term, successors): (Term, &[PeerId]),
         has_messages: &dyn Fn(PeerId) -> bool,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) -> MigrationAction {
         let now = cx.time;
-        let stream = cx.meta.assignments().stream(&asset.account, &asset.stream);
+        let stream = cx.facts.assignments.stream(&asset.account, &asset.stream);
         let (Some(raft), Some(stream)) = (cx.groups.raft(id), stream) else {
             return MigrationAction::Done;
         };
@@ -307,10 +304,10 @@ impl Migrations {
         let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
         let silence = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.last_seen));
         let member = |peer: &PeerId| {
-            let (peer, is_own) = (*peer, *peer == cx.own);
+            let (peer, is_own) = (*peer, *peer == cx.facts.own);
             let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
             let responds =
-                cx.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
+                cx.facts.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
             Member { peer, online: is_own || responds, lag, has_messages: has_messages(peer) }
         };
         let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
@@ -329,10 +326,10 @@ impl Migrations {
             .get(&id)
             .zip(local)
             .is_some_and(|(it, local)| it.verification.has_passed(local));
-        let cannot_read = |peer: PeerId| cx.nodes.cannot_read(peer, &stream.assignment.group);
+        let cannot_read = |peer: PeerId| cx.facts.nodes.cannot_read(peer, &stream.assignment.group);
 
         let view = View {
-            own: cx.own,
+            own: cx.facts.own,
             term: term.0,
             group,
             replicas,
@@ -343,7 +340,7 @@ impl Migrations {
             has_snapshot: raft.log_start().index > Index(0),
             is_verified,
             cannot_read: &cannot_read,
-            servers: cx.meta_members(),
+            servers: &cx.facts.view.members,
             silence: &silence,
             kind: match asset.consumer {
                 None => Kind::Stream(&consumers),
@@ -351,15 +348,16 @@ impl Migrations {
             },
         };
 
-        let has_old_server = cx.shards.view().leader.is_some_and(|leader| cx.nodes.is_old(leader))
-            || cx.nodes.has_old_peer(&stream.assignment.group);
+        let has_old_server =
+            cx.facts.view.leader.is_some_and(|leader| cx.facts.nodes.is_old(leader))
+                || cx.facts.nodes.has_old_peer(&stream.assignment.group);
         if group.desired.is_none() && has_old_server {
             return convergence::next_without_desired_state(&view);
         }
 
         let step = convergence::next(&view);
-        let is_only_copy = asset.consumer.is_none() && group.peers == [cx.own];
-        if is_only_copy && !is_verified && assigns_go_server(&step, cx) {
+        let is_only_copy = asset.consumer.is_none() && group.peers == [cx.facts.own];
+        if is_only_copy && !is_verified && assigns_go_server(&step, cx.facts) {
             return MigrationAction::Verify;
         }
         step
@@ -373,7 +371,7 @@ impl Migrations {
         group: &ReplicatedAsset,
         step: MigrationAction,
         replicas: &mut Replicas,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> (&'static str, String) {
         // RAFT refuses a change while another is under way; the next check tries again.
         match step {
@@ -385,24 +383,28 @@ impl Migrations {
             }
             MigrationAction::Verify => {
                 if let AssetId::Stream(stream) = group.local {
-                    self.groups.entry(id).or_default().verification.read_next(id, stream, cx);
+                    self.groups.entry(id).or_default().verification.read_next(
+                        id,
+                        stream,
+                        &mut cx.local(),
+                    );
                 }
                 ("catchup", "verifying the messages of the remaining peer".to_owned())
             }
             MigrationAction::Add(peer) => {
                 cx.with_raft(id, |raft, time, effects| raft.add_peer(peer, time, effects));
-                ("membership", format!("adding peer {}", cx.nodes.name(peer)))
+                ("membership", format!("adding peer {}", cx.facts.nodes.name(peer)))
             }
             MigrationAction::Remove(peer) => {
                 cx.with_raft(id, |raft, time, effects| raft.remove_peer(peer, time, effects));
-                ("membership", format!("removing peer {}", cx.nodes.name(peer)))
+                ("membership", format!("removing peer {}", cx.facts.nodes.name(peer)))
             }
             MigrationAction::StepDown(to) => {
                 replicas.hand_over(id, to, cx);
                 ("membership", "stepping down before removing ourselves".to_owned())
             }
             MigrationAction::Ask(_) | MigrationAction::Finish(_)
-                if !self.is_durable_without_log(id, group, &step, cx) =>
+                if !self.is_durable_without_log(id, group, &step, &mut cx.local()) =>
             {
                 ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
             }
@@ -419,13 +421,13 @@ impl Migrations {
         id: GroupId,
         group: &ReplicatedAsset,
         step: &MigrationAction,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) -> bool {
         let ends_alone = match step {
             MigrationAction::Ask(request) => {
-                request.matches && request.meta_peers == Some(vec![cx.own])
+                request.matches && request.meta_peers == Some(vec![cx.facts.own])
             }
-            MigrationAction::Finish(peers) => *peers == [cx.own],
+            MigrationAction::Finish(peers) => *peers == [cx.facts.own],
             _ => false,
         };
         if !ends_alone {
@@ -498,7 +500,7 @@ impl Migrations {
         id: GroupId,
         asset: &Asset,
         step: MigrationAction,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> &'static str {
         let status = match &step {
             MigrationAction::Ask(ReconcileRequest { scale_down_peers: Some(_), .. }) => {
@@ -533,9 +535,9 @@ impl Migrations {
     }
 
     /// Asks the other members of a stream's group whether they have its messages.
-    fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
+    fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut LocalContext<'_>) {
         let Some(raft) = cx.groups.raft(id) else { return };
-        let system = &cx.settings.system_account;
+        let system = &cx.facts.settings.system_account;
         self.inquiries.entry(id).or_default().asked_at = cx.time;
 
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
@@ -543,14 +545,14 @@ impl Migrations {
         let check = json!(Check { account, stream, details: true, applied }).to_string();
         // For a stream with one replica, ask Go servers for `RAFTZ` instead of `HEALTHZ`. A Go
         // server reports every such stream as healthy, even while the stream is catching up.
-        let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
+        let single = cx.facts.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
 
-        for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
+        for peer in raft.members().peers.iter().filter(|peer| **peer != cx.facts.own) {
             let mut subject = format!("{CHECK_PREFIX}{peer}");
             let mut body = &check;
-            if let Some(node) = cx.nodes.get(*peer).filter(|node| node.is_go()) {
+            if let Some(node) = cx.facts.nodes.get(*peer).filter(|node| node.is_go()) {
                 let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
                 subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
                 body = raftz.as_ref().unwrap_or(&check);
@@ -569,11 +571,11 @@ impl Migrations {
 /// its copy first. A Go server does not tell a corrupt replica which messages it still has to
 /// fetch. If the corruption were found only during the copy, both servers would wait for each
 /// other.
-fn assigns_go_server(step: &MigrationAction, cx: &ClusterContext<'_>) -> bool {
+fn assigns_go_server(step: &MigrationAction, facts: &ClusterFacts) -> bool {
     let MigrationAction::Ask(ReconcileRequest { meta_peers: Some(peers), .. }) = step else {
         return false;
     };
-    peers.iter().any(|peer| *peer != cx.own && cx.nodes.is_online_go_server(*peer))
+    peers.iter().any(|peer| *peer != facts.own && facts.nodes.is_online_go_server(*peer))
 }
 
 /// Returns whether a peer's reply shows that the peer has the messages of the leader's snapshot.
@@ -601,11 +603,11 @@ fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
 }
 
 /// Ends a move as version 2.14 does: the group's leader proposes the final assignment itself.
-fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
-    let Some((old, _)) = cx.meta.assigned_group(asset, cx.nodes) else { return };
-    let cluster = cx.settings.cluster.clone();
+fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ReplicationContext<'_>) {
+    let Some((old, _)) = cx.facts.assigned_group(asset) else { return };
+    let cluster = cx.facts.settings.cluster.clone();
     let group = Group { peers, cluster, preferred: None, ..old.clone() };
-    let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
+    let Some(stream) = cx.facts.assignments.stream(&asset.account, &asset.stream) else {
         return;
     };
 
@@ -618,7 +620,7 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
         }),
         None => Op::UpdateStream(stream.assignment.with_group(group)),
     };
-    cx.forward_proposal(op);
+    cx.forward_proposal(&op);
 }
 
 /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it
@@ -630,13 +632,13 @@ fn evict(
     peers: Vec<PeerId>,
     removed: &[PeerId],
     replicas: &mut Replicas,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> bool {
     let Some(raft) = cx.groups.raft(id) else { return false };
-    if !peers.contains(&cx.own) || !removed.iter().any(|peer| raft.may_be_member(*peer)) {
+    if !peers.contains(&cx.facts.own) || !removed.iter().any(|peer| raft.may_be_member(*peer)) {
         return false;
     }
-    if cx.shards.view().leader.is_none() {
+    if cx.facts.view.leader.is_none() {
         return true;
     }
 
@@ -644,9 +646,8 @@ fn evict(
     // Otherwise it could win against that peer, which has the data but may have an empty log too.
     if let Some(source) = group.source.filter(|peer| removed.contains(peer))
         && cx.with_raft(id, |raft, time, _| raft.stop_joining(time)) == Some(true)
-        && let Some(replica) = replicas.stream_mut(id)
     {
-        replica.record_lost_source(source, cx);
+        replicas.record_lost_source(id, source, cx);
     }
 
     let evicted = cx.with_raft(id, |raft, time, effects| {
@@ -657,25 +658,42 @@ fn evict(
     });
     if let Some(Ok(evicted)) = evicted {
         let asset = &group.asset;
-        let names = cx.nodes.names(&evicted);
+        let names = cx.facts.nodes.names(&evicted);
         cx.out.log(Level::Info, &format!("JetStream cluster evicted peers [{names}] for {asset}"));
     }
     true
 }
 
 /// Returns whether a server is a Go server of version 2.15 or later.
-pub(crate) fn is_new_go_server(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    peer != cx.own && cx.nodes.is_go(peer) && !cx.nodes.is_old(peer)
+pub(crate) fn is_new_go_server(peer: PeerId, facts: &ClusterFacts) -> bool {
+    peer != facts.own && facts.nodes.is_go(peer) && !facts.nodes.is_old(peer)
 }
 
 /// Replies to a leader's check, if the local replica is complete.
-pub(crate) fn reply_to_check(message: &Incoming, replicas: &Replicas, cx: &mut ClusterContext<'_>) {
+pub(crate) fn reply_to_check(
+    message: &Incoming,
+    replicas: &mut Replicas,
+    cx: &mut ReplicationContext<'_>,
+) {
     let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
     let stream = asset(&check.account, &check.stream, None);
     if replicas.complete_state(&stream, Index(check.applied.max(1)), cx).is_some() {
-        cx.send_response(&message.reply, br#"{"data":{"status":"ok"}}"#);
+        cx.local().send_response(&message.reply, br#"{"data":{"status":"ok"}}"#);
     }
 }
+
+/// Returns a new prefix for the subjects on which other servers reply to a shard's questions.
+pub(crate) fn new_inbox(random: &mut Random) -> String {
+    let mut inbox = "$JSC.R.".to_owned();
+    random.append_name(8, &mut inbox);
+    inbox + "."
+}
+
+/// Returns the wildcard subject that matches the replies to an inbox from [`new_inbox`].
+pub(crate) fn inbox_subjects(inbox: &str) -> String {
+    format!("{inbox}*.*")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

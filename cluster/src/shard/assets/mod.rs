@@ -6,14 +6,12 @@
 
 pub(crate) mod advisories;
 pub(crate) mod assignments;
-pub(crate) mod changes;
 pub(crate) mod consumer_barrier;
 pub(crate) mod failures;
-pub(crate) mod held_requests;
 pub(crate) mod info;
+pub(crate) mod lame_duck;
 pub(crate) mod leadership;
 pub(crate) mod migration;
-pub(crate) mod orphan_sweeper;
 pub(crate) mod orphans;
 pub(crate) mod registry;
 pub(crate) mod replies;
@@ -24,18 +22,21 @@ pub(crate) mod startup_interest;
 mod verification;
 pub(crate) mod watchers;
 
-use super::ClusterContext;
-use super::control::asset;
-use super::groups::GroupEvent;
-use super::replica::consumers::ConsumerReplica;
-use super::replica::streams::StreamReplica;
-use super::replica::{Replicas, local_id};
 use super::requests::passed_requests::LedTerm;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
+use crate::meta::op::Op;
 use cluster_raft::Raft;
 use cluster_raft::types::{Entry, EntryKind, Index, PeerId, Term};
+use cluster_replication::consumer::ConsumerReplica;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::groups::GroupEvent;
+use cluster_replication::replicas::Replicas;
+use cluster_replication::replicas::local_id;
+use cluster_replication::settings::Settings;
+use cluster_replication::stream::StreamReplica;
 use consumer_barrier::Confirmations;
 use jetstream::shard::{AssetId, ConsumerId, GroupId, Level, ReplyTo, Shard, StreamId};
 use jetstream_api::config::StreamConfig;
@@ -68,15 +69,14 @@ pub(crate) fn new_assignment(
     created: DateTime,
     config: StreamConfig,
     group: Group,
-    cx: &mut ClusterContext<'_>,
+    random: &mut Random,
 ) -> StreamAssignment {
     let mut sync = "$JSC.SYNC.".to_owned();
-    cx.random.append_name(8, &mut sync);
+    random.append_name(8, &mut sync);
     StreamAssignment::new(client, created, config, group, sync)
 }
 
 /// The replicated streams and consumers of one shard, with their migrations and pending replies.
-#[derive(Default)]
 pub(crate) struct Assets {
     registry: Registry,
     replicas: Replicas,
@@ -86,8 +86,14 @@ pub(crate) struct Assets {
 }
 
 impl Assets {
-    pub(crate) fn new(random: &mut Random) -> Assets {
-        Assets { migrations: Migrations::new(random), ..Assets::default() }
+    pub(crate) fn new(settings: &Settings, random: &mut Random) -> Assets {
+        Assets {
+            registry: Registry::default(),
+            replicas: Replicas::new(settings.thresholds),
+            migrations: Migrations::new(random),
+            replies: Replies::default(),
+            confirmations: Confirmations::default(),
+        }
     }
 
     pub(crate) fn registry(&self) -> &Registry {
@@ -142,27 +148,27 @@ impl Assets {
 
     /// Returns whether an asset is about to get a serving leader: this server is about to create
     /// the asset, has a replica whose group is holding an election, or has just been elected.
-    pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ReplicationContext<'_>) -> bool {
         if local_id(asset, cx.engine).is_none() {
             let changes = &cx.changes;
             return (changes.has_queued() || changes.is_blocked(&asset.account, &asset.stream))
                 && cx
-                    .meta
-                    .assigned_group(asset, cx.nodes)
-                    .is_some_and(|(group, _)| group.has(cx.own));
+                    .facts
+                    .assigned_group(asset)
+                    .is_some_and(|(group, _)| group.has(cx.facts.own));
         }
         let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
-        cx.groups.raft(id).and_then(Raft::leader).is_none_or(|leader| leader == cx.own)
+        cx.groups.raft(id).and_then(Raft::leader).is_none_or(|leader| leader == cx.facts.own)
             && !self.leads_asset(asset, cx.engine)
             && !self.is_leaderless_member(asset, cx)
     }
 
     /// Returns the current leader of an asset, if this server is a former leader and another server
     /// leads now.
-    pub(crate) fn successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> Option<PeerId> {
+    pub(crate) fn successor(&self, asset: &Asset, cx: &ReplicationContext<'_>) -> Option<PeerId> {
         let id = self.replicas.group_of(asset, cx.engine)?;
         let has_led = self.registry.get(id)?.led.has_ended();
-        cx.groups.raft(id)?.leader().filter(|leader| has_led && *leader != cx.own)
+        cx.groups.raft(id)?.leader().filter(|leader| has_led && *leader != cx.facts.own)
     }
 
     /// Returns the latest term in which this server has led an asset, or `None` if this server is
@@ -173,7 +179,7 @@ impl Assets {
 
     /// Returns whether this server has a replica of an asset whose group has no leader with a
     /// quorum.
-    pub(crate) fn is_leaderless_member(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn is_leaderless_member(&self, asset: &Asset, cx: &ReplicationContext<'_>) -> bool {
         let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
         (self.registry.is_leaderless(id, cx.time) && !cx.groups.has_failed_log(id))
             || cx.groups.is_isolated_leader(id, cx.time)
@@ -181,14 +187,14 @@ impl Assets {
 
     /// Returns whether this server leads an asset and has no reason to suspect that another leader
     /// has been elected.
-    pub(crate) fn serves_reads(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn serves_reads(&self, asset: &Asset, cx: &ReplicationContext<'_>) -> bool {
         let is_isolated = |id| cx.groups.is_isolated_leader(id, cx.time);
         self.leads_asset(asset, cx.engine)
             && !self.replicas.group_of(asset, cx.engine).is_some_and(is_isolated)
     }
 
     /// Reports the groups that have lost their quorum.
-    pub(crate) fn tick_leaderless(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_leaderless(&mut self, cx: &mut ReplicationContext<'_>) {
         for id in self.registry.take_lost_quorums(cx.time, |id| !cx.groups.has_failed_log(id)) {
             let Some(group) = self.registry.get(id) else { continue };
             let text = format!("JetStream cluster {} has NO quorum, stalled", group.asset);
@@ -205,7 +211,7 @@ impl Assets {
         stream: StreamId,
         new: &StreamAssignment,
         is_starting: bool,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let id = self.replicas.join_stream(stream, new, is_starting, cx);
         self.register(id, asset(new.account(), new.name(), None), stream.into(), &new.group, cx);
@@ -218,7 +224,7 @@ impl Assets {
         consumer: ConsumerId,
         new: &ConsumerAssignment,
         is_starting: bool,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let id = self.replicas.join_consumer(consumer, new, is_starting, cx);
         let asset = asset(new.account(), &new.stream, Some(&new.name));
@@ -231,7 +237,7 @@ impl Assets {
         asset: Asset,
         local: AssetId,
         group: &Group,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) {
         let preferred = group.first_leader();
         let replicated = ReplicatedAsset {
@@ -239,8 +245,9 @@ impl Assets {
             local,
             group: group.name.clone(),
             leads: None,
-            is_preferred: preferred == Some(cx.own),
-            prefers_other: preferred.is_some_and(|peer| peer != cx.own && cx.nodes.is_online(peer)),
+            is_preferred: preferred == Some(cx.facts.own),
+            prefers_other: preferred
+                .is_some_and(|peer| peer != cx.facts.own && cx.facts.nodes.is_online(peer)),
             source: group.source(),
             has_had_leader: false,
             led: LedTerm::default(),
@@ -249,11 +256,11 @@ impl Assets {
     }
 
     /// Stops taking part in a group. `log` says whether the group's log is kept or deleted.
-    pub(crate) fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ReplicationContext<'_>) {
         let Some(stopped) = self.registry.remove(id) else { return };
         self.replies.take(id);
         self.migrations.forget(id);
-        if stopped.leads.is_some() && cx.meta.assigned_group(&stopped.asset, cx.nodes).is_some() {
+        if stopped.leads.is_some() && cx.facts.assigned_group(&stopped.asset).is_some() {
             self.withdraw(id, cx);
         }
         if log == Files::Keep {
@@ -267,7 +274,7 @@ impl Assets {
         &mut self,
         id: GroupId,
         event: &GroupEvent,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         self.replicas.on_event(id, event.clone(), cx);
         let Some(group) = self.registry.get(id) else { return };
@@ -282,7 +289,7 @@ impl Assets {
                 self.registry.opened(id, time);
             }
             GroupEvent::Leads(term) => {
-                let assigned = cx.meta.assigned_group(&group.asset, cx.nodes);
+                let assigned = cx.facts.assigned_group(&group.asset);
                 if assigned.is_some_and(|(assigned, _)| assigned.name != group.group) {
                     // This group ran only to replay the stream's last log before a scale-down, and
                     // that log is now applied.
@@ -299,7 +306,7 @@ impl Assets {
             GroupEvent::Leader(leader) => {
                 self.registry.leader_changed(id, leader.is_some(), time);
                 if let Some(leader) = leader {
-                    self.replies.leader_known(id, leader != cx.own);
+                    self.replies.leader_known(id, leader != cx.facts.own);
                     self.forget_sent_replies(id, cx);
                 }
             }
@@ -310,12 +317,12 @@ impl Assets {
     }
 
     /// Proposes the changes that the leaders on this shard have collected.
-    pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn propose_changes(&mut self, cx: &mut ReplicationContext<'_>) {
         self.replicas.propose_changes(|id, engine| self.confirmations.delays_start(id, engine), cx);
     }
 
     /// Takes the next step of each migration that is due.
-    pub(crate) fn tick_migrations(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_migrations(&mut self, cx: &mut ReplicationContext<'_>) {
         self.migrations.tick(&self.registry, &mut self.replicas, cx);
     }
 
@@ -325,11 +332,14 @@ impl Assets {
         &mut self,
         id: Option<GroupId>,
         StepdownRequest { placement }: StepdownRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Result<(), ApiError> {
         let Some(id) = id else { return Ok(()) };
         let successor = placement
-            .map(|placement| leadership::requested_successor(id, &placement, self, cx))
+            .map(|placement| {
+                let ranked = self.replicas.successors(id, cx);
+                leadership::requested_successor(&placement, cx.groups.peers(id), &ranked, cx.facts)
+            })
             .transpose()?;
         self.transfer(id, successor, cx);
         Ok(())
@@ -341,7 +351,7 @@ impl Assets {
         &mut self,
         id: GroupId,
         successor: Option<PeerId>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if self.owes_reply(id) {
             self.replies.delay_transfer(id, successor, cx.time);
@@ -354,7 +364,7 @@ impl Assets {
         &mut self,
         id: GroupId,
         successor: Option<PeerId>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if cx.groups.raft(id).is_some() {
             let best = || self.replicas.successors(id, cx).first().map(|it| it.peer);
@@ -364,7 +374,7 @@ impl Assets {
     }
 
     /// Transfers leadership of a group, and stops campaigning in it.
-    pub(crate) fn withdraw(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn withdraw(&mut self, id: GroupId, cx: &mut ReplicationContext<'_>) {
         self.transfer(id, None, cx);
         cx.with_raft(id, |raft, now, _| raft.set_observer(true, now));
     }
@@ -374,7 +384,7 @@ impl Assets {
     pub(crate) fn leave_account_groups(
         &mut self,
         account: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         let groups: Vec<GroupId> =
             self.registry.of_account(account).take(GROUPS_PER_TURN).collect();
@@ -390,7 +400,7 @@ impl Assets {
         &mut self,
         local: AssetId,
         group: &Group,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> bool {
         let Some(id) = self.replicas.group_id(local) else { return false };
         let is_same = self.registry.get(id).is_some_and(|found| found.group == group.name);
@@ -408,16 +418,17 @@ impl Assets {
         asset: &Asset,
         group: &Group,
         is_offline: bool,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) -> bool {
-        if cx.shards.view().is_led_here
-            && (is_offline || !group.peers.iter().any(|peer| cx.nodes.is_online(*peer)))
+        if cx.facts.view.is_led_here
+            && (is_offline || !group.peers.iter().any(|peer| cx.facts.nodes.is_online(*peer)))
         {
             return true;
         }
         let raft = self.replicas.group_of(asset, cx.engine).and_then(|id| cx.groups.raft(id));
-        let leader = raft.and_then(|raft| raft.leader()).filter(|peer| cx.nodes.is_online(*peer));
-        group.has(cx.own) && leader.is_none_or(|leader| leader == cx.own)
+        let leader =
+            raft.and_then(|raft| raft.leader()).filter(|peer| cx.facts.nodes.is_online(*peer));
+        group.has(cx.facts.own) && leader.is_none_or(|leader| leader == cx.facts.own)
     }
 
     /// Deletes the local replica of a stream, if any, and the replicas of the stream's consumers.
@@ -426,11 +437,11 @@ impl Assets {
         &mut self,
         stream: &Asset,
         reply: Option<&str>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         ready!(self.leave_stream_groups(stream, Files::Delete, cx));
         let id = cx.engine.hosted(&stream.account, &stream.stream);
-        let requested = reply.map(|reply| ReplyTo::new(&cx.settings.system_account, reply));
+        let requested = reply.map(|reply| ReplyTo::new(&cx.facts.settings.system_account, reply));
         cx.engine.remove_hosted_stream(id, requested, cx.now, cx.out);
         Poll::Ready(())
     }
@@ -441,7 +452,7 @@ impl Assets {
         &mut self,
         stream: &Asset,
         logs: Files,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         let mut groups: Vec<GroupId> =
             self.registry.of_stream(stream).take(GROUPS_PER_TURN + 1).collect();
@@ -461,7 +472,7 @@ impl Assets {
         &mut self,
         stream: &Asset,
         reason: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         // The warning is rate-limited because the change may be carried out repeatedly.
         cx.out.warn_rate_limited(&format!("JetStream cluster {stream} is offline: {reason}"));
@@ -474,7 +485,7 @@ impl Assets {
         &mut self,
         stream: &Asset,
         logs: Files,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         ready!(self.leave_stream_groups(stream, logs, cx));
         if let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) {
@@ -489,7 +500,7 @@ impl Assets {
         &mut self,
         consumer: &Asset,
         reply: Option<&str>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if let Some(id) = self.replicas.group_of(consumer, cx.engine) {
             self.stop_group(id, Files::Delete, cx);
@@ -500,14 +511,14 @@ impl Assets {
             cx.with_stream(stream, |it, cx| it.set_consumer_offline(name, None, cx));
         }
         let id = local_id(consumer, cx.engine).and_then(AssetId::consumer);
-        let requested = reply.map(|reply| ReplyTo::new(&cx.settings.system_account, reply));
+        let requested = reply.map(|reply| ReplyTo::new(&cx.facts.settings.system_account, reply));
         cx.engine.remove_hosted_consumer(id, requested, cx.now, cx.out);
     }
 }
 
 /// Proposes the state of a previously unreplicated consumer, which the consumer's new log lacks.
 /// This first entry gives the state to the peers.
-fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut ClusterContext<'_>) {
+fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut ReplicationContext<'_>) {
     let has_snapshot = cx.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
     if has_snapshot {
         return;
@@ -516,6 +527,23 @@ fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut Cluste
         let entry = Entry { kind: EntryKind::Snapshot, data: state };
         // If this server has already lost the leadership, it proposes the state when it next leads.
         cx.with_raft(id, |raft, time, effects| raft.propose(term, [entry], time, effects));
+    }
+}
+
+/// Asks the meta leader to delete an inactive consumer. The consumer repeats the request if it
+/// stays unused.
+pub(crate) fn request_deletion(id: ConsumerId, cx: &mut ReplicationContext<'_>) {
+    let Some((entry, consumer)) = cx.engine.entry(id).zip(cx.engine.consumer(id)) else {
+        return;
+    };
+    let stream = entry.key();
+    let found = cx.facts.assignments.consumer(&stream.account, &stream.name, consumer.name());
+    // Compare the creation times, so that a newer consumer with the same name, which is
+    // assigned but not running yet, is not deleted.
+    if let Some(found) = found.filter(|it| it.created.to_timestamp() == consumer.created()) {
+        let mut assignment = (**found).clone();
+        assignment.reply.clear();
+        cx.forward_proposal(&Op::RemoveConsumer(assignment));
     }
 }
 

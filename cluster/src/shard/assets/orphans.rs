@@ -19,12 +19,15 @@ use super::{Assets, Files, ready_if};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::assignments::is_removed_by;
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::planner::group_name;
-use crate::shard::control::asset;
-use crate::shard::exchange::META_SHARD;
-use crate::shard::{ClusterContext, JoinError};
+use crate::shard::join_error::JoinError;
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
+use jetstream::shard::Shard;
 use jetstream::shard::{DirectoryError, Level, StreamKey};
 use jetstream_api::config::{StorageType, StreamMeta};
 use jetstream_disk::{Durability, FileName};
@@ -49,7 +52,7 @@ const ADOPTION_FILE: &str = "adopting";
 /// The maximum number of streams to compare with their assignments in one turn.
 const CHECKED_PER_TURN: usize = 32;
 /// How soon proposals that may have been lost are repeated.
-pub(super) const ADOPTION_RETRY: Time = Time::from_millis(500);
+pub(crate) const ADOPTION_RETRY: Time = Time::from_millis(500);
 /// How soon a check is repeated after it failed to read a file or directory.
 const UNREADABLE_RETRY: Time = Time::from_secs(10);
 
@@ -66,6 +69,8 @@ struct Check {
 /// A stream shard's checks for orphans.
 #[derive(Default)]
 pub(crate) struct Orphans {
+    /// See [`Orphans::take_reports`].
+    reports: Vec<Vec<String>>,
     /// When stored streams are compared with the assignments again.
     next_check: Option<Time>,
     /// Whether this shard has no streams left to propose. Other shards may still have some.
@@ -84,13 +89,13 @@ impl Orphans {
         self.next_check = Some(at);
     }
 
-    fn is_adopting(&self, cx: &ClusterContext<'_>) -> Result<bool, DirectoryError> {
-        Ok(!self.has_adopted && cx.engine.files().exists(&adoption_file(cx))?)
+    fn is_adopting(&self, cx: &ReplicationContext<'_>) -> Result<bool, DirectoryError> {
+        Ok(!self.has_adopted && cx.engine.files().exists(&adoption_file(cx.facts))?)
     }
 
     /// Begins to compare the stored streams with the assignments.
-    pub(crate) fn begin_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+    pub(crate) fn begin_check(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
+        let stored = stored_streams(cx).inspect_err(|error| report(error, &mut cx.local()));
         let has_failed = stored.is_err();
         let mut streams: BTreeSet<StreamKey> = stored.into_iter().flatten().collect();
         streams.extend(cx.engine.accounts().hosted_streams());
@@ -99,17 +104,17 @@ impl Orphans {
     }
 
     /// Takes the next step of the check in progress, if any.
-    pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
         let Some(Check { mut streams, mut is_waiting, mut has_failed }) = self.check.take() else {
             return;
         };
-        if cx.shards.is_disabled() {
+        if cx.facts.is_disabled() {
             return;
         }
         let is_adopting = match self.is_adopting(cx) {
             Ok(is_adopting) => is_adopting,
             Err(error) => {
-                report(&error, cx);
+                report(&error, &mut cx.local());
                 return self.check_again(cx.time + UNREADABLE_RETRY);
             }
         };
@@ -122,7 +127,7 @@ impl Orphans {
             match check_stream(&account, &name, is_adopting, assets, cx) {
                 Ok(waits) => is_waiting |= waits,
                 Err(error) => {
-                    report(&error, cx);
+                    report(&error, &mut cx.local());
                     has_failed = true;
                 }
             }
@@ -138,7 +143,7 @@ impl Orphans {
         }
 
         if is_adopting {
-            let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+            let stored = stored_streams(cx).inspect_err(|error| report(error, &mut cx.local()));
             has_failed |= stored.is_err();
             for StreamKey { account, name } in stored.into_iter().flatten() {
                 cx.requeue(&account, Some(&name));
@@ -149,10 +154,12 @@ impl Orphans {
         }
 
         self.has_adopted = true;
-        let running = assets.registry().iter().map(|(_, found)| found.group.clone()).collect();
-        let shard = cx.shard.index;
-        cx.shards
-            .command(META_SHARD, move |meta, cx| meta.orphan_sweeper.checked(shard, running, cx));
+        self.reports.push(assets.registry().iter().map(|(_, found)| found.group.clone()).collect());
+    }
+
+    /// Takes the names of the running groups of each check that has ended, for the meta shard.
+    pub(crate) fn take_reports(&mut self) -> Vec<Vec<String>> {
+        std::mem::take(&mut self.reports)
     }
 
     /// Returns whether a stream that is being adopted has stored consumers without an assignment.
@@ -161,10 +168,10 @@ impl Orphans {
         &self,
         account: &str,
         stream: &str,
-        cx: &ClusterContext<'_>,
+        cx: &ReplicationContext<'_>,
     ) -> Result<bool, DirectoryError> {
         let is_unknown =
-            |name: &String| cx.meta.assignments().consumer(account, stream, name).is_none();
+            |name: &String| cx.facts.assignments.consumer(account, stream, name).is_none();
         Ok(cx.engine.hosted(account, stream).is_none()
             && self.is_adopting(cx)?
             && cx.engine.consumer_names_of(account, stream)?.iter().any(is_unknown))
@@ -175,12 +182,12 @@ impl Orphans {
         &mut self,
         assigned: &StreamAssignment,
         assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) -> Poll<()> {
         let (account, name) = (assigned.account(), assigned.name());
         let created = match cx.engine.hosted(account, name) {
             Some(id) => cx.engine.stream(id).map(jetstream_stream::Stream::created),
-            None if !assigned.group.has(cx.own) => None,
+            None if !assigned.group.has(cx.facts.own) => None,
             // Errors are ignored here, because the engine refuses to open or replace files whose
             // owner is unknown.
             None => cx
@@ -201,9 +208,9 @@ impl Orphans {
         set_aside(account, name, is_conflict, assets, cx)
     }
 
-    pub(crate) fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, assets: &mut Assets, cx: &mut ReplicationContext<'_>) {
         let is_due = |at: &mut Time| *at <= cx.time;
-        let is_confirmed = !cx.meta.assignments().is_recovering() && !cx.shards.is_disabled();
+        let is_confirmed = !cx.facts.assignments.is_recovering() && !cx.facts.is_disabled();
         let is_settled = !cx.changes.has_queued() && !cx.changes.has_blocked();
         if is_confirmed && is_settled && self.next_check.take_if(is_due).is_some() {
             self.begin_check(assets, cx);
@@ -211,25 +218,23 @@ impl Orphans {
     }
 }
 
-pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
-    cx.logs_dir().join(ADOPTION_FILE)
+pub(crate) fn adoption_file(facts: &ClusterFacts) -> PathBuf {
+    facts.logs_dir().join(ADOPTION_FILE)
 }
 
 /// Returns the account and name of every stream that has a directory on this server.
-pub(crate) fn all_stored_streams(
-    cx: &ClusterContext<'_>,
-) -> Result<Vec<StreamKey>, DirectoryError> {
-    cx.engine.files().stored_stream_names(&cx.engine.accounts().account_names())
+pub(crate) fn all_stored_streams(engine: &Shard) -> Result<Vec<StreamKey>, DirectoryError> {
+    engine.files().stored_stream_names(&engine.accounts().account_names())
 }
 
 /// Returns the account and name of every stream of this shard that has a directory.
-fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, DirectoryError> {
-    let mut streams = all_stored_streams(cx)?;
-    streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
+fn stored_streams(cx: &ReplicationContext<'_>) -> Result<Vec<StreamKey>, DirectoryError> {
+    let mut streams = all_stored_streams(cx.engine)?;
+    streams.retain(|StreamKey { account, name }| cx.facts.shard.holds(account, name));
     Ok(streams)
 }
 
-fn report(error: &DirectoryError, cx: &mut ClusterContext<'_>) {
+fn report(error: &DirectoryError, cx: &mut LocalContext<'_>) {
     cx.out.log(Level::Warn, &format!("JetStream cannot check for orphans: {error}"));
 }
 
@@ -248,12 +253,12 @@ fn check_stream(
     name: &str,
     is_adopting: bool,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
-    let assigned = cx.meta.assignments().stream(account, name);
+    let assigned = cx.facts.assignments.stream(account, name);
     if cx.engine.openings().is_opening(account, name) {
         Ok(true)
-    } else if assigned.is_some_and(|stream| stream.assignment.group.has(cx.own)) {
+    } else if assigned.is_some_and(|stream| stream.assignment.group.has(cx.facts.own)) {
         check_consumers(account, name, is_adopting, assets, cx)
     } else if cx.changes.is_blocked(account, name)
         || cx.engine.hosted(account, name).is_some_and(|id| !cx.engine.can_apply(id))
@@ -280,13 +285,13 @@ fn check_stream(
 /// Returns the other account under which a stored stream is assigned to this server, if any. This
 /// happens, for example, when an operator has renamed the account's directory. The files may then
 /// be the only copy of the stream.
-fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<String> {
+fn other_owner(account: &str, name: &str, cx: &ReplicationContext<'_>) -> Option<String> {
     if cx.engine.hosted(account, name).is_some() {
         return None;
     }
-    let assigned = cx.meta.assignments().named(name).map(|it| &it.assignment);
+    let assigned = cx.facts.assignments.named(name).map(|it| &it.assignment);
     let others: Vec<_> =
-        assigned.filter(|it| it.account() != account && it.group.has(cx.own)).collect();
+        assigned.filter(|it| it.account() != account && it.group.has(cx.facts.own)).collect();
     let first = others.first()?;
     let owner = match if_intact(cx.engine.stored_stream(account, name)) {
         Ok(stored) => {
@@ -303,13 +308,13 @@ fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<Str
 /// Records that the stored streams are new to the meta group, so that they are not treated as
 /// orphans. After an error, the server must not open the meta group: a server with meta state but
 /// without this record would delete the streams.
-pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
-    if all_stored_streams(cx).is_ok_and(|streams| streams.is_empty()) {
+pub(crate) fn begin_adoption(facts: &ClusterFacts, engine: &Shard) -> Result<(), JoinError> {
+    if all_stored_streams(engine).is_ok_and(|streams| streams.is_empty()) {
         return Ok(());
     }
-    let (disk, file) = (cx.engine.disk(), adoption_file(cx));
+    let (disk, file) = (engine.disk(), adoption_file(facts));
     let written = disk
-        .create_dir_all(&cx.logs_dir())
+        .create_dir_all(&facts.logs_dir())
         .and_then(|()| disk.write_atomic(&file, b"", Durability::Synced));
     written.map_err(|source| JoinError::Adoption { file, source })
 }
@@ -320,7 +325,7 @@ fn set_aside_conflict(
     account: &str,
     name: &str,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
     let is_pending = set_aside(account, name, true, assets, cx).is_pending();
     let files = cx.engine.files();
@@ -345,12 +350,14 @@ fn check_consumers(
     stream: &str,
     is_adopting: bool,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
-    let Some(found) = cx.meta.assignments().stream(account, stream) else { return Ok(false) };
+    let Some(found) = cx.facts.assignments.stream(account, stream) else { return Ok(false) };
     let parent = found.assignment.clone();
     let mut names = cx.engine.consumer_names_of(account, stream)?;
-    names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(cx.own)));
+    names.retain(|name| {
+        found.consumers.get(name).is_none_or(|known| !known.group.has(cx.facts.own))
+    });
 
     let stored = if is_adopting {
         if_intact(cx.engine.stored_stream(account, stream))?.map(|it| it.created.to_timestamp())
@@ -367,7 +374,7 @@ fn check_consumers(
     let adopts = is_adopting && !parent.group.is_replicated();
     let mut is_waiting = false;
     for name in names {
-        let is_known = cx.meta.assignments().consumer(account, stream, &name).is_some();
+        let is_known = cx.facts.assignments.consumer(account, stream, &name).is_some();
         let stored = if adopts && !is_known {
             if_intact(cx.engine.files().stored_consumer(account, stream, &name))?
         } else {
@@ -385,7 +392,7 @@ fn check_consumers(
                 stored.config,
                 group,
             );
-            cx.forward_proposal(Op::AssignConsumer(new));
+            cx.forward_proposal(&Op::AssignConsumer(new));
             is_waiting = true;
         } else {
             let consumer = asset(account, stream, Some(&name));
@@ -398,11 +405,11 @@ fn check_consumers(
     Ok(is_waiting)
 }
 
-fn own_group(kind: char, cx: &mut ClusterContext<'_>) -> Group {
+fn own_group(kind: char, cx: &mut ReplicationContext<'_>) -> Group {
     let storage = StorageType::File;
-    let cluster = cx.settings.cluster.clone();
+    let cluster = cx.facts.settings.cluster.clone();
     let name = group_name(kind, 1, storage, cx.random);
-    Group { name, peers: vec![cx.own], storage, cluster, ..Group::default() }
+    Group { name, peers: vec![cx.facts.own], storage, cluster, ..Group::default() }
 }
 
 /// Proposes a stored stream with one replica on this server. Returns whether the stream must be
@@ -411,7 +418,7 @@ fn adopt_stream(
     account: &str,
     name: &str,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
     let stored = if_intact(cx.engine.stored_stream(account, name))?;
     if stored.is_none() {
@@ -420,7 +427,7 @@ fn adopt_stream(
         cx.engine.files().list(&cx.engine.files().stream_dir(account, name))?;
     }
     let collides = |stored: &StreamMeta| {
-        let others = cx.meta.assignments().streams(account);
+        let others = cx.facts.assignments.streams(account);
         let mut taken = others.flat_map(|other| other.assignment.stream.config.subjects.iter());
         let own = &stored.config.subjects;
         taken.any(|other| own.iter().any(|own| subjects_collide(own.as_bytes(), other.as_bytes())))
@@ -431,14 +438,14 @@ fn adopt_stream(
         return set_aside_conflict(account, name, assets, cx);
     };
 
-    if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
+    if cx.facts.view.members.contains(&cx.facts.own) && cx.facts.view.leader.is_some() {
         let text = format!("JetStream cluster is adopting the stored stream '{account} > {name}'");
         cx.out.log(Level::Info, &text);
-        let cluster = cx.settings.cluster.clone();
+        let cluster = cx.facts.settings.cluster.clone();
         let client = Requester { account: account.to_owned(), cluster, ..Requester::default() };
         let group = own_group('S', cx);
-        let assignment = new_assignment(client, stored.created, stored.config, group, cx);
-        cx.forward_proposal(Op::AssignStream(assignment));
+        let assignment = new_assignment(client, stored.created, stored.config, group, cx.random);
+        cx.forward_proposal(&Op::AssignStream(assignment));
     }
     Ok(true)
 }
@@ -449,7 +456,7 @@ fn adopt_stream(
 pub(crate) fn set_aside_missing(
     gone: &StreamAssignment,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Poll<()> {
     let (account, name) = (gone.account(), gone.name());
     let is_here = match cx.engine.hosted(account, name).and_then(|id| cx.engine.stream(id)) {
@@ -461,10 +468,10 @@ pub(crate) fn set_aside_missing(
             Ok(stored) => stored.is_some_and(|stored| is_removed_by(stored.created, gone)),
             // If the metadata cannot be read, set the files aside only if no stream of this name is
             // assigned. Otherwise they may belong to that newer stream.
-            Err(_) => cx.meta.assignments().stream(account, name).is_none(),
+            Err(_) => cx.facts.assignments.stream(account, name).is_none(),
         },
     };
-    if is_here && gone.group.has(cx.own) {
+    if is_here && gone.group.has(cx.facts.own) {
         set_aside(account, name, false, assets, cx)
     } else {
         Poll::Ready(())
@@ -472,9 +479,9 @@ pub(crate) fn set_aside_missing(
 }
 
 /// Deletes the files of a stream that was deleted while it was not running on this server.
-pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterContext<'_>) {
+pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut LocalContext<'_>) {
     let (account, name) = (gone.account(), gone.name());
-    let assignments = cx.meta.assignments();
+    let assignments = &cx.facts.assignments;
     let is_unassigned = !assignments.is_recovering() && assignments.stream(account, name).is_none();
     match cx.engine.stored_stream(account, name) {
         Ok(Some(stored)) if is_removed_by(stored.created, gone) => {
@@ -488,21 +495,20 @@ pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterCont
 }
 
 /// Deletes the log of an asset that was deleted while it was not running on this server.
-pub(crate) fn remove_unopened_log(asset: &Asset, group: &Group, cx: &mut ClusterContext<'_>) {
-    let is_assigned =
-        cx.meta.assigned_group(asset, cx.nodes).is_some_and(|(now, _)| now.name == group.name);
+pub(crate) fn remove_unopened_log(asset: &Asset, group: &Group, cx: &mut ReplicationContext<'_>) {
+    let is_assigned = cx.facts.assigned_group(asset).is_some_and(|(now, _)| now.name == group.name);
     // The name comes from another server, so check it before using it as a path.
     let is_log = group.name.contains("-R") && !group.name.contains('/');
-    if is_log && group.has(cx.own) && group.is_replicated() && !is_assigned {
-        cx.groups.remove_dir(cx.engine.disk().clone(), cx.log_dir(&group.name));
+    if is_log && group.has(cx.facts.own) && group.is_replicated() && !is_assigned {
+        cx.groups.remove_dir(cx.engine.disk().clone(), cx.facts.log_dir(&group.name));
     }
 }
 
 /// Sets aside all stored streams. None of them may be running.
-pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
-    let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+pub(crate) fn set_aside_all(cx: &mut ReplicationContext<'_>) {
+    let stored = stored_streams(cx).inspect_err(|error| report(error, &mut cx.local()));
     for StreamKey { account, name } in stored.into_iter().flatten() {
-        move_files(&account, &name, false, cx);
+        move_files(&account, &name, false, &mut cx.local());
     }
 }
 
@@ -513,7 +519,7 @@ pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
 pub(crate) fn set_aside_unsynced(
     account: &str,
     name: &str,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Result<bool, DirectoryError> {
     let dir = cx.engine.files().stream_dir(account, name);
     let has = |file| cx.engine.files().exists(&dir.join(file));
@@ -527,7 +533,7 @@ pub(crate) fn set_aside_unsynced(
 /// being moved back.
 pub(crate) fn take_back(
     assigned: &StreamAssignment,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Result<bool, DirectoryError> {
     let (account, name) = (assigned.account(), assigned.name());
     let files = cx.engine.files();
@@ -551,7 +557,7 @@ pub(crate) fn take_back(
 /// replica of a replicated stream does not count, because it may be out of date.
 fn latest_orphan(
     assigned: &StreamAssignment,
-    cx: &ClusterContext<'_>,
+    cx: &ReplicationContext<'_>,
 ) -> Result<Option<PathBuf>, DirectoryError> {
     let (account, name) = (assigned.account(), assigned.name());
     let files = cx.engine.files();
@@ -562,7 +568,7 @@ fn latest_orphan(
     };
 
     let mut found = Vec::new();
-    for holder in [cx.settings.system_account.as_str(), account] {
+    for holder in [cx.facts.settings.system_account.as_str(), account] {
         let dir = files.account_dir(holder).join(ORPHANS_DIR);
         for entry in files.list(&dir)? {
             let path = dir.join(&entry.name);
@@ -588,15 +594,15 @@ fn set_aside(
     name: &str,
     is_conflict: bool,
     assets: &mut Assets,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Poll<()> {
     ready!(assets.unload_stream(&asset(account, name, None), Files::Delete, cx));
-    ready_if(!move_files(account, name, is_conflict, cx))
+    ready_if(!move_files(account, name, is_conflict, &mut cx.local()))
 }
 
 /// Moves a stream's files to the directory of orphans or conflicts. Returns `true` if files were
 /// moved, in which case a job has been started to make the move durable.
-fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterContext<'_>) -> bool {
+fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut LocalContext<'_>) -> bool {
     let stream = asset(account, name, None);
     if cx.engine.files().exists(&cx.engine.files().stream_dir(account, name)) == Ok(false) {
         return false;
@@ -604,7 +610,7 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
 
     let dir = if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR };
     let label = format!("{}.{}", cx.now.seconds(), label_of(account, name));
-    let mut to = cx.logs_dir().with_file_name(dir).join(FileName::of(&label));
+    let mut to = cx.facts.logs_dir().with_file_name(dir).join(FileName::of(&label));
     let mut moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
     // Only trying the move reveals a mount boundary, because a bind mount has the device number of
     // its parent.

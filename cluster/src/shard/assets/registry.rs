@@ -5,7 +5,7 @@
 //! from its start until it learns of a leader.
 
 use crate::meta::convergence::Asset;
-use crate::shard::control::asset;
+use crate::meta::convergence::asset;
 use crate::shard::requests::passed_requests::LedTerm;
 use cluster_raft::types::{PeerId, Term};
 use jetstream::shard::{AssetId, GroupId};

@@ -10,10 +10,10 @@ use super::consumer_barrier::WaitingReply;
 use super::info::show_asset;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
-use crate::shard::ClusterContext;
-use crate::shard::requests::request::RequestInfo;
 use cluster_raft::Raft;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::request::RequestInfo;
 use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::message::Incoming;
@@ -209,7 +209,7 @@ impl Assets {
         asset: Asset,
         local: AssetId,
         reply: Option<Reply>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         let Some(id) = self.replicas.group_id(local) else {
             if let Some(reply) = reply {
@@ -221,11 +221,11 @@ impl Assets {
 
         // If this assignment removes the current leader from the group, the leader's successor
         // sends the reply.
-        let assigned = cx.meta.assigned_group(&asset, cx.nodes);
+        let assigned = cx.facts.assigned_group(&asset);
         let stays = |peer: &_| assigned.is_none_or(|(group, _)| group.has(*peer));
         let leader = cx.groups.raft(id).and_then(Raft::leader).filter(stays);
         let (Some(group), Some(reply)) = (self.registry.get(id), reply) else { return };
-        if leader.is_none_or(|leader| leader == cx.own) {
+        if leader.is_none_or(|leader| leader == cx.facts.own) {
             self.replies.add(id, reply, group.leads.is_some());
         } else if reply.is_repeatable {
             self.replies.stand_by(id, reply, cx.time);
@@ -235,7 +235,7 @@ impl Assets {
     /// Sends the waiting replies of the groups that this server leads. A consumer's reply is sent
     /// after its start position is committed and its messages are counted. A stream's reply is sent
     /// after its new limits are committed and enforced.
-    pub(crate) fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn send_replies(&mut self, cx: &mut ReplicationContext<'_>) {
         for id in std::mem::take(&mut self.replies.due) {
             let Some(group) = self.registry.get(id).filter(|it| it.leads.is_some()) else {
                 continue;
@@ -307,7 +307,7 @@ impl Assets {
 
     /// Begins the delayed leadership transfers whose groups owe no reply any more, and the
     /// transfers whose deadline is at or before `limit`.
-    pub(crate) fn resume_transfers(&mut self, limit: Time, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn resume_transfers(&mut self, limit: Time, cx: &mut ReplicationContext<'_>) {
         for (id, transfer) in std::mem::take(&mut self.replies.transfers) {
             if limit < transfer.until && self.owes_reply(id) {
                 self.replies.transfers.insert(id, transfer);
@@ -324,9 +324,9 @@ impl Assets {
     /// send the reply immediately afterwards; see [`Confirmations::delays_start`].
     ///
     /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
-    pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
+    pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ReplicationContext<'_>) {
         let other_has_committed = |raft: &Raft| {
-            raft.leader().is_some_and(|leader| leader != cx.own)
+            raft.leader().is_some_and(|leader| leader != cx.facts.own)
                 && raft.is_of_current_term(cx.groups.handed_over(id))
         };
         let has_start = |it| cx.engine.consumer(it).is_some_and(ConsumerEntry::has_start);
@@ -340,7 +340,7 @@ impl Assets {
 
     /// Requests the missing confirmations again, and sends the replies that no longer need a
     /// confirmation.
-    pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_confirmations(&mut self, cx: &mut ReplicationContext<'_>) {
         for key in self.confirmations.keys() {
             if let Some(waiting) = self.confirmations.retry(key, &mut self.replicas, cx) {
                 self.end_confirmation(waiting, cx);
@@ -353,7 +353,7 @@ impl Assets {
         &mut self,
         subject: &str,
         message: &Incoming,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if let Some(waiting) =
             self.confirmations.on_message(subject, message, &mut self.replicas, cx)
@@ -367,7 +367,7 @@ impl Assets {
         asset: &Asset,
         local: AssetId,
         reply: &Reply,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         if reply.is_confirmed
             || !self.confirmations.hold(asset, local, reply, &mut self.replicas, cx)
@@ -376,7 +376,7 @@ impl Assets {
         }
     }
 
-    fn end_confirmation(&mut self, waiting: WaitingReply, cx: &mut ClusterContext<'_>) {
+    fn end_confirmation(&mut self, waiting: WaitingReply, cx: &mut ReplicationContext<'_>) {
         let WaitingReply { asset, local, reply, .. } = waiting;
         let has_start = |id| cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start);
         if local.consumer().is_none_or(has_start) {
@@ -386,9 +386,15 @@ impl Assets {
         }
     }
 
-    fn announce(&self, asset: &Asset, local: AssetId, reply: &Reply, cx: &mut ClusterContext<'_>) {
+    fn announce(
+        &self,
+        asset: &Asset,
+        local: AssetId,
+        reply: &Reply,
+        cx: &mut ReplicationContext<'_>,
+    ) {
         show_asset(asset, None, self, cx);
-        let requested = ReplyTo::new(&cx.settings.system_account, &reply.subject);
+        let requested = ReplyTo::new(&cx.facts.settings.system_account, &reply.subject);
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
         let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
         cx.with_stream(local, |it, cx| {

@@ -11,18 +11,21 @@
 //! assignment.
 
 use super::Assets;
-use super::changes::Origin;
 use super::failures::Failures;
 use super::replies::Reply;
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
+use crate::meta::placement::Choice;
+use crate::meta::planner::Planner;
 use bytes::Bytes;
 use cluster_raft::types::PeerId;
+use cluster_replication::changes::Origin;
+use cluster_replication::context::LocalContext;
+use cluster_replication::context::ReplicationContext;
 use jetstream::shard::{ClientId, Level, RestoreId};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::message::Outgoing;
@@ -57,7 +60,7 @@ struct Restore {
 
 impl Restore {
     /// Takes the stream over from the engine's restore.
-    fn end_unpacking(&mut self, failures: &mut Failures, cx: &mut ClusterContext<'_>) {
+    fn end_unpacking(&mut self, failures: &mut Failures, cx: &mut ReplicationContext<'_>) {
         self.unpacking = None;
         self.ended = cx.time;
         self.consumers = end_restore(&self.assignment, failures, cx);
@@ -68,9 +71,9 @@ impl Restore {
     }
 
     /// Does the work that is due after the archive has ended. Returns whether any work remains.
-    fn complete(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) -> bool {
+    fn complete(&mut self, assets: &Assets, cx: &mut ReplicationContext<'_>) -> bool {
         let (account, stream) = (self.assignment.account(), self.assignment.name());
-        let assignments = cx.meta.assignments();
+        let assignments = &cx.facts.assignments;
         let assigned = assignments.stream(account, stream);
         let assigned = assigned.filter(|it| it.assignment.created == self.assignment.created);
         self.consumers
@@ -87,7 +90,7 @@ impl Restore {
         if self.due <= cx.time {
             self.due = cx.time + PROPOSE_AGAIN;
             for consumer in self.consumers.clone() {
-                cx.forward_proposal(Op::AssignConsumer(consumer));
+                cx.forward_proposal(&Op::AssignConsumer(consumer));
             }
         }
         self.reply.is_some() || !self.consumers.is_empty()
@@ -95,8 +98,8 @@ impl Restore {
 }
 
 /// Whether an asset runs as it is assigned, and has a leader.
-fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
-    let Some((group, _)) = cx.meta.assigned_group(asset, cx.nodes) else { return false };
+fn is_served(asset: &Asset, assets: &Assets, cx: &ReplicationContext<'_>) -> bool {
+    let Some((group, _)) = cx.facts.assigned_group(asset) else { return false };
     let has_joined = assets.replicas().group_of(asset, cx.engine).is_some();
     let leads = assets.leads_asset(asset, cx.engine);
     !group.is_replicated() || (has_joined && (leads || assets.successor(asset, cx).is_some()))
@@ -109,11 +112,11 @@ fn receives_archive(stream: &StreamAssignment, peer: PeerId) -> bool {
 
 /// Returns whether this server was chosen to restore a stream but does not have the stream, which
 /// would therefore start empty.
-pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ReplicationContext<'_>) -> bool {
     let (account, name) = (stream.account(), stream.name());
     let files = cx.engine.files();
     stream.restore_state.is_some()
-        && receives_archive(stream, cx.own)
+        && receives_archive(stream, cx.facts.own)
         && cx.engine.hosted(account, name).is_none()
         && files.exists(&files.stream_dir(account, name)) != Ok(true)
 }
@@ -155,10 +158,10 @@ impl Restores {
         &mut self,
         new: &StreamAssignment,
         failures: &mut Failures,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) -> Option<StreamAssignment> {
         let stream = asset(new.account(), new.name(), None);
-        if !receives_archive(new, cx.own) {
+        if !receives_archive(new, cx.facts.own) {
             self.awaited.insert(stream);
             let group = Group { scale_up: true, ..new.group.clone() };
             return Some(new.with_group(group));
@@ -200,7 +203,7 @@ impl Restores {
         &self,
         assignment: &StreamAssignment,
         failures: &mut Failures,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) {
         let stream = asset(assignment.account(), assignment.name(), None);
         let is_running = self.running.iter().any(|it| it.assignment.created == assignment.created);
@@ -214,7 +217,7 @@ impl Restores {
         &mut self,
         failures: &mut Failures,
         assets: &Assets,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut ReplicationContext<'_>,
     ) {
         self.running.retain_mut(|restore| {
             if let Some(id) = restore.unpacking {
@@ -227,7 +230,7 @@ impl Restores {
 
         let cx = &*cx;
         let is_restore = |stream: &Asset| {
-            let assigned = cx.meta.assignments().stream(&stream.account, &stream.stream);
+            let assigned = cx.facts.assignments.stream(&stream.account, &stream.stream);
             assigned.is_some_and(|found| found.assignment.restore_state.is_some())
         };
         self.receiving
@@ -248,16 +251,16 @@ fn not_restored() -> ApiError {
 fn end_restore(
     stream: &StreamAssignment,
     failures: &mut Failures,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut ReplicationContext<'_>,
 ) -> Vec<ConsumerAssignment> {
     let (account, name) = (stream.account(), stream.name());
-    let assigned = cx.meta.assignments().stream(account, name);
+    let assigned = cx.facts.assignments.stream(account, name);
     let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
     let Some(id) = cx.engine.hosted(account, name) else {
         // The restore has failed. The client already received the error at the end of its archive,
         // but `report` notifies the meta leader only if it is given a reply.
         let reply = if is_assigned { Reply::of_stream(stream, None) } else { None };
-        failures.report(&asset(account, name, None), not_restored(), reply, cx);
+        failures.report(&asset(account, name, None), not_restored(), reply, &mut cx.local());
         return Vec::new();
     };
 
@@ -277,7 +280,7 @@ fn end_restore(
     if let Some(Change::Stream(first, _)) = changes.first_mut() {
         let first = Arc::make_mut(first);
         // The other peers wait for this server, so it campaigns immediately.
-        first.group.preferred = Some(cx.own);
+        first.group.preferred = Some(cx.facts.own);
         first.restore_state = None;
     }
     // Use `Origin::Log` because the group is new. With `Origin::Recovery`, the group's empty log
@@ -288,7 +291,11 @@ fn end_restore(
     let running = cx.engine.entry(id).into_iter().flat_map(|entry| entry.consumers().public());
     let running = running.map(|it| (it.name().to_owned(), it.created(), it.config().clone()));
     for (consumer, created, config) in running.collect::<Vec<_>>() {
-        let mut group = match cx.plan(|planner, _| planner.consumer_group(stream, &config)) {
+        let (members, rules) = (&cx.facts.view.members, &cx.facts.settings.rules);
+        let loads = cx.facts.assignments.loads(rules.max_ha_assets > 0);
+        let choice = Choice { members, nodes: &cx.facts.nodes, loads: &loads, rules };
+        let planned = Planner { choice, random: cx.random }.consumer_group(stream, &config);
+        let mut group = match planned {
             Ok(group) => group,
             Err(error) => {
                 let text = format!(
@@ -302,12 +309,12 @@ fn end_restore(
         // Make this server a peer and the first leader of the consumer, because only this server
         // has the consumer's state.
         if let Some(first) = group.peers.first().copied()
-            && !group.has(cx.own)
+            && !group.has(cx.facts.own)
         {
             group.peers.retain(|peer| *peer != first);
-            group.peers.push(cx.own);
+            group.peers.push(cx.facts.own);
         }
-        group.preferred = Some(cx.own);
+        group.preferred = Some(cx.facts.own);
         group.scale_up = group.peers.len() > 1;
 
         consumers.push(ConsumerAssignment::new(
@@ -588,7 +595,7 @@ mod tests {
     fn a_replica_that_fails_to_start_for_a_restore_is_unhealthy_and_tried_again() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let mut stream = cluster.assignment("S");
-        stream.group.preferred = Some(cluster.inside(0, "S", |_, cx| cx.own));
+        stream.group.preferred = Some(cluster.inside(0, "S", |_, cx| cx.facts.own));
         cluster.api(0, "STREAM.DELETE.S", "");
         cluster.seconds(2);
 

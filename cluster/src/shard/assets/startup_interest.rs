@@ -9,9 +9,9 @@
 //! asset, and only for members of the meta group that have a responsive route and are not Go servers.
 
 use crate::meta::nodes::{Nodes, peer_id};
-use crate::shard::ClusterContext;
-use crate::shard::requests::interest_barrier;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
+use cluster_replication::interest_barrier;
 use jetstream_api::route::Route;
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,16 +97,16 @@ impl StartupInterest {
 
     /// Sends the queries that are due, and forgets the queries that need no further confirmation.
     /// `inbox` is the prefix of this shard's reply subjects.
-    pub(crate) fn tick(&mut self, inbox: &str, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, inbox: &str, cx: &mut LocalContext<'_>) {
         // A server that is recovering is unhealthy anyway, and may have no routes yet.
-        if !self.waits() || cx.meta.assignments().is_recovering() {
+        if !self.waits() || cx.facts.assignments.is_recovering() {
             return;
         }
         let is_over = *self.until.get_or_insert(cx.time + MAX_WAIT) <= cx.time;
-        let members = cx.meta_members().to_vec();
-        let routes = cx.out.routes(&cx.settings.system_account);
+        let members = cx.facts.view.members.to_vec();
+        let routes = cx.out.routes(&cx.facts.settings.system_account);
         let peers: Vec<PeerId> =
-            answering_peers(&routes, &members, cx.nodes).map(|(peer, _)| peer).collect();
+            answering_peers(&routes, &members, &cx.facts.nodes).map(|(peer, _)| peer).collect();
 
         let mut left = MAX_QUERIES_PER_TURN;
         self.queries.retain(|number, query| {
@@ -118,7 +118,9 @@ impl StartupInterest {
             // A member without a route is still waited for, because it may connect before this
             // server is healthy.
             let is_done = |peer: &PeerId| {
-                *peer == cx.own || query.confirmed.contains(peer) || cx.nodes.is_go(*peer)
+                *peer == cx.facts.own
+                    || query.confirmed.contains(peer)
+                    || cx.facts.nodes.is_go(*peer)
             };
             let waits = !(is_over || query.subjects.is_empty() || members.iter().all(is_done));
             if !waits {
@@ -130,7 +132,7 @@ impl StartupInterest {
 }
 
 impl Query {
-    fn ask(&mut self, peers: &[PeerId], inbox: &str, cx: &mut ClusterContext<'_>) {
+    fn ask(&mut self, peers: &[PeerId], inbox: &str, cx: &mut LocalContext<'_>) {
         self.interval = (self.interval * 2).clamp(FIRST_INTERVAL, MAX_INTERVAL);
         self.ask_at = cx.time + self.interval;
 

@@ -7,7 +7,7 @@
 //!
 //! Invariant: a replica is verified only while it has no lost message and no unreadable block.
 
-use crate::shard::ClusterContext;
+use cluster_replication::context::LocalContext;
 use jetstream::shard::{GroupId, ShardEvent, StreamId};
 use jetstream_api::config::StorageType;
 use jetstream_api::types::StreamSequence;
@@ -41,7 +41,7 @@ impl Verification {
     }
 
     /// Starts a job that reads the next block, unless the replica is busy or must recover first.
-    pub(super) fn read_next(&mut self, group: GroupId, id: StreamId, cx: &mut ClusterContext<'_>) {
+    pub(super) fn read_next(&mut self, group: GroupId, id: StreamId, cx: &mut LocalContext<'_>) {
         let Some(stream) = cx.engine.stream(id) else { return };
         if self.reading_since.is_some() || has_known_damage(stream) {
             return;

@@ -11,18 +11,19 @@
 //! Invariant: a watcher that was stopped on this server either moves, or resumes here after
 //! [`MAX_WAIT`].
 
-use crate::meta::DecodeError;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::placement::shuffle;
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::facts::ClusterFacts;
 use jetstream::shard::{AssetId, ConsumerId};
 use jetstream_api::config::AckPolicy;
 use jetstream_api::types::{SequencePair, StreamSequence};
+use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -40,17 +41,17 @@ const REPEAT: Time = Time::from_millis(100);
 
 /// A request to assign a watcher to another server.
 #[derive(Serialize, Deserialize)]
-struct Move {
-    account: String,
-    stream: String,
-    consumer: String,
+pub(crate) struct Move {
+    pub(crate) account: String,
+    pub(crate) stream: String,
+    pub(crate) consumer: String,
     /// The name of the watcher's group, which distinguishes the watcher from a later consumer with
     /// the same name.
-    group: String,
-    from: [u8; 8],
-    delivered: SequencePair,
+    pub(crate) group: String,
+    pub(crate) from: [u8; 8],
+    pub(crate) delivered: SequencePair,
     #[serde(default)]
-    stream_end: StreamSequence,
+    pub(crate) stream_end: StreamSequence,
 }
 
 struct Watcher {
@@ -77,7 +78,7 @@ impl LeavingWatchers {
     }
 
     /// Queues the watchers of this shard, unless they are moving already.
-    pub(crate) fn begin(&mut self, cx: &ClusterContext<'_>) {
+    pub(crate) fn begin(&mut self, cx: &ReplicationContext<'_>) {
         if self.queue.is_empty() || !self.has_all {
             self.has_all = true;
             self.add(|_| true, cx);
@@ -86,24 +87,22 @@ impl LeavingWatchers {
 
     /// Queues the watchers of the streams that this server cannot read, unless other watchers are
     /// still queued.
-    pub(crate) fn begin_unreadable(&mut self, cx: &ClusterContext<'_>) {
+    pub(crate) fn begin_unreadable(&mut self, cx: &ReplicationContext<'_>) {
         if self.queue.is_empty() {
             self.has_all = false;
-            self.add(|stream| cx.nodes.cannot_read(cx.own, stream), cx);
+            self.add(|stream| cx.facts.nodes.cannot_read(cx.facts.own, stream), cx);
         }
     }
 
     /// Queues the watchers of the streams for whose groups `chosen` returns `true`.
-    fn add(&mut self, chosen: impl Fn(&Group) -> bool, cx: &ClusterContext<'_>) {
-        if cx.shards.is_meta_shard() {
-            return;
-        }
+    fn add(&mut self, chosen: impl Fn(&Group) -> bool, cx: &ReplicationContext<'_>) {
         let queued: BTreeSet<ConsumerId> = self.queue.iter().map(|watcher| watcher.id).collect();
-        let streams = cx.meta.assignments().all().filter(|it| chosen(&it.assignment.group));
+        let streams = cx.facts.assignments.all().filter(|it| chosen(&it.assignment.group));
         let all = streams.flat_map(|stream| stream.consumers.values());
-        for found in all.filter(|it| is_watcher_on(cx.own, it)) {
+        for found in all.filter(|it| is_watcher_on(cx.facts.own, it)) {
             let asset = asset(found.account(), &found.stream, Some(&found.name));
-            if let Some(AssetId::Consumer(id)) = crate::shard::replica::local_id(&asset, cx.engine)
+            if let Some(AssetId::Consumer(id)) =
+                cluster_replication::replicas::local_id(&asset, cx.engine)
                 && !queued.contains(&id)
             {
                 self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
@@ -112,7 +111,7 @@ impl LeavingWatchers {
     }
 
     /// Takes the next step of the moves that are under way.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ReplicationContext<'_>) {
         if self.deadline().is_none_or(|due| cx.time < due) {
             return;
         }
@@ -132,23 +131,23 @@ impl LeavingWatchers {
 impl Watcher {
     /// Requests the move if a request is due. Returns `false` when the move has ended or cannot
     /// succeed.
-    fn step(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+    fn step(&mut self, cx: &mut ReplicationContext<'_>) -> bool {
         let Asset { account, stream, consumer: Some(name) } = &self.asset else { return false };
-        let assignments = cx.meta.assignments();
+        let assignments = &cx.facts.assignments;
         let Some(parent) = assignments.stream(account, stream) else { return false };
         let Some(assigned) = parent.consumers.get(name) else { return false };
         if cx.engine.consumer(self.id).is_none() {
             return false;
         }
-        if !assigned.group.has(cx.own) {
+        if !assigned.group.has(cx.facts.own) {
             // The watcher runs elsewhere now, and stays stopped here until it is removed.
             return true;
         }
 
-        let leader = cx.shards.view().leader.filter(|leader| cx.nodes.is_online(*leader));
-        let peers = destinations(&parent.assignment.group, cx.own, cx);
+        let leader = cx.facts.view.leader.filter(|leader| cx.facts.nodes.is_online(*leader));
+        let peers = destinations(&parent.assignment.group, cx.facts.own, cx.facts);
         if *self.since.get_or_insert(cx.time) + MAX_WAIT <= cx.time
-            || !is_watcher_on(cx.own, assigned)
+            || !is_watcher_on(cx.facts.own, assigned)
             || peers.is_empty()
         {
             return false;
@@ -156,8 +155,8 @@ impl Watcher {
 
         // With a Go meta leader, wait for its first commit, because it drops proposals until then.
         // After that commit, the outcome of earlier requests is also known.
-        let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_go());
-        let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
+        let is_go = leader.and_then(|it| cx.facts.nodes.get(it)).is_some_and(|it| it.is_go());
+        let is_ready = leader.is_some() && (!is_go || cx.facts.view.is_current);
         let is_due = is_ready && self.request_due <= cx.time;
         let position =
             cx.engine.consumer(self.id).and_then(|it| Some((it.position()?, it.stream_end())));
@@ -172,13 +171,14 @@ impl Watcher {
             stream: stream.clone(),
             consumer: name.clone(),
             group: assigned.group.name.clone(),
-            from: cx.own.0,
+            from: cx.facts.own.0,
             delivered,
             stream_end,
         };
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
         if is_go {
-            propose_move(assigned, peers, delivered, stream_end, cx);
+            let op = move_op(assigned, peers, delivered, stream_end, cx.facts, cx.random);
+            cx.forward_proposal(&op);
             // Never repeat the proposal. The meta leader does not check a forwarded assignment, so
             // a second proposal would rewind the watcher.
             self.request_due = Time::MAX;
@@ -201,41 +201,27 @@ pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> 
 
 /// Returns the peers of a stream that can take over a watcher from the server `from`. Returns no
 /// peers for a stream that is changing its peers, because that change moves the stream's watchers.
-pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
+pub(crate) fn destinations(stream: &Group, from: PeerId, facts: &ClusterFacts) -> Vec<PeerId> {
     let suits = |peer: &PeerId| {
         *peer != from
-            && cx.nodes.takes_work(*peer)
-            && !cx.nodes.cannot_read(*peer, stream)
-            && cx.has_extensions(*peer)
+            && facts.nodes.takes_work(*peer)
+            && !facts.nodes.cannot_read(*peer, stream)
+            && facts.has_extensions(*peer)
     };
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
 }
 
-/// Serves a [`Move`] as the meta leader. A repeated or outdated request changes nothing.
-pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), DecodeError> {
-    let Move { account, stream, consumer, group, from, delivered, stream_end } =
-        serde_json::from_slice(payload).map_err(|error| DecodeError(error.to_string()))?;
-    let Ok(parent) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
-    let Ok(moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
-        return Ok(());
-    };
-    let peers = destinations(&parent.group, PeerId(from), cx);
-    if moved.group.name == group && is_watcher_on(PeerId(from), &moved) && !peers.is_empty() {
-        propose_move(moved, peers, delivered, stream_end, cx);
-    }
-    Ok(())
-}
-
-/// Assigns a watcher to one of `peers`, where the watcher resumes after the delivery `delivered`.
-fn propose_move(
+/// Returns the change that assigns a watcher to one of `peers`, where the watcher resumes after the delivery `delivered`.
+pub(crate) fn move_op(
     mut watcher: ConsumerAssignment,
     mut peers: Vec<PeerId>,
     delivered: SequencePair,
     stream_end: StreamSequence,
-    cx: &mut ClusterContext<'_>,
-) {
-    shuffle(&mut peers, cx.random);
-    peers.sort_by_key(|peer| cx.nodes.is_refilling(*peer));
+    facts: &ClusterFacts,
+    random: &mut Random,
+) -> Op {
+    shuffle(&mut peers, random);
+    peers.sort_by_key(|peer| facts.nodes.is_refilling(*peer));
     peers.truncate(1);
     watcher.group.preferred = peers.first().copied();
     watcher.group.peers = peers;
@@ -243,14 +229,14 @@ fn propose_move(
     let state = json!({ "delivered": delivered, "ack_floor": delivered, "stream_end": stream_end });
     watcher.state = Some(state.to_string().as_bytes().into());
     watcher.reply.clear();
-    cx.forward_proposal(Op::AssignConsumer(watcher));
+    Op::AssignConsumer(watcher)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::Settings;
     use crate::shard::tests::script::{SECOND, numbers, text};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use cluster_replication::settings::Settings;
     use serde_json::json;
 
     #[test]

@@ -13,7 +13,7 @@
 use super::membership::is_missing;
 use crate::meta::nodes::{Node, peer_id};
 use crate::meta::status::VALID_FOR;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::types::PeerId;
 use jetstream_api::route::Route;
 use jetstream_util::time::Time;
@@ -29,7 +29,7 @@ const MISSED_FOR: Time = Time::from_secs(300);
 
 /// Finds pairs of running servers that have no route to each other.
 #[derive(Default)]
-pub(super) struct BrokenRoutes {
+pub(crate) struct BrokenRoutes {
     /// The time since which each server has been unreachable.
     unreached_since: BTreeMap<PeerId, Time>,
     /// For each server without JetStream, the time since which another server has reported it as
@@ -39,13 +39,14 @@ pub(super) struct BrokenRoutes {
 
 impl BrokenRoutes {
     /// Returns [`Status::missing`](crate::meta::status::Status::missing).
-    pub(super) fn missing(
+    pub(crate) fn missing(
         &mut self,
         routes: &[Route],
-        cx: &ClusterContext<'_>,
+        cx: &MembershipContext<'_>,
     ) -> BTreeSet<PeerId> {
-        let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx));
-        let members = members.filter(|peer| !cx.nodes.get(*peer).is_some_and(lacks_jetstream));
+        let members = cx.meta_members().iter().copied().filter(|peer| is_missing(*peer, cx.facts));
+        let members =
+            members.filter(|peer| !cx.facts.nodes.get(*peer).is_some_and(lacks_jetstream));
         let mut unreached: BTreeSet<PeerId> = members.chain(missed_without_jetstream(cx)).collect();
         // A server with a responsive route is not missing even if it still counts as offline,
         // because the route to a restarted server connects before that server's statistics arrive.
@@ -61,14 +62,14 @@ impl BrokenRoutes {
     /// Returns [`Status::cut_off`](crate::meta::status::Status::cut_off). Only reports from other
     /// members of the meta group count, and only if they concern another member or the servers
     /// without JetStream in the reporting member's cluster.
-    pub(super) fn cut_off(&mut self, cx: &mut ClusterContext<'_>) -> BTreeSet<PeerId> {
-        let members = cx.shards.meta_members(cx.meta, cx.groups);
-        let is_other_member = |peer: PeerId| peer != cx.own && members.contains(&peer);
+    pub(crate) fn cut_off(&mut self, cx: &mut MembershipContext<'_>) -> BTreeSet<PeerId> {
+        let members = cx.meta.members(cx.groups);
+        let is_other_member = |peer: PeerId| peer != cx.facts.own && members.contains(&peer);
         let mut cut_off = BTreeSet::new();
         let mut doubted = BTreeSet::new();
-        for (peer, node) in cx.nodes.iter().filter(|(peer, _)| is_other_member(*peer)) {
+        for (peer, node) in cx.facts.nodes.iter().filter(|(peer, _)| is_other_member(*peer)) {
             for missed in node.status.missing.iter().copied() {
-                let Some(other) = cx.nodes.get(missed).filter(|it| it.is_reachable) else {
+                let Some(other) = cx.facts.nodes.get(missed).filter(|it| it.is_reachable) else {
                     continue;
                 };
                 let runs = if !lacks_jetstream(other) {
@@ -89,7 +90,7 @@ impl BrokenRoutes {
         keep_first_times(&mut self.doubted_since, &doubted, cx.time);
         // Ask the doubted servers for their statistics on every tick. This is cheap, because a
         // server sends its statistics once a second at most, however often it is asked.
-        for node in doubted.iter().filter_map(|peer| cx.nodes.get(*peer)) {
+        for node in doubted.iter().filter_map(|peer| cx.facts.nodes.get(*peer)) {
             cx.out.send_system(&node.statsz_subject(), b"");
         }
         cut_off
@@ -112,11 +113,11 @@ fn lacks_jetstream(node: &Node) -> bool {
 }
 
 /// Returns the servers of this cluster that have no JetStream and whose route has closed.
-fn missed_without_jetstream(cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let missed = cx.nodes.iter().filter(|(_, node)| {
+fn missed_without_jetstream(cx: &MembershipContext<'_>) -> Vec<PeerId> {
+    let missed = cx.facts.nodes.iter().filter(|(_, node)| {
         lacks_jetstream(node)
-            && node.cluster == cx.settings.cluster
-            && (cx.time < node.seen + MISSED_FOR || cx.nodes.is_impaired(cx.own))
+            && node.cluster == cx.facts.settings.cluster
+            && (cx.time < node.seen + MISSED_FOR || cx.facts.nodes.is_impaired(cx.facts.own))
             && !node.is_reachable
     });
     missed.map(|(peer, _)| peer).collect()

@@ -17,9 +17,10 @@
 //! second server with the same name has disabled its JetStream.
 
 use crate::meta::nodes::peer_id;
-use crate::shard::ClusterContext;
-use crate::shard::groups::cluster_id::ClusterId;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
+use cluster_replication::groups::cluster_id::ClusterId;
 use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -45,7 +46,7 @@ type DirectoryId = i64;
 /// The ids that a store directory records: its own id, and the ids of the other servers'
 /// directories.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Directories {
+pub(crate) struct Directories {
     own: Option<DirectoryId>,
     /// The directory ids of the other servers, by server name. The last id is in use, and has
     /// replaced the earlier ids.
@@ -70,7 +71,7 @@ enum Notice {
 
 /// This server's state in the exchange of directory notices.
 #[derive(Default)]
-pub(super) struct DirectoryCheck {
+pub(crate) struct DirectoryCheck {
     known: Directories,
     /// The end of [`ASK_FOR`].
     asks_until: Option<Time>,
@@ -81,21 +82,21 @@ pub(super) struct DirectoryCheck {
 }
 
 impl DirectoryCheck {
-    pub(super) fn new(mut known: Directories, cx: &ClusterContext<'_>) -> DirectoryCheck {
+    pub(crate) fn new(mut known: Directories, cx: &MembershipContext<'_>) -> DirectoryCheck {
         known.own = known.own.or(Some(cx.now.nanos()));
-        known.others.retain(|name, _| cx.nodes.get(peer_id(name)).is_some());
+        known.others.retain(|name, _| cx.facts.nodes.get(peer_id(name)).is_some());
         DirectoryCheck { known, announce_at: Some(Time::ZERO), ..DirectoryCheck::default() }
     }
 
     /// Returns the ids that the store directory must record.
-    pub(super) fn known(&self) -> &Directories {
+    pub(crate) fn known(&self) -> &Directories {
         &self.known
     }
 
     /// During startup, asks the other servers about this server's directory. Afterwards, announces
     /// the directory when an announcement is due.
-    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        if cx.shards.is_disabled() {
+    pub(crate) fn tick(&mut self, cx: &mut MembershipContext<'_>) {
+        if cx.facts.is_disabled() {
             return;
         }
         let Some(own) = self.known.own else { return };
@@ -118,16 +119,17 @@ impl DirectoryCheck {
             && leader.is_some_and(|(_, inbox)| ClusterId::split_off(&inbox.0).is_none());
 
         if self.is_starting(cx.time) {
-            Notice::Starts(cx.settings.server_name.clone(), own, report).send(cx);
+            Notice::Starts(cx.facts.settings.server_name.clone(), own, report)
+                .send(&mut cx.local());
         } else if self.announce_at.take_if(|at| *at <= cx.time).is_some() || repeats {
             self.announced_at = cx.time;
-            Notice::Runs(cx.settings.server_name.clone(), own, report).send(cx);
+            Notice::Runs(cx.facts.settings.server_name.clone(), own, report).send(&mut cx.local());
         }
     }
 
     /// Returns the cluster id for a leader that has no id. Returns `None` until all members have
     /// reported, or if they report different ids.
-    fn agreed_id(&self, cx: &ClusterContext<'_>) -> Option<ClusterId> {
+    fn agreed_id(&self, cx: &MembershipContext<'_>) -> Option<ClusterId> {
         let term = cx.meta.term()?;
         let members = cx.groups.raft(cx.meta.id())?.members();
         if members.peers.len() < members.cluster_size as usize {
@@ -135,12 +137,12 @@ impl DirectoryCheck {
         }
 
         let mut ids: Vec<ClusterId> = Vec::new();
-        for peer in members.peers.iter().filter(|peer| **peer != cx.own) {
+        for peer in members.peers.iter().filter(|peer| **peer != cx.facts.own) {
             ids.extend(self.reports.get(peer).filter(|report| report.term == term.0)?.id);
         }
         ids.dedup();
         match ids.as_slice() {
-            [] => Some(ClusterId::generate(cx)),
+            [] => Some(ClusterId::generate(&cx.facts.settings.server_id, cx.now)),
             [id] => Some(*id),
             _ => None,
         }
@@ -148,10 +150,10 @@ impl DirectoryCheck {
 
     /// Handles a message on [`SUBJECT`]. Returns `true` if this server's directory is an old copy,
     /// in which case the server must disable JetStream.
-    pub(super) fn received(&mut self, payload: &[u8], cx: &mut ClusterContext<'_>) -> bool {
+    pub(crate) fn received(&mut self, payload: &[u8], cx: &mut MembershipContext<'_>) -> bool {
         let Ok(notice) = serde_json::from_slice::<Notice>(payload) else { return false };
         if let Notice::Starts(name, _, report) | Notice::Runs(name, _, report) = &notice {
-            if report.id.is_some_and(|id| id.is_foreign(cx)) {
+            if report.id.is_some_and(|id| cx.groups.is_foreign(id)) {
                 return false;
             }
             self.reports.insert(peer_id(name), *report);
@@ -159,15 +161,16 @@ impl DirectoryCheck {
         }
 
         match notice {
-            Notice::Starts(name, id, _) if name != cx.settings.server_name => {
+            Notice::Starts(name, id, _) if name != cx.facts.settings.server_name => {
                 self.announce_at = self.announce_at.or(Some(cx.time + ANNOUNCE_AFTER));
                 let ids = self.known.others.get(&name).and_then(|ids| ids.split_last());
                 if ids.is_some_and(|(_, replaced)| replaced.contains(&id)) {
-                    Notice::Replaced(name, id).send(cx);
+                    Notice::Replaced(name, id).send(&mut cx.local());
                 }
             }
             Notice::Runs(name, id, _)
-                if name != cx.settings.server_name && cx.nodes.get(peer_id(&name)).is_some() =>
+                if name != cx.facts.settings.server_name
+                    && cx.facts.nodes.get(peer_id(&name)).is_some() =>
             {
                 let ids = self.known.others.entry(name).or_default();
                 ids.retain(|other| *other != id);
@@ -176,10 +179,10 @@ impl DirectoryCheck {
                     ids.remove(0);
                 }
             }
-            Notice::Replaced(name, id) if name == cx.settings.server_name => {
+            Notice::Replaced(name, id) if name == cx.facts.settings.server_name => {
                 return self.known.own == Some(id)
                     && self.is_starting(cx.time)
-                    && !cx.shards.is_disabled();
+                    && !cx.facts.is_disabled();
             }
             _ => {}
         }
@@ -192,16 +195,16 @@ impl DirectoryCheck {
 }
 
 /// Returns the leader's cluster id once this server's log is known to belong to the leader's group.
-fn id_of_leader(cx: &ClusterContext<'_>) -> Option<ClusterId> {
+fn id_of_leader(cx: &MembershipContext<'_>) -> Option<ClusterId> {
     let raft = cx.groups.raft(cx.meta.id())?;
     let (leader, inbox) = raft.leader_inbox()?;
     let (_, id) = ClusterId::split_off(&inbox.0)?;
-    let are_members = [leader, cx.own].iter().all(|peer| raft.members().peers.contains(peer));
-    (are_members && raft.current(cx.time) && !cx.meta.assignments().is_recovering()).then_some(id)
+    let are_members = [leader, cx.facts.own].iter().all(|peer| raft.members().peers.contains(peer));
+    (are_members && raft.current(cx.time) && !cx.facts.assignments.is_recovering()).then_some(id)
 }
 
 impl Notice {
-    fn send(self, cx: &mut ClusterContext<'_>) {
+    fn send(self, cx: &mut LocalContext<'_>) {
         cx.out.send_system(SUBJECT, json!(self).to_string().as_bytes());
     }
 }

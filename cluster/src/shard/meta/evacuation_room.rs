@@ -7,8 +7,9 @@
 //! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
 
 use crate::meta::assignment::StreamAssignment;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
 use jetstream_util::time::Time;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,24 +50,24 @@ pub(crate) fn size_in(info: &[u8]) -> Option<u64> {
 impl EvacuationRoom {
     /// Forgets old sizes, and the arrivals that the servers' statistics now include. `busy` lists
     /// the servers that streams are joining or leaving.
-    pub(super) fn expire(&mut self, busy: &BTreeSet<PeerId>, cx: &ClusterContext<'_>) {
+    pub(crate) fn expire(&mut self, busy: &BTreeSet<PeerId>, cx: &LeaderContext<'_>) {
         self.inquiries.retain(|_, it| cx.time < it.asked_at + VALID_FOR);
         self.arrivals.retain(|peer, (_, busy_at)| {
             if busy.contains(peer) {
                 *busy_at = cx.time;
             }
-            cx.nodes.get(*peer).is_some_and(|node| node.seen <= *busy_at)
+            cx.facts.nodes.get(*peer).is_some_and(|node| node.seen <= *busy_at)
         });
     }
 
     /// Polls for the size of the stream that leaves `from` next. The result is `None` if no leader
     /// has reported the size in time. The reply subject starts with `inbox`.
-    pub(super) fn poll_size(
+    pub(crate) fn poll_size(
         &mut self,
         stream: &StreamAssignment,
         from: PeerId,
         inbox: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LocalContext<'_>,
     ) -> Poll<Option<u64>> {
         if let Some(it) = self.inquiries.get(&from).filter(|it| it.group == stream.group.name) {
             let has_ended = it.bytes.is_some() || it.asked_at + TIMEOUT <= cx.time;
@@ -90,12 +91,12 @@ impl EvacuationRoom {
 
     /// Returns an upper bound on the bytes that evacuations have moved to a server and that the
     /// server's statistics do not include yet.
-    pub(super) fn unreported(&self, peer: PeerId) -> u64 {
+    pub(crate) fn unreported(&self, peer: PeerId) -> u64 {
         self.arrivals.get(&peer).map_or(0, |(bytes, _)| *bytes)
     }
 
     /// Records that a stream of size `bytes` has begun to move to a server.
-    pub(super) fn record_arrival(&mut self, peer: PeerId, bytes: u64, now: Time) {
+    pub(crate) fn record_arrival(&mut self, peer: PeerId, bytes: u64, now: Time) {
         let sum = self.unreported(peer).saturating_add(bytes);
         self.arrivals.insert(peer, (sum, now));
     }

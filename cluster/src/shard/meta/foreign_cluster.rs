@@ -26,11 +26,15 @@
 
 use super::merge::Merge;
 use crate::meta::Assignments;
-use crate::shard::ClusterContext;
-use crate::shard::groups::cluster_id::ClusterId;
+use crate::shard::meta::context::MembershipContext;
+use cluster_raft::Raft;
 use cluster_raft::State;
 use cluster_raft::types::{Index, PeerId, Record, Term, VoteRequest};
-use jetstream::shard::{GroupId, Level};
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::Groups;
+use cluster_replication::groups::cluster_id::ClusterId;
+use jetstream::shard::Host;
+use jetstream::shard::Level;
 use jetstream_api::config::StorageType;
 use jetstream_api::headers;
 use jetstream_api::message::Incoming;
@@ -49,9 +53,9 @@ const ID_HEADER: &str = "Nats-Cluster-Id";
 
 /// Marks a relayed API request for this meta group only, if another meta group may also receive the
 /// request.
-pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
-    if let Some(id) = cx.groups.cluster_id()
-        && cx.meta.has_met_foreign_group()
+pub(crate) fn address_request(request: &mut Incoming, facts: &ClusterFacts, groups: &Groups) {
+    if let Some(id) = groups.cluster_id()
+        && facts.has_met_foreign_group
     {
         let mut header = request.header.to_vec();
         headers::append(&mut header, ID_HEADER, &id.to_string());
@@ -60,9 +64,9 @@ pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
 }
 
 /// Returns whether an API request is marked for another meta group.
-pub(crate) fn is_foreign_request(request: &Incoming, cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn is_foreign_request(request: &Incoming, groups: &Groups) -> bool {
     let id = headers::value(&request.header, ID_HEADER).and_then(ClusterId::parse);
-    id.is_some_and(|id| id.is_foreign(cx))
+    id.is_some_and(|id| groups.is_foreign(id))
 }
 
 /// Tracks the messages that this server has received from outside its meta group.
@@ -75,7 +79,7 @@ pub(crate) struct ForeignPeers {
     ignored: u32,
     /// The text that was logged about a foreign leader, and the time until which the text applies.
     report: Option<(String, Time)>,
-    pub(super) merge: Merge,
+    pub(crate) merge: Merge,
 }
 
 /// The leader or candidate that sent a message.
@@ -105,12 +109,13 @@ fn claimant(message: &Incoming) -> Option<Claimant> {
 }
 
 /// Returns whether the meta group has a non-empty log, and has only [local](is_local_peer) members.
-pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
-    let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
+pub(crate) fn is_local_group(meta: Option<&Raft>, facts: &ClusterFacts, out: &dyn Host) -> bool {
+    let Some(raft) = meta else { return false };
     let peers = &raft.members().peers;
     // Judge only by the members whose cluster is known, provided that they are a majority. The
     // cluster of a member that has been down since this server's start is unknown.
-    let known: Vec<bool> = peers.iter().filter_map(|peer| is_local_peer(*peer, cx)).collect();
+    let known: Vec<bool> =
+        peers.iter().filter_map(|peer| is_local_peer(*peer, facts, out)).collect();
     raft.last().index > Index(0)
         && peers.len() > 1
         && known.len() > peers.len() / 2
@@ -119,10 +124,11 @@ pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
 
 /// Returns whether no member of the meta group is behind a leafnode connection, or `None` while
 /// that is unknown.
-pub(super) fn has_only_local_members(cx: &ClusterContext<'_>) -> Option<bool> {
-    let mut verdict = is_local_group(cx).then_some(true);
+pub(crate) fn has_only_local_members(cx: &MembershipContext<'_>) -> Option<bool> {
+    let mut verdict =
+        is_local_group(cx.groups.raft(cx.meta.id()), cx.facts, cx.out).then_some(true);
     for peer in cx.meta_members() {
-        match is_local_peer(*peer, cx) {
+        match is_local_peer(*peer, cx.facts, cx.out) {
             Some(true) => {}
             Some(false) => return Some(false),
             None => verdict = None,
@@ -133,7 +139,7 @@ pub(super) fn has_only_local_members(cx: &ClusterContext<'_>) -> Option<bool> {
 
 /// Returns whether another meta group could take over all streams, which requires every stream to
 /// have a single replica with file storage.
-pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
+pub(crate) fn are_adoptable(assignments: &Assignments) -> bool {
     assignments.all().map(|stream| &stream.assignment).all(|it| {
         it.replicas() <= 1 && !it.group.is_replicated() && it.group.storage == StorageType::File
     })
@@ -141,13 +147,13 @@ pub(super) fn are_adoptable(assignments: &Assignments) -> bool {
 
 /// Returns whether a server is reached by routes or gateways, and is therefore not a hub. Returns
 /// `None` if the server's cluster is unknown.
-pub(super) fn is_local_peer(peer: PeerId, cx: &ClusterContext<'_>) -> Option<bool> {
-    let name = cluster_of(peer, cx)?;
-    Some(name == cx.settings.cluster || cx.out.nearest_clusters().iter().any(|it| it == name))
+pub(crate) fn is_local_peer(peer: PeerId, facts: &ClusterFacts, out: &dyn Host) -> Option<bool> {
+    let name = cluster_of(peer, facts)?;
+    Some(name == facts.settings.cluster || out.nearest_clusters().iter().any(|it| it == name))
 }
 
-fn cluster_of<'a>(peer: PeerId, cx: &'a ClusterContext<'_>) -> Option<&'a str> {
-    cx.nodes.get(peer).map(|node| node.cluster.as_str()).filter(|name| !name.is_empty())
+fn cluster_of(peer: PeerId, facts: &ClusterFacts) -> Option<&str> {
+    facts.nodes.get(peer).map(|node| node.cluster.as_str()).filter(|name| !name.is_empty())
 }
 
 /// What to do with a message for a group.
@@ -164,14 +170,11 @@ impl ForeignPeers {
     /// to be in its hub's meta group.
     pub(crate) fn judge(
         &mut self,
-        id: GroupId,
         message: &Incoming,
         extends_hub: bool,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut MembershipContext<'_>,
     ) -> Verdict {
-        if id != cx.meta.id() {
-            return Verdict::Take;
-        }
+        let id = cx.meta.id();
         let claimed = ClusterId::split_off(&message.reply).map(|(_, claimed)| claimed);
         let foreign = claimed.filter(|claimed| self.merge.is_foreign(*claimed, cx));
         if let Some(foreign) = foreign {
@@ -185,7 +188,10 @@ impl ForeignPeers {
             // joined the hub a moment earlier must not receive the old group's log.
             let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
             let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
-            let ignores = is_foreign || (is_leaving && is_inquiry && is_local_group(cx));
+            let ignores = is_foreign
+                || (is_leaving
+                    && is_inquiry
+                    && is_local_group(cx.groups.raft(cx.meta.id()), cx.facts, cx.out));
             return if ignores { Verdict::Ignore } else { Verdict::Take };
         };
 
@@ -218,20 +224,24 @@ impl ForeignPeers {
         if raft.state() == State::Leader {
             self.since = None;
         }
-        if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
+        if cx.time
+            >= *self.since.get_or_insert(cx.time) + cx.facts.settings.raft.heartbeat * TIMEOUT
+        {
             // If the sender has this server's cluster id, this server is already in the hub's
             // group. That group can still look local, if this leafnode has missed the replacement
             // of its servers.
             let has_joined = claimed.is_some() && claimed == cx.groups.cluster_id();
-            let awaits_hub = extends_hub && !has_joined && is_local_group(cx);
-            let is_local = is_local_peer(peer, cx);
+            let awaits_hub = extends_hub
+                && !has_joined
+                && is_local_group(cx.groups.raft(cx.meta.id()), cx.facts, cx.out);
+            let is_local = is_local_peer(peer, cx.facts, cx.out);
             if !is_foreign && (!awaits_hub || is_local == Some(true)) {
                 return Verdict::Take;
             }
             if awaits_hub
                 && leads
                 && is_local == Some(false)
-                && are_adoptable(cx.meta.assignments())
+                && are_adoptable(&cx.facts.assignments)
             {
                 return Verdict::JoinHub;
             }
@@ -244,8 +254,8 @@ impl ForeignPeers {
     }
 
     /// Counts an ignored message from a foreign leader, and logs an error if such messages persist.
-    fn record_leader(&mut self, leader: PeerId, extends_hub: bool, cx: &mut ClusterContext<'_>) {
-        let until = cx.time + cx.settings.raft.heartbeat * TIMEOUT;
+    fn record_leader(&mut self, leader: PeerId, extends_hub: bool, cx: &mut MembershipContext<'_>) {
+        let until = cx.time + cx.facts.settings.raft.heartbeat * TIMEOUT;
         if let Some((_, end)) = &mut self.report {
             *end = until;
         }
@@ -258,7 +268,7 @@ impl ForeignPeers {
             "either that server or this server started on an empty or wrong volume. Keep this \
              directory, which may have the last copy of its streams, and see \
              docs/runbook.md#foreign_cluster"
-        } else if extends_hub && !are_adoptable(cx.meta.assignments()) {
+        } else if extends_hub && !are_adoptable(&cx.facts.assignments) {
             "the hub takes over only streams with one replica in files, so remove the connection"
         } else if extends_hub {
             "connect the system account of every server of this cluster to the hub"
@@ -268,7 +278,7 @@ impl ForeignPeers {
         let text = format!(
             "JetStream is ignoring the metadata leader {}, which is not in this meta group: \
              {advice}",
-            cx.nodes.names(&[leader]),
+            cx.facts.nodes.names(&[leader]),
         );
         cx.out.log(Level::Error, &text);
         self.report = Some((text, until));
@@ -284,9 +294,9 @@ impl ForeignPeers {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::Settings;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use cluster_replication::settings::Settings;
     use jetstream_api::problem::Kind;
     use jetstream_disk::SimDisk;
     use serde_json::json;
@@ -348,9 +358,7 @@ mod tests {
                 assert_eq!(cluster.ask(server, name, "after").expect("an answer")["seq"], 2);
                 assert_eq!(cluster.content(name), ["before", "after"]);
             }
-            assert!(
-                (0..6).all(|server| cluster.cluster_of(server).shards.view().members.len() == 3)
-            );
+            assert!((0..6).all(|server| cluster.cluster_of(server).facts.view.members.len() == 3));
         }
     }
 
@@ -367,7 +375,7 @@ mod tests {
         cluster.hand_over("", new);
         cluster.start(away);
         cluster.converge();
-        assert_eq!(cluster.cluster_of(away).shards.view().members.len(), 4);
+        assert_eq!(cluster.cluster_of(away).facts.view.members.len(), 4);
     }
 
     /// Returns two clusters, of the servers 0 to 2 and 3 to 5, that created the streams `LEFT` and
@@ -455,7 +463,7 @@ mod tests {
         let extend = |cluster: &mut TestCluster, extends: bool| {
             cluster.allowing_syncs(|cluster| {
                 for server in 0..3 {
-                    cluster.inside(server, "", |state, cx| state.observe_meta(extends, cx));
+                    cluster.inside_meta(server, |shard, call| shard.observe_meta(extends, call));
                 }
                 cluster.seconds(30);
             });

@@ -10,10 +10,13 @@ use super::directories::Directories;
 use crate::meta::NAME;
 use crate::meta::nodes::peer_id;
 use crate::shard::assets::orphans::all_stored_streams;
-use crate::shard::groups::cluster_id::ClusterId;
-use crate::shard::{ClusterContext, JoinError};
+use crate::shard::join_error::JoinError;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::storage::LOGS_DIR;
 use cluster_raft::types::{Index, PeerId};
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::cluster_id::ClusterId;
 use jetstream::shard::{DirectoryError, Level, StreamKey};
 use jetstream_disk::Durability;
 use serde::{Deserialize, Serialize};
@@ -28,7 +31,7 @@ const SUPERSEDED_FILE: &str = "superseded";
 
 /// The stored record of the cluster's servers, as of the last run that had a meta leader.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Names {
+pub(crate) struct Names {
     /// The name of this server; empty if unknown.
     own: String,
     /// The members of the meta group, so that log messages can name missing members.
@@ -45,13 +48,13 @@ pub(super) struct Names {
 }
 
 impl Names {
-    pub(super) fn path(cx: &ClusterContext<'_>) -> PathBuf {
-        cx.logs_dir().join(NAMES_FILE)
+    pub(crate) fn path(facts: &ClusterFacts) -> PathBuf {
+        facts.logs_dir().join(NAMES_FILE)
     }
 
     /// Reads the record. A corrupt record is logged and ignored, and does not prevent startup.
-    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Result<Names, JoinError> {
-        let path = Names::path(cx);
+    pub(crate) fn load(cx: &mut LocalContext<'_>) -> Result<Names, JoinError> {
+        let path = Names::path(cx.facts);
         let content = cx.engine.disk().read_if_exists(&path);
         let content = content.map_err(|error| unreadable(&path, &error))?;
         let Some(content) = content else { return Ok(Names::default()) };
@@ -70,14 +73,14 @@ impl Names {
     }
 
     /// Returns a new record for the current state of the meta group.
-    pub(super) fn updated(&self, directories: Directories, cx: &ClusterContext<'_>) -> Names {
+    pub(crate) fn updated(&self, directories: Directories, cx: &MembershipContext<'_>) -> Names {
         let mut next = Names {
-            own: cx.settings.server_name.clone(),
+            own: cx.facts.settings.server_name.clone(),
             directories,
             cluster_id: cx.groups.cluster_id(),
             ..Names::default()
         };
-        for node in cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer)) {
+        for node in cx.meta_members().iter().filter_map(|peer| cx.facts.nodes.get(*peer)) {
             next.members.push(node.name.clone());
             if node.name != next.own && (node.online || self.others.contains(&node.name)) {
                 next.others.push(node.name.clone());
@@ -89,7 +92,7 @@ impl Names {
     /// Returns whether this record was written for the open meta log. The log may have been deleted
     /// since, or a Go server, which does not update the record, may have joined another group with
     /// this directory.
-    pub(super) fn describes_meta_log(&self, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn describes_meta_log(&self, cx: &MembershipContext<'_>) -> bool {
         let recorded: Vec<PeerId> = self.members.iter().map(|name| peer_id(name)).collect();
         cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.last().index > Index(0))
             && cx.meta_members().iter().all(|peer| recorded.contains(peer))
@@ -97,13 +100,13 @@ impl Names {
 
     /// Refuses to start under a different server name if that would lose data. Losing a replica
     /// counts as losing data, because a rolling restart renames the replica's peers next.
-    pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), JoinError> {
-        let (old, new) = (&self.own, &cx.settings.server_name);
+    pub(crate) fn check_server_name(&self, cx: &MembershipContext<'_>) -> Result<(), JoinError> {
+        let (old, new) = (&self.own, &cx.facts.settings.server_name);
         // A new name is safe without meta state, because the streams are then offered to the
         // cluster under the new name.
         if old.is_empty()
             || old == new
-            || cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false)
+            || cx.engine.files().exists(&cx.facts.logs_dir().join(NAME)) == Ok(false)
         {
             return Ok(());
         }
@@ -121,7 +124,7 @@ impl Names {
             old: old.clone(),
             new: new.clone(),
             loss,
-            record: Names::path(cx),
+            record: Names::path(cx.facts),
         })
     }
 }
@@ -133,11 +136,11 @@ pub(crate) struct FormerSystemAccounts(Vec<String>);
 impl FormerSystemAccounts {
     /// Searches the store for former system accounts. An unreadable account is left for a later
     /// startup.
-    pub(super) fn find(cx: &mut ClusterContext<'_>) -> FormerSystemAccounts {
+    pub(crate) fn find(cx: &mut LocalContext<'_>) -> FormerSystemAccounts {
         let files = cx.engine.files();
         let is_former = |account: &String| {
             let logs = files.account_dir(account).join(LOGS_DIR);
-            *account != cx.settings.system_account
+            *account != cx.facts.settings.system_account
                 && files.exists(&logs.join(NAME)) == Ok(true)
                 && files.exists(&logs.join(SUPERSEDED_FILE)) == Ok(false)
         };
@@ -151,17 +154,17 @@ impl FormerSystemAccounts {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Marks the logs of the former accounts as superseded. Call this only after the meta group has
     /// a leader, because until then the change of the system account can be reverted.
-    pub(super) fn supersede(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn supersede(&mut self, cx: &mut LocalContext<'_>) {
         for account in std::mem::take(&mut self.0) {
             let path = cx.engine.files().account_dir(&account).join(LOGS_DIR).join(SUPERSEDED_FILE);
             let disk = cx.engine.disk().clone();
-            let successor = cx.settings.system_account.clone();
+            let successor = cx.facts.settings.system_account.clone();
             cx.engine_context().spawn_write(move || {
                 // If the write fails, the next startup finds two logs and treats no stream as an
                 // orphan.
@@ -172,18 +175,18 @@ impl FormerSystemAccounts {
 }
 
 /// Refuses to start on logs that lack the changes made under a later system account.
-fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
-    let path = cx.logs_dir().join(SUPERSEDED_FILE);
+fn check_not_superseded(cx: &MembershipContext<'_>) -> Result<(), JoinError> {
+    let path = cx.facts.logs_dir().join(SUPERSEDED_FILE);
     let content = cx.engine.disk().read_if_exists(&path);
     let content = content.map_err(|error| unreadable(&path, &error))?;
-    let own = &cx.settings.system_account;
+    let own = &cx.facts.settings.system_account;
     let Some(successor) = content.filter(|it| it.as_slice() != own.as_bytes()) else {
         return Ok(());
     };
     let successor = String::from_utf8_lossy(&successor);
     Err(JoinError::SupersededLogs {
         own: own.clone(),
-        logs: cx.logs_dir(),
+        logs: cx.facts.logs_dir(),
         successor_logs: cx.engine.files().account_dir(&successor).join(LOGS_DIR),
         successor: successor.into_owned(),
         marker: path,
@@ -193,26 +196,26 @@ fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
 /// Refuses to start with a different system account if that account has outdated logs, or if
 /// replicas would be left without their logs. Unreplicated streams need no logs, because the new
 /// meta group takes them over.
-pub(super) fn check_system_account(
+pub(crate) fn check_system_account(
     former: &FormerSystemAccounts,
-    cx: &ClusterContext<'_>,
+    cx: &MembershipContext<'_>,
 ) -> Result<(), JoinError> {
     check_not_superseded(cx)?;
 
     // When in doubt, the server starts. Its replicas then become conflicts, which are never
     // deleted.
     let files = cx.engine.files();
-    if files.exists(&cx.logs_dir()) == Ok(false)
+    if files.exists(&cx.facts.logs_dir()) == Ok(false)
         && let Ok(Some(any)) = files.account_with_meta_log()
         && let Some(stream) = find_stream(|replicas| replicas > 1, cx)?
     {
         let old = former.0.first().unwrap_or(&any);
         return Err(JoinError::OtherSystemAccount {
             old: old.clone(),
-            new: cx.settings.system_account.clone(),
+            new: cx.facts.settings.system_account.clone(),
             stream,
             old_logs: files.account_dir(old).join(LOGS_DIR),
-            new_logs: cx.logs_dir(),
+            new_logs: cx.facts.logs_dir(),
         });
     }
     Ok(())
@@ -221,15 +224,17 @@ pub(super) fn check_system_account(
 /// Refuses to create the meta log with a key that opens none of the encrypted streams, because the
 /// correct key could not open that log later. An unreadable key file also prevents startup, unless
 /// the key opens another stream.
-pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
+pub(crate) fn check_key(cx: &MembershipContext<'_>) -> Result<(), JoinError> {
     let files = cx.engine.files();
-    if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
+    if cx.engine.settings().keys.is_none()
+        || files.exists(&cx.facts.logs_dir().join(NAME)) != Ok(false)
+    {
         return Ok(());
     }
 
     let mut locked = None;
     let mut all_read = Ok(());
-    for stream in all_stored_streams(cx).into_iter().flatten() {
+    for stream in all_stored_streams(cx.engine).into_iter().flatten() {
         match files.has_key_for(&stream.account, &stream.name) {
             Ok(Some(true)) => return Ok(()),
             Ok(Some(false)) => locked = Some(stream),
@@ -251,9 +256,10 @@ pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
 /// listing may succeed and set the streams aside.
 fn find_stream(
     is_wanted: fn(i64) -> bool,
-    cx: &ClusterContext<'_>,
+    cx: &MembershipContext<'_>,
 ) -> Result<Option<String>, JoinError> {
-    let mut streams = all_stored_streams(cx).map_err(JoinError::UnreadableStore)?.into_iter();
+    let mut streams =
+        all_stored_streams(cx.engine).map_err(JoinError::UnreadableStore)?.into_iter();
     let found = streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
         Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
         Err(error) => matches!(error, DirectoryError::Unreadable(_)),
@@ -263,8 +269,8 @@ fn find_stream(
 
 /// Returns whether the directory has a stream's RAFT log, which is the only trace that a replica in
 /// memory leaves on disk.
-fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, JoinError> {
-    let logs = cx.engine.files().list(&cx.logs_dir()).map_err(JoinError::UnreadableStore)?;
+fn has_stream_log(cx: &MembershipContext<'_>) -> Result<bool, JoinError> {
+    let logs = cx.engine.files().list(&cx.facts.logs_dir()).map_err(JoinError::UnreadableStore)?;
     Ok(logs.iter().any(|log| log.name.starts_with("S-R")))
 }
 

@@ -9,15 +9,15 @@
 //! its hub is unreachable.
 
 use super::foreign_cluster::{is_local_group, is_local_peer};
-use crate::shard::ClusterContext;
-use crate::shard::assets::Assets;
-use crate::shard::assets::leadership::Leadership;
+use super::leadership::{self, MetaLeadership};
+use crate::shard::meta::context::LeaderContext;
 use jetstream::shard::Level;
 
 /// On a server that extends a hub's domain, switches from observer to candidate or back when
 /// needed.
-pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-    if !leadership.is_meta_observer() || leadership.is_lame_duck() || cx.meta.failure().is_some() {
+pub(crate) fn tick(leadership: &MetaLeadership, cx: &mut LeaderContext<'_>) {
+    if !leadership.is_observer() || leadership.lame_duck.has_begun() || cx.meta.failure().is_some()
+    {
         return;
     }
     let id = cx.meta.id();
@@ -26,7 +26,9 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
     if raft.is_observer() {
         // A group that consists only of leafnodes must stay without a leader, so that the leafnodes
         // join the hub.
-        if raft.blocks_elections() && !is_local_group(cx) {
+        if raft.blocks_elections()
+            && !is_local_group(cx.groups.raft(cx.meta.id()), cx.facts, cx.out)
+        {
             let text = "JetStream is campaigning for meta leader, because the meta log of its \
                         leafnode hub is behind";
             cx.out.log(Level::Warn, text);
@@ -36,16 +38,17 @@ pub(super) fn tick(leadership: &Leadership, assets: &mut Assets, cx: &mut Cluste
             });
         }
     } else if cx.meta.leads() {
-        let mut followers = assets.replicas().successors(id, cx);
+        let mut followers = leadership::ranked_successors(cx);
         followers.retain(|it| !it.is_absent);
         if !followers.is_empty() && followers.iter().all(|it| it.lag == 0) {
             // If the successor is a leafnode of another cluster, it declines the leadership, and
             // the hub's servers then campaign.
-            let successor = followers.iter().find(|it| is_local_peer(it.peer, cx) == Some(false));
-            assets.transfer(id, successor.map(|it| it.peer), cx);
-            leadership.apply_observer_rules(id, assets, cx);
+            let successor =
+                followers.iter().find(|it| is_local_peer(it.peer, cx.facts, cx.out) == Some(false));
+            leadership::step_down(successor.map(|it| it.peer), cx);
+            leadership.apply_observer_rules(cx);
         }
-    } else if raft.leader().is_some_and(|leader| leader != cx.own) {
-        leadership.apply_observer_rules(id, assets, cx);
+    } else if raft.leader().is_some_and(|leader| leader != cx.facts.own) {
+        leadership.apply_observer_rules(cx);
     }
 }

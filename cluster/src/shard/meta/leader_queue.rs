@@ -8,41 +8,41 @@
 //! other requests wait behind at most one turn's proposals.
 
 use super::reconcile::Reconciler;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::Index;
 use std::collections::VecDeque;
 
 /// A step of the leader's work.
-pub(super) type LeaderTask = Box<dyn FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send>;
+pub(crate) type LeaderTask = Box<dyn FnOnce(&mut Reconciler, &mut LeaderContext<'_>) + Send>;
 
 /// The meta leader's queued tasks, paced by the progress of their proposals.
 #[derive(Default)]
-pub(super) struct LeaderQueue {
+pub(crate) struct LeaderQueue {
     queued: VecDeque<LeaderTask>,
     /// The last log entry that the tasks of an earlier turn have proposed.
     proposed: Index,
 }
 
 impl LeaderQueue {
-    pub(super) fn push(&mut self, task: LeaderTask) {
+    pub(crate) fn push(&mut self, task: LeaderTask) {
         self.queued.push_back(task);
     }
 
-    pub(super) fn pop(&mut self) -> Option<LeaderTask> {
+    pub(crate) fn pop(&mut self) -> Option<LeaderTask> {
         self.queued.pop_front()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queued.is_empty()
     }
 
     /// Returns whether tasks may run, given the leader's unapplied entries in `in_flight`.
-    pub(super) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
+    pub(crate) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }
 
     /// Makes further tasks wait until `entry` is applied.
-    pub(super) fn wait_for(&mut self, entry: Index) {
+    pub(crate) fn wait_for(&mut self, entry: Index) {
         self.proposed = entry;
     }
 }

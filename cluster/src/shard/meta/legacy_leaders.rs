@@ -12,13 +12,14 @@
 use super::reconcile::{Reconciler, propose_consumer_change, remap_with_desired_states};
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::{Group, peer_of};
 use crate::meta::op::Op;
 use crate::meta::placement::shuffle;
 use crate::meta::planner::group_name;
-use crate::shard::ClusterContext;
-use crate::shard::control::asset;
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
 use jetstream::shard::{ClientId, Level};
 use jetstream_api::message::Outgoing;
 use jetstream_util::time::Time;
@@ -64,7 +65,7 @@ impl LegacyLeaders {
         &mut self,
         inbox: &str,
         reconciler: &mut Reconciler,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         if !cx.meta.leads() || cx.time < self.due {
             return;
@@ -82,7 +83,7 @@ impl LegacyLeaders {
                 // A single peer need not be asked whether it leads, because version 2.14 runs no
                 // RAFT group for a single peer.
                 [only] => rewrite_for_legacy_leader(asset, only, reconciler, cx),
-                _ => query_legacy_peers(index, &asset.account, group, inbox, cx),
+                _ => query_legacy_peers(index, &asset.account, group, inbox, &mut cx.local()),
             }
         }
         self.requested = groups.into_iter().map(|(asset, _)| asset).collect();
@@ -95,11 +96,11 @@ impl LegacyLeaders {
         index: &str,
         response: &[u8],
         reconciler: &mut Reconciler,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let requested = index.parse().ok().and_then(|n: usize| self.requested.get(n));
         let Some(asset) = requested.cloned() else { return };
-        let Some(stream) = cx.meta.planned().stream(&asset.account, &asset.stream) else {
+        let Some(stream) = cx.planned().stream(&asset.account, &asset.stream) else {
             return;
         };
         let group = match &asset.consumer {
@@ -122,10 +123,10 @@ impl LegacyLeaders {
     }
 }
 
-fn changing_groups_with_old_peers(cx: &ClusterContext<'_>) -> Vec<(Asset, Group)> {
+fn changing_groups_with_old_peers(cx: &LeaderContext<'_>) -> Vec<(Asset, Group)> {
     let mut found = Vec::new();
-    let has_old = |group: &Group| group.peers.iter().any(|peer| cx.nodes.is_old(*peer));
-    for stream in cx.meta.planned().all() {
+    let has_old = |group: &Group| group.peers.iter().any(|peer| cx.facts.nodes.is_old(*peer));
+    for stream in cx.planned().all() {
         let parent = &stream.assignment;
         if !has_old(&parent.group) || stream.offline_reason().is_some() {
             continue;
@@ -145,15 +146,15 @@ fn query_legacy_peers(
     account: &str,
     group: &Group,
     inbox: &str,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) {
     let body = json!({ "account": account, "group": group.name }).to_string();
     let reply = format!("{inbox}{REPLY_TOKEN}.{index}");
-    let old = group.peers.iter().filter(|peer| cx.nodes.is_old(**peer));
-    for node in old.filter_map(|peer| cx.nodes.get(*peer)) {
+    let old = group.peers.iter().filter(|peer| cx.facts.nodes.is_old(**peer));
+    for node in old.filter_map(|peer| cx.facts.nodes.get(*peer)) {
         let subject = format!("$SYS.REQ.SERVER.{}.RAFTZ", node.server_id);
         let request = Outgoing::request(&subject, &reply, body.as_bytes());
-        cx.out.send(&cx.settings.system_account, ClientId::API, request);
+        cx.out.send(&cx.facts.settings.system_account, ClientId::API, request);
     }
 }
 
@@ -162,11 +163,11 @@ fn rewrite_for_legacy_leader(
     asset: &Asset,
     leader: PeerId,
     reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
-    let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
+    let Ok(stream) = cx.planned_stream(&asset.account, &asset.stream) else { return };
     if let Some(name) = &asset.consumer {
-        let Ok(mut consumer) = cx.meta.planned_consumer(&asset.account, &asset.stream, name) else {
+        let Ok(mut consumer) = cx.planned_consumer(&asset.account, &asset.stream, name) else {
             return;
         };
         let Some(desired) = &consumer.group.desired else { return };
@@ -183,14 +184,15 @@ fn rewrite_for_legacy_leader(
         // In a scale-down, keep the peers that are listed last if possible, because the 2.14 leader
         // may already have reduced its RAFT group to those peers.
         let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
-        let can_stay = |peer: &PeerId| desired.peers.contains(peer) && cx.nodes.is_online(*peer);
+        let can_stay =
+            |peer: &PeerId| desired.peers.contains(peer) && cx.facts.nodes.is_online(*peer);
         if desired.scale_down && last.clone().all(can_stay) {
             desired.peers = last.copied().collect();
             desired.scale_down = false;
         }
         reconciler.propose_stream_change(stream.with_group(group), cx);
     }
-    log_rewrite(asset, leader, cx);
+    log_rewrite(asset, leader, &mut cx.local());
 }
 
 /// Finishes a stream's change to a single replica by leaving the stream on its 2.14 leader. That
@@ -201,7 +203,7 @@ fn rewrite_for_legacy_leader(
 fn leave_stream_to_legacy_leader(
     old: &StreamAssignment,
     leader: PeerId,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
     let mut group = old.group.clone();
     let Some(desired) = &mut group.desired else { return };
@@ -223,7 +225,7 @@ fn leave_stream_to_legacy_leader(
         }
     }
 
-    let stream = cx.meta.planned().stream(old.account(), old.name());
+    let stream = cx.planned().stream(old.account(), old.name());
     let mut consumers = stream.into_iter().flat_map(|stream| stream.consumers.values());
     if ops.is_empty() && consumers.all(|consumer| consumer.group.peers == [leader]) {
         // A new name makes the leader close its RAFT group.
@@ -233,13 +235,13 @@ fn leave_stream_to_legacy_leader(
         group.preferred = None;
         group.desired = None;
         ops.push(Op::UpdateStream(old.with_group(group)));
-        log_rewrite(&asset(old.account(), old.name(), None), leader, cx);
+        log_rewrite(&asset(old.account(), old.name(), None), leader, &mut cx.local());
     }
     cx.propose_ops(ops);
 }
 
-fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
-    let name = cx.nodes.name(leader);
+fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut LocalContext<'_>) {
+    let name = cx.facts.nodes.name(leader);
     let text = format!(
         "JetStream cluster is using the procedure of version 2.14 for the peer change of {asset}, \
          because its leader is {name}"

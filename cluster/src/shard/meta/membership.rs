@@ -3,15 +3,19 @@
 //! Invariant: a server of another domain is never recorded, and a server whose connection has
 //! closed is offline from the next tick on.
 
+use super::context::LeaderContext;
 use super::directories::DirectoryCheck;
 use super::foreign_cluster::has_only_local_members;
 use super::identity::Names;
 use super::status::StatusReporter;
-use super::unreadable_replicas;
 use crate::meta::nodes::{Link, Node, Nodes, peer_id};
-use crate::shard::{ClusterContext, JoinError};
+use crate::shard::commands::StreamCommand;
+use crate::shard::join_error::JoinError;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::types::{Index, PeerId};
 use cluster_raft::{Raft, Replica};
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
 use jetstream::shard::Level;
 use jetstream_api::route::Route;
 use jetstream_disk::Durability;
@@ -64,7 +68,7 @@ struct Hint {
 
 impl Hint {
     /// Starts a job that replaces the file, or removes it.
-    fn set(&mut self, path: PathBuf, content: Option<String>, cx: &mut ClusterContext<'_>) {
+    fn set(&mut self, path: PathBuf, content: Option<String>, cx: &mut LocalContext<'_>) {
         self.version += 1;
         let version = self.version;
         let written = self.written.clone();
@@ -99,16 +103,19 @@ pub(crate) enum ServerEvent {
 
 impl Servers {
     /// Reads the member names that the previous run recorded.
-    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, JoinError> {
-        self.saved_names = Names::load(cx)?;
-        self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
+    pub(crate) fn load_names(
+        &mut self,
+        cx: &mut MembershipContext<'_>,
+    ) -> Result<&Names, JoinError> {
+        self.saved_names = Names::load(&mut cx.local())?;
+        self.saved_names.members.iter().for_each(|name| cx.facts.nodes.remember(name));
         self.directories = DirectoryCheck::new(self.saved_names.directories.clone(), cx);
         Ok(&self.saved_names)
     }
 
     /// Restores what the previous run knew about the meta group, if the record describes the open
     /// meta log.
-    pub(super) fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn meta_opened(&mut self, cx: &mut MembershipContext<'_>) {
         let is_known = self.saved_names.describes_meta_log(cx);
         let id = self.saved_names.cluster_id.filter(|id| is_known && id.is_intact());
         cx.groups.set_cluster_id(id);
@@ -118,22 +125,22 @@ impl Servers {
     /// Returns whether this server would have to give up its meta group to extend a hub's domain.
     /// Returns `false` when in doubt, and also once a connection has extended a hub's domain,
     /// because the server must extend the domain again after a reconnect.
-    pub(super) fn has_own_group(&self) -> bool {
+    pub(crate) fn has_own_group(&self) -> bool {
         self.has_own_group
     }
 
-    pub(super) fn forget_own_group(&mut self) {
+    pub(crate) fn forget_own_group(&mut self) {
         self.has_own_group = false;
     }
 
     /// Repeats the queries and announcements of startup, for a meta group that ignored them
     /// earlier.
-    pub(super) fn introduce_again(&mut self, cx: &ClusterContext<'_>) {
+    pub(crate) fn introduce_again(&mut self, cx: &MembershipContext<'_>) {
         self.directories = DirectoryCheck::new(self.directories.known().clone(), cx);
         self.inquire_until = cx.time + INQUIRE_FOR;
     }
 
-    pub(super) fn directories_mut(&mut self) -> &mut DirectoryCheck {
+    pub(crate) fn directories_mut(&mut self) -> &mut DirectoryCheck {
         &mut self.directories
     }
 
@@ -142,8 +149,8 @@ impl Servers {
         self.newcomers.insert(peer);
     }
 
-    pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
-        let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
+    pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut LocalContext<'_>) {
+        let path = cx.facts.logs_dir().join(NOT_EXTENDED_FILE);
         // Losing this file is harmless: the next startup then waits for the leafnode connection, as
         // the first startup did.
         self.not_extended_file.set(path, (!extends).then(String::new), cx);
@@ -155,12 +162,12 @@ impl Servers {
         &mut self,
         subject: &str,
         payload: &[u8],
-        cx: &mut ClusterContext<'_>,
+        cx: &mut MembershipContext<'_>,
     ) -> Option<ServerEvent> {
         let outcome = if subject.ends_with(".STATSZ") {
             Node::from_statsz(payload, cx.time).map(|node| self.server_seen(node, cx))
         } else {
-            cx.nodes.on_shutdown_event(payload, cx.time).map(|()| None)
+            cx.facts.nodes.on_shutdown_event(payload, cx.time).map(|()| None)
         };
         outcome.unwrap_or_else(|error| {
             cx.out.log(Level::Warn, &format!("Failed to decode a message on {subject}: {error}"));
@@ -168,35 +175,35 @@ impl Servers {
         })
     }
 
-    fn server_seen(&mut self, node: Node, cx: &mut ClusterContext<'_>) -> Option<ServerEvent> {
+    fn server_seen(&mut self, node: Node, cx: &mut MembershipContext<'_>) -> Option<ServerEvent> {
         let peer = peer_id(&node.name);
-        let domain = &cx.settings.domain;
+        let domain = &cx.facts.settings.domain;
         let time = cx.time;
         if !domain.is_empty() && !node.domain.is_empty() && node.domain != *domain {
             return None;
         }
-        if peer == cx.own && node.server_id != cx.settings.server_id {
-            return name_conflict(&node, cx).map(ServerEvent::Namesake);
+        if peer == cx.facts.own && node.server_id != cx.facts.settings.server_id {
+            return name_conflict(&node, cx.facts).map(ServerEvent::Namesake);
         }
 
-        let known = cx.nodes.get(peer).filter(|known| known.server_id == node.server_id);
+        let known = cx.facts.nodes.get(peer).filter(|known| known.server_id == node.server_id);
         let has_started = known.is_none();
         let has_new_link = !known.is_some_and(|known| known.is_reachable);
         let has_jetstream = node.jetstream;
 
-        let system = &cx.settings.system_account;
+        let system = &cx.facts.settings.system_account;
         let routes = if has_new_link { cx.out.routes(system) } else { Vec::new() };
         if has_started {
             // Check the link to the old process first, because the server may have restarted since
             // the last tick without its loss being noticed.
             check_link(peer, &routes, cx);
         }
-        if !cx.nodes.update(node) {
+        if !cx.facts.nodes.update(node) {
             return None;
         }
-        if has_new_link && peer != cx.own {
+        if has_new_link && peer != cx.facts.own {
             // It is harmless if the link has closed since these statistics were sent.
-            cx.nodes.set_link(peer, find_link(peer, &routes, cx), time);
+            cx.facts.nodes.set_link(peer, find_link(peer, &routes, cx), time);
         }
 
         if !has_jetstream {
@@ -216,22 +223,23 @@ impl Servers {
         Some(ServerEvent::Seen { peer, has_started, is_newcomer: self.newcomers.remove(&peer) })
     }
 
-    /// Runs the periodic checks of links, status and directories. `is_full` means that the disk is
-    /// full and the disk reserve has been released.
-    pub(crate) fn tick(
+    /// Updates which servers are online, and publishes this server's status.
+    pub(crate) fn check_servers(
         &mut self,
-        is_observer: bool,
         is_full: bool,
         wrong_clocks: &BTreeSet<PeerId>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut MembershipContext<'_>,
     ) {
         if cx.time < self.inquire_until {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.on_peer_connected(time, effects));
         }
-        let routes = cx.out.routes(&cx.settings.system_account);
+        let routes = cx.out.routes(&cx.facts.settings.system_account);
         check_presence(&routes, cx);
         self.status.tick(is_full, wrong_clocks, &routes, cx);
-        unreadable_replicas::tick(cx);
+    }
+
+    /// Checks this server's own membership, saves the names, and reports a missing leader.
+    pub(crate) fn check_membership(&mut self, is_observer: bool, cx: &mut MembershipContext<'_>) {
         self.directories.tick(cx);
 
         leave_out_servers_without_jetstream(cx);
@@ -242,29 +250,30 @@ impl Servers {
             self.has_own_group = is_local;
         }
         self.save_names(cx);
-        if cx.meta.leader().is_some() || cx.shards.is_disabled() {
+        if cx.meta.leader().is_some() || cx.facts.is_disabled() {
             self.next_report = None;
         } else if *self.next_report.get_or_insert(cx.time + LEADERLESS_REPORT / 2) <= cx.time {
             self.next_report = Some(cx.time + LEADERLESS_REPORT);
             let text = if cx.groups.has_failed_log(cx.meta.id()) {
                 "JetStream cannot write its metadata log and cannot follow a leader".to_owned()
             } else {
-                let report = quorum_report(cx.groups.raft(cx.meta.id()), cx.nodes, is_observer);
+                let report =
+                    quorum_report(cx.groups.raft(cx.meta.id()), &cx.facts.nodes, is_observer);
                 format!("JetStream cluster has no metadata leader: {report}")
             };
             cx.out.log(Level::Warn, &text);
         }
     }
 
-    fn save_names(&mut self, cx: &mut ClusterContext<'_>) {
+    fn save_names(&mut self, cx: &mut MembershipContext<'_>) {
         let mut names = self.saved_names.updated(self.directories.known().clone(), cx);
         names.has_own_group = self.has_own_group;
         if cx.meta.leader().is_some() && names != self.saved_names {
-            let path = Names::path(cx);
+            let path = Names::path(cx.facts);
             let content = json!(names).to_string();
             // This file is not essential. If it is lost, the next startup shows peer ids instead of
             // names, and accepts any server name.
-            self.names_file.set(path, Some(content), cx);
+            self.names_file.set(path, Some(content), &mut cx.local());
             self.saved_names = names;
         }
     }
@@ -272,12 +281,12 @@ impl Servers {
 
 /// Updates which servers are online. A server is offline when the link to it is closed or suspect,
 /// or when it does not answer the meta leader.
-fn check_presence(routes: &[Route], cx: &mut ClusterContext<'_>) {
-    let peers: Vec<PeerId> = cx.nodes.iter().map(|(peer, _)| peer).collect();
+fn check_presence(routes: &[Route], cx: &mut MembershipContext<'_>) {
+    let peers: Vec<PeerId> = cx.facts.nodes.iter().map(|(peer, _)| peer).collect();
     peers.into_iter().for_each(|peer| check_link(peer, routes, cx));
 
     let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
-    cx.nodes.check(cx.own, cx.time, |peer, node| {
+    cx.facts.nodes.check(cx.facts.own, cx.time, |peer, node| {
         let follower = progress.iter().find(|found| found.peer == peer);
         follower.is_none_or(|it| cx.time < it.last_seen.max(node.seen) + UNRESPONSIVE)
     });
@@ -285,8 +294,8 @@ fn check_presence(routes: &[Route], cx: &mut ClusterContext<'_>) {
 
 /// Records whether another server is reachable, and notifies the groups when the server becomes
 /// unreachable.
-fn check_link(peer: PeerId, routes: &[Route], cx: &mut ClusterContext<'_>) {
-    if peer != cx.own && cx.nodes.set_link(peer, find_link(peer, routes, cx), cx.time) {
+fn check_link(peer: PeerId, routes: &[Route], cx: &mut MembershipContext<'_>) {
+    if peer != cx.facts.own && cx.facts.nodes.set_link(peer, find_link(peer, routes, cx), cx.time) {
         report_loss(peer, cx);
     }
 }
@@ -298,38 +307,39 @@ fn check_link(peer: PeerId, routes: &[Route], cx: &mut ClusterContext<'_>) {
 /// connection leads to a process, it announces interest in that process's own subject, which
 /// contains the random server id. Only this exact subject counts, so a wildcard subscriber is never
 /// mistaken for a server.
-fn find_link(peer: PeerId, routes: &[Route], cx: &ClusterContext<'_>) -> Option<Link> {
-    let node = cx.nodes.get(peer)?;
+fn find_link(peer: PeerId, routes: &[Route], cx: &MembershipContext<'_>) -> Option<Link> {
+    let node = cx.facts.nodes.get(peer)?;
     if let Some(route) = routes.iter().find(|route| route.server_id == node.server_id) {
         return route.is_responsive.then_some(Link::Route);
     }
     let address = node.statsz_subject();
-    let is_announced = cx.out.has_literal_interest(&cx.settings.system_account, address.as_bytes());
+    let is_announced =
+        cx.out.has_literal_interest(&cx.facts.settings.system_account, address.as_bytes());
     is_announced.then_some(Link::Indirect)
 }
 
 /// Lets the groups that follow a lost server campaign immediately, on all shards.
-fn report_loss(peer: PeerId, cx: &mut ClusterContext<'_>) {
+fn report_loss(peer: PeerId, cx: &mut MembershipContext<'_>) {
     cx.share_meta_state();
     cx.groups.server_lost(peer, cx.time, cx.out);
-    cx.shards.command_all(move |_, cx| cx.groups.server_lost(peer, cx.time, cx.out));
+    cx.shards.command_all(&StreamCommand::ServerLost(peer));
 }
 
 /// Returns whether a server is down or unreachable. One of our servers in lame duck mode is not
 /// missing.
-pub(crate) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn is_missing(peer: PeerId, facts: &ClusterFacts) -> bool {
     let runs = |node: &Node| node.online || (node.is_reachable && node.is_ours());
-    peer != cx.own && !cx.nodes.get(peer).is_some_and(runs)
+    peer != facts.own && !facts.nodes.get(peer).is_some_and(runs)
 }
 
 /// Returns whether a server is an online member of the meta group whose statistics have arrived.
-fn is_usable(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+fn is_usable(peer: PeerId, cx: &LeaderContext<'_>) -> bool {
     cx.meta_members().contains(&peer)
-        && cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some())
+        && cx.facts.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some())
 }
 
 /// Returns the number of servers on which the meta leader can place assets.
-pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
+pub(crate) fn usable_servers(cx: &LeaderContext<'_>) -> usize {
     cx.meta_members().iter().filter(|peer| is_usable(**peer, cx)).count()
 }
 
@@ -338,36 +348,36 @@ pub(crate) fn usable_servers(cx: &ClusterContext<'_>) -> usize {
 ///
 /// Statistics and membership lag behind RAFT: a server passes `/healthz` for two heartbeats after
 /// each contact with the leader. In addition, a new leader has not heard from all servers yet.
-pub(crate) fn expects_servers(cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn expects_servers(cx: &LeaderContext<'_>) -> bool {
     let (Some(since), Some(raft)) = (cx.meta.leader_since(), cx.groups.raft(cx.meta.id())) else {
         return false;
     };
-    let contact_lasts = 2 * cx.settings.raft.heartbeat;
+    let contact_lasts = 2 * cx.facts.settings.raft.heartbeat;
     let is_lame_duck = |node: &Node| node.has_left && node.is_reachable;
     let is_arriving = |replica: &Replica| {
         let has_returned =
             |node: &Node| node.offline_since < replica.last_seen && !is_lame_duck(node);
         cx.time < replica.last_seen + contact_lasts
             && !is_usable(replica.peer, cx)
-            && cx.nodes.get(replica.peer).is_none_or(has_returned)
+            && cx.facts.nodes.get(replica.peer).is_none_or(has_returned)
     };
     cx.now.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
 }
 
 /// Makes this server broadcast its statistics now, instead of when the statistics timer next
 /// expires. The other servers reply to a new server id with their own statistics.
-pub(super) fn publish_statistics(cx: &mut ClusterContext<'_>) {
-    if let Some(own) = cx.nodes.get(cx.own) {
+pub(crate) fn publish_statistics(cx: &mut LocalContext<'_>) {
+    if let Some(own) = cx.facts.nodes.get(cx.facts.own) {
         cx.out.send_system(&own.statsz_subject(), b"");
     }
 }
 
 /// Returns the reason to disable JetStream if `other` has this server's name and started earlier.
 /// Two servers with the same name have the same peer id and would vote twice.
-fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
-    let own = cx.nodes.get(cx.own).filter(|own| own.room.is_some())?;
+fn name_conflict(other: &Node, facts: &ClusterFacts) -> Option<String> {
+    let own = facts.nodes.get(facts.own).filter(|own| own.room.is_some())?;
     let is_later = (own.started, &own.server_id) > (other.started, &other.server_id);
-    (other.jetstream && is_later && !cx.shards.is_disabled()).then(|| {
+    (other.jetstream && is_later && !facts.is_disabled()).then(|| {
         format!(
             "server name {:?} is used by {} in cluster {:?} and by this server, {} in cluster {:?}",
             own.name, other.server_id, other.cluster, own.server_id, own.cluster,
@@ -378,7 +388,7 @@ fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
 /// Removes servers without JetStream from the expected size of a new meta group. A new group
 /// expects a member for each configured route, and the size is adjusted when all of these servers
 /// are known.
-fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
+fn leave_out_servers_without_jetstream(cx: &mut MembershipContext<'_>) {
     let Some(raft) = cx.groups.raft(cx.meta.id()).filter(|raft| raft.last().index == Index(0))
     else {
         return;
@@ -386,8 +396,12 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
     let expected = raft.members().cluster_size;
     // Count a server as having no JetStream only after its third report, because a server may
     // publish its first statistics before its JetStream has started.
-    let settled =
-        || cx.nodes.iter().filter(|(_, node)| node.online && (node.jetstream || node.reports > 2));
+    let settled = || {
+        cx.facts
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.online && (node.jetstream || node.reports > 2))
+    };
     let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count())
         .unwrap_or(expected)
         .max(2);
@@ -403,10 +417,10 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
 }
 
 /// Returns whether the previous run found that this server does not extend its hub's domain.
-pub(super) fn was_not_extended(cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn was_not_extended(cx: &MembershipContext<'_>) -> bool {
     // A read error counts as a missing file. The server then waits until the hub's connection shows
     // whether the domain is extended.
-    cx.engine.files().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
+    cx.engine.files().exists(&cx.facts.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
 }
 
 /// Returns a text that says which members of the meta group are missing, and what an operator can
@@ -458,9 +472,9 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
 #[cfg(test)]
 mod tests {
     use crate::meta::nodes::PROTOCOL;
-    use crate::shard::Settings;
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use cluster_replication::settings::Settings;
 
     use serde_json::json;
 

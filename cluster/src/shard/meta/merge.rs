@@ -13,10 +13,12 @@
 
 use super::foreign_cluster::is_local_peer;
 use crate::meta::nodes::peer_id;
-use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
-use crate::shard::groups::cluster_id::ClusterId;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::types::{PeerId, PeerState};
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::cluster_id::ClusterId;
 use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -47,14 +49,14 @@ struct Report {
 
 /// A leader's decision to dissolve its group.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Dissolution {
+pub(crate) struct Dissolution {
     id: ClusterId,
     /// The number of servers in both groups.
     servers: u32,
 }
 
 /// The action that a notice requires of this server.
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// This server must give up its meta log.
     Dissolve(Dissolution),
     /// This server's cluster runs a different meta group than the group in this store directory.
@@ -63,7 +65,7 @@ pub(super) enum Outcome {
 
 /// This server's state in the exchange of notices between meta groups.
 #[derive(Default)]
-pub(super) struct Merge {
+pub(crate) struct Merge {
     /// When this server may send its next notice.
     next_notice: Time,
     /// The time since which this server has led a group that it may dissolve, as checked at every
@@ -75,54 +77,54 @@ pub(super) struct Merge {
 
 impl Merge {
     /// Returns the state of a server that has just given up its group.
-    pub(super) fn after(dissolution: Dissolution) -> Merge {
+    pub(crate) fn after(dissolution: Dissolution) -> Merge {
         Merge { left: Some(dissolution), ..Merge::default() }
     }
 
     /// Returns the initial membership of an empty meta log.
-    pub(super) fn first_members(&self, cx: &ClusterContext<'_>) -> PeerState {
+    pub(crate) fn first_members(&self, facts: &ClusterFacts) -> PeerState {
         match self.left {
-            Some(left) => PeerState::expecting(left.servers.max(2), &[cx.own]),
-            None => cx.settings.first_members(cx.own),
+            Some(left) => PeerState::expecting(left.servers.max(2), &[facts.own]),
+            None => facts.settings.first_members(facts.own),
         }
     }
 
     /// Like [`ClusterId::is_foreign`], but a server without an id also treats the group that it has
     /// left as foreign. Otherwise the server would fetch the old log again from a slower member.
-    pub(super) fn is_foreign(&self, id: ClusterId, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn is_foreign(&self, id: ClusterId, cx: &MembershipContext<'_>) -> bool {
         let has_left = self.left.is_some_and(|left| left.id == id);
-        id.is_foreign(cx) || (has_left && cx.groups.cluster_id().is_none())
+        cx.groups.is_foreign(id) || (has_left && cx.groups.cluster_id().is_none())
     }
 
     /// Responds to any message from the foreign group `other` with a notice, at most twice per
     /// heartbeat interval.
-    pub(super) fn answer(&mut self, other: ClusterId, cx: &mut ClusterContext<'_>) {
-        cx.meta.record_foreign_group();
+    pub(crate) fn answer(&mut self, other: ClusterId, cx: &mut MembershipContext<'_>) {
+        cx.facts.has_met_foreign_group = true;
         if cx.time < self.next_notice {
             return;
         }
-        self.next_notice = cx.time + cx.settings.raft.heartbeat / 2;
+        self.next_notice = cx.time + cx.facts.settings.raft.heartbeat / 2;
 
         if let Some(left) = self.left.filter(|left| left.id == other) {
-            Notice::Dissolved(left).send(cx);
+            Notice::Dissolved(left).send(&mut cx.local());
         }
         if let Some(id) = cx.groups.cluster_id() {
             let report = Report {
                 id,
-                server: cx.settings.server_name.clone(),
+                server: cx.facts.settings.server_name.clone(),
                 leads: cx.meta.leads(),
                 members: cx.meta_members().iter().map(|peer| peer.0).collect(),
                 has_streams: has_streams(cx),
             };
-            Notice::Runs(report).send(cx);
+            Notice::Runs(report).send(&mut cx.local());
         }
     }
 
     /// Handles a message on [`SUBJECT`]. Returns the action that this server must take, if any.
-    pub(super) fn received(
+    pub(crate) fn received(
         &mut self,
         payload: &[u8],
-        cx: &mut ClusterContext<'_>,
+        cx: &mut MembershipContext<'_>,
     ) -> Option<Outcome> {
         match serde_json::from_slice::<Notice>(payload).ok()? {
             Notice::Runs(report) if self.is_foreign(report.id, cx) => self.on_report(&report, cx),
@@ -134,17 +136,17 @@ impl Merge {
         }
     }
 
-    fn on_report(&mut self, report: &Report, cx: &mut ClusterContext<'_>) -> Option<Outcome> {
+    fn on_report(&mut self, report: &Report, cx: &mut MembershipContext<'_>) -> Option<Outcome> {
         self.answer(report.id, cx);
         let id = cx.groups.cluster_id()?;
         let sender = peer_id(&report.server);
-        let node = cx.nodes.get(sender)?;
-        if sender == cx.own || node.domain != cx.settings.domain {
+        let node = cx.facts.nodes.get(sender)?;
+        if sender == cx.facts.own || node.domain != cx.facts.settings.domain {
             return None;
         }
-        let is_routed = node.cluster == cx.settings.cluster;
+        let is_routed = node.cluster == cx.facts.settings.cluster;
         let server_id = node.server_id.clone();
-        cx.nodes.mark_foreign(sender, cx.time);
+        cx.facts.nodes.mark_foreign(sender, cx.time);
 
         // Never dissolve the group for a sender that is one of its own members. Such a member has a
         // different id because it has changed its volume, and the other members may be about to do
@@ -155,8 +157,8 @@ impl Merge {
             // lists it as a member, this server has the wrong directory. Without this check, the
             // server would go on to serve the streams in that directory, which belong to another
             // cluster.
-            let is_starting = cx.meta.assignments().is_recovering() && cx.meta.leader().is_none();
-            let is_expected = report.leads && report.has_streams && report.has_member(cx.own);
+            let is_starting = cx.facts.assignments.is_recovering() && cx.meta.leader().is_none();
+            let is_expected = report.leads && report.has_streams && report.has_member(cx.facts.own);
             return (is_starting && is_routed && is_expected).then_some(Outcome::WrongDirectory);
         }
 
@@ -168,7 +170,7 @@ impl Merge {
             return None;
         }
         let since = *self.unused_since.get_or_insert(cx.time);
-        let is_due = since + cx.settings.raft.heartbeat * DISSOLVE_AFTER <= cx.time;
+        let is_due = since + cx.facts.settings.raft.heartbeat * DISSOLVE_AFTER <= cx.time;
         let has_left = self.left.is_some_and(|left| left.id == report.id);
         if !is_due || has_left || !report.outranks(id, cx) {
             return None;
@@ -177,7 +179,7 @@ impl Merge {
         let only_here = cx.meta_members().iter().filter(|peer| !report.has_member(**peer)).count();
         let servers = u32::try_from(report.members.len() + only_here).ok()?;
         let dissolution = Dissolution { id, servers };
-        Notice::Dissolved(dissolution).send(cx);
+        Notice::Dissolved(dissolution).send(&mut cx.local());
         Some(Outcome::Dissolve(dissolution))
     }
 }
@@ -189,31 +191,36 @@ impl Report {
 
     /// Returns whether the group `own`, which has no streams, must dissolve in favour of the
     /// reported group.
-    fn outranks(&self, own: ClusterId, cx: &ClusterContext<'_>) -> bool {
+    fn outranks(&self, own: ClusterId, cx: &MembershipContext<'_>) -> bool {
         // Leafnodes that have their own meta group join their hub's group. The hub never joins the
         // leafnodes' group.
-        let is_near = self.members.iter().any(|it| is_local_peer(PeerId(*it), cx) == Some(true));
-        is_near && (self.has_streams || self.has_member(cx.own) || (self.leads && self.id > own))
+        let is_near = self
+            .members
+            .iter()
+            .any(|it| is_local_peer(PeerId(*it), cx.facts, cx.out) == Some(true));
+        is_near
+            && (self.has_streams || self.has_member(cx.facts.own) || (self.leads && self.id > own))
     }
 }
 
 impl Notice {
-    fn send(self, cx: &mut ClusterContext<'_>) {
+    fn send(self, cx: &mut LocalContext<'_>) {
         cx.out.send_system(SUBJECT, json!(self).to_string().as_bytes());
     }
 }
 
 /// Returns whether this server knows of any stream. Until a leader has confirmed the assignments,
 /// stored stream files count too, and so does an unreadable directory.
-fn has_streams(cx: &ClusterContext<'_>) -> bool {
-    let assignments = cx.meta.assignments();
+fn has_streams(cx: &MembershipContext<'_>) -> bool {
+    let assignments = &cx.facts.assignments;
     assignments.all().next().is_some()
-        || (assignments.is_recovering() && !all_stored_streams(cx).is_ok_and(|it| it.is_empty()))
+        || (assignments.is_recovering()
+            && !all_stored_streams(cx.engine).is_ok_and(|it| it.is_empty()))
 }
 
 /// Returns whether this server leads a group that has no assigned or proposed stream and no Go
 /// server. A Go server would keep its log when the group dissolves.
-fn leads_unused_group(cx: &ClusterContext<'_>) -> bool {
+fn leads_unused_group(cx: &MembershipContext<'_>) -> bool {
     let id = cx.meta.id();
     cx.meta.leads()
         && !cx.groups.is_isolated_leader(id, cx.time)

@@ -15,8 +15,10 @@ use crate::meta::group::{Group, PacedMove};
 use crate::meta::op::Op;
 use crate::meta::placement::{ChosenPeers, Loads};
 use crate::meta::planner::Departure;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
 use jetstream::shard::Level;
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,10 +32,10 @@ const MAX_LEADERLESS: Time = Time::from_secs(15);
 
 /// The time since which each stream that is changing its peers has had no leader, by group name.
 #[derive(Default)]
-pub(super) struct LeaderlessChanges(BTreeMap<String, Time>);
+pub(crate) struct LeaderlessChanges(BTreeMap<String, Time>);
 
 impl LeaderlessChanges {
-    fn update(&mut self, assignments: &Assignments, cx: &ClusterContext<'_>) {
+    fn update(&mut self, assignments: &Assignments, cx: &LeaderContext<'_>) {
         let before = std::mem::take(&mut self.0);
         for stream in assignments.all().map(|it| &*it.assignment) {
             if stream.is_changing() && is_leaderless(stream, cx) {
@@ -49,14 +51,14 @@ impl LeaderlessChanges {
 }
 
 /// Returns whether a stream is replicated and has no leader that subscribes to catch-up requests.
-pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn is_leaderless(stream: &StreamAssignment, cx: &LeaderContext<'_>) -> bool {
     stream.group.is_replicated()
-        && !cx.out.has_literal_interest(&cx.settings.system_account, stream.sync.as_bytes())
+        && !cx.out.has_literal_interest(&cx.facts.settings.system_account, stream.sync.as_bytes())
 }
 
 /// Starts the queued moves that can start now. Streams report their sizes on subjects that begin
 /// with `inbox`.
-pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut LeaderContext<'_>) {
     // Wait for the reconciler's tasks, because one of them may be about to cancel the queued moves.
     if !cx.meta.leads() || reconciler.has_tasks() {
         return;
@@ -66,7 +68,7 @@ pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut Clust
         return;
     }
 
-    let assignments = cx.meta.planned().clone();
+    let assignments = cx.planned().clone();
     reconciler.leaderless.update(&assignments, cx);
     let mut busy = BTreeSet::new();
     let mut stalled_accounts = BTreeSet::new();
@@ -97,23 +99,24 @@ pub(crate) fn start_due(inbox: &str, reconciler: &mut Reconciler, cx: &mut Clust
 }
 
 /// Returns whether any move is queued.
-pub(crate) fn has_queued(cx: &ClusterContext<'_>) -> bool {
-    cx.meta.planned().all().any(|it| !it.assignment.group.queued_moves.is_empty())
+pub(crate) fn has_queued(cx: &LeaderContext<'_>) -> bool {
+    cx.planned().all().any(|it| !it.assignment.group.queued_moves.is_empty())
 }
 
 /// Returns the reason why no balancing move may start now, or `None` if balancing may proceed.
-pub(crate) fn obstacle(cx: &ClusterContext<'_>) -> Option<String> {
-    let is_up = |peer| cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some());
+pub(crate) fn obstacle(cx: &LeaderContext<'_>) -> Option<String> {
+    let is_up =
+        |peer| cx.facts.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some());
     if let Some(peer) = cx.meta_members().iter().find(|peer| !is_up(**peer)) {
-        return Some(format!("server {} is offline", cx.nodes.names(&[*peer])));
+        return Some(format!("server {} is offline", cx.facts.nodes.names(&[*peer])));
     }
-    go_server(cx).map(|peer| format!("server {} is a Go server", cx.nodes.name(peer)))
+    go_server(cx).map(|peer| format!("server {} is a Go server", cx.facts.nodes.name(peer)))
 }
 
 /// Returns a Go server in the meta group, if any. A Go server would forget the queue if it became
 /// the meta leader.
-fn go_server(cx: &ClusterContext<'_>) -> Option<PeerId> {
-    let is_go = |peer: &PeerId| cx.nodes.is_old(*peer) || cx.nodes.is_go(*peer);
+fn go_server(cx: &LeaderContext<'_>) -> Option<PeerId> {
+    let is_go = |peer: &PeerId| cx.facts.nodes.is_old(*peer) || cx.facts.nodes.is_go(*peer);
     cx.meta_members().iter().copied().find(is_go)
 }
 
@@ -126,11 +129,7 @@ fn changing_peers(stream: &StreamAssignment) -> impl Iterator<Item = PeerId> {
 }
 
 /// Proposes to replace a stream's queued moves with `moves`.
-pub(crate) fn set_queue(
-    old: &StreamAssignment,
-    moves: Vec<PacedMove>,
-    cx: &mut ClusterContext<'_>,
-) {
+pub(crate) fn set_queue(old: &StreamAssignment, moves: Vec<PacedMove>, cx: &mut LeaderContext<'_>) {
     if moves != old.group.queued_moves {
         let group = Group { queued_moves: moves, preferred: None, ..old.group.clone() };
         cx.propose(Op::UpdateStream(old.with_group(group)));
@@ -143,7 +142,7 @@ pub(crate) fn evacuate(
     old: &StreamAssignment,
     evacuation: PacedMove,
     reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
     let peer = evacuation.from;
     let mut queue = old.group.queued_moves.clone();
@@ -155,7 +154,7 @@ pub(crate) fn evacuate(
         old.is_joining(peer) || (old.is_changing() && old.group.paced_move().is_none());
     if old.group.involves(peer) && (cannot_wait || go_server(cx).is_some()) {
         let group = cx.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
-        if let Some(group) = check_evacuated(old, peer, group, cx) {
+        if let Some(group) = check_evacuated(old, peer, group, &mut cx.local()) {
             let group = Group { queued_moves: queue, ..group };
             return reconciler.propose_stream_change(old.with_group(group), cx);
         }
@@ -173,9 +172,9 @@ fn check_evacuated(
     old: &StreamAssignment,
     peer: PeerId,
     group: Option<Group>,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LocalContext<'_>,
 ) -> Option<Group> {
-    let group = group.filter(|group| check_single_move(group, old.replicas(), cx).is_ok());
+    let group = group.filter(|group| check_single_move(group, old.replicas(), cx.facts).is_ok());
     let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
     if group.as_ref().is_none_or(is_short) {
         let (account, name) = (old.account(), old.name());
@@ -214,11 +213,7 @@ enum MoveDecision {
 impl Round<'_> {
     /// Returns a stream's next assignment if the stream's first queued move starts or is dropped
     /// now.
-    fn advance(
-        &mut self,
-        stream: &Stream,
-        cx: &mut ClusterContext<'_>,
-    ) -> Option<StreamAssignment> {
+    fn advance(&mut self, stream: &Stream, cx: &mut LeaderContext<'_>) -> Option<StreamAssignment> {
         let old = &*stream.assignment;
         let (next, rest) = old.group.queued_moves.split_first()?;
         let verdict = match next.to {
@@ -242,9 +237,9 @@ impl Round<'_> {
         Some(old.with_group(Group { queued_moves: rest.to_vec(), ..group }))
     }
 
-    fn loads(&mut self, cx: &ClusterContext<'_>) -> &Loads {
-        let with_consumers = cx.settings.rules.max_ha_assets > 0;
-        self.loads.get_or_insert_with(|| cx.meta.planned().loads(with_consumers))
+    fn loads(&mut self, cx: &LeaderContext<'_>) -> &Loads {
+        let with_consumers = cx.facts.settings.rules.max_ha_assets > 0;
+        self.loads.get_or_insert_with(|| cx.planned().loads(with_consumers))
     }
 
     fn balance(
@@ -252,7 +247,7 @@ impl Round<'_> {
         stream: &Stream,
         next: &PacedMove,
         to: PeerId,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> MoveDecision {
         if !self.may_balance || self.busy.contains(&to) {
             return MoveDecision::Wait;
@@ -277,7 +272,7 @@ impl Round<'_> {
 
         let account = old.account();
         let name = old.name();
-        let server = cx.nodes.name(to);
+        let server = cx.facts.nodes.name(to);
         let text = format!(
             "Balancing skipped stream '{account} > {name}': {server} is no longer a suitable \
              destination"
@@ -290,24 +285,25 @@ impl Round<'_> {
         &mut self,
         old: &StreamAssignment,
         from: PeerId,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> MoveDecision {
         // Wait until the peers are online, because a move without a quorum would block all later
         // moves. The evacuated server itself may be down if the other peers form a quorum.
         let peers = &old.group.peers;
         let is_needed = |peer: &&PeerId| **peer != from || peers.len() <= 2;
-        if !peers.iter().filter(is_needed).all(|peer| cx.nodes.is_online(*peer)) {
+        if !peers.iter().filter(is_needed).all(|peer| cx.facts.nodes.is_online(*peer)) {
             return MoveDecision::Wait;
         }
 
-        let Poll::Ready(size) = self.room.poll_size(old, from, self.inbox, cx) else {
+        let Poll::Ready(size) = self.room.poll_size(old, from, self.inbox, &mut cx.local()) else {
             self.busy.insert(from);
             return MoveDecision::Wait;
         };
         // A stream that has not reported its size is placed like a new stream, by its `max_bytes`.
         let bytes = size.unwrap_or(0);
         let members = cx.meta_members().iter().copied();
-        let too_small: Vec<PeerId> = members.filter(|it| available(*it, old, cx) < bytes).collect();
+        let too_small: Vec<PeerId> =
+            members.filter(|it| available(*it, old, cx.facts) < bytes).collect();
         let (group, new) = self.replace(old, from, &too_small, cx);
         if new.is_empty() && !self.replace(old, from, &[], cx).1.is_empty() {
             let (account, name) = (old.account(), old.name());
@@ -322,8 +318,9 @@ impl Round<'_> {
         // next statistics show whether enough space is left.
         let is_ready = |peer: &PeerId| {
             !self.busy.contains(peer)
-                && cx.nodes.is_online(*peer)
-                && bytes.saturating_add(self.room.unreported(*peer)) <= available(*peer, old, cx)
+                && cx.facts.nodes.is_online(*peer)
+                && bytes.saturating_add(self.room.unreported(*peer))
+                    <= available(*peer, old, cx.facts)
         };
         if !new.iter().all(is_ready) {
             // Skip the server's other streams in this round, because trying to place each of them
@@ -332,7 +329,9 @@ impl Round<'_> {
             return MoveDecision::Wait;
         }
 
-        let Some(group) = check_evacuated(old, from, group, cx) else { return MoveDecision::Drop };
+        let Some(group) = check_evacuated(old, from, group, &mut cx.local()) else {
+            return MoveDecision::Drop;
+        };
         for peer in &new {
             self.room.record_arrival(*peer, bytes, cx.time);
         }
@@ -346,7 +345,7 @@ impl Round<'_> {
         old: &StreamAssignment,
         from: PeerId,
         unfit: &[PeerId],
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> (Option<Group>, Vec<PeerId>) {
         let mut ignored: Vec<PeerId> = old.group.queued_moves.iter().map(|it| it.from).collect();
         ignored.extend(unfit);
@@ -361,8 +360,8 @@ impl Round<'_> {
 }
 
 /// Returns the bytes that a server has free for a stream, according to the server's statistics.
-fn available(peer: PeerId, stream: &StreamAssignment, cx: &ClusterContext<'_>) -> u64 {
-    cx.nodes.get(peer).map_or(0, |node| node.available(stream.stream.config.storage, 0))
+fn available(peer: PeerId, stream: &StreamAssignment, facts: &ClusterFacts) -> u64 {
+    facts.nodes.get(peer).map_or(0, |node| node.available(stream.stream.config.storage, 0))
 }
 
 #[cfg(test)]

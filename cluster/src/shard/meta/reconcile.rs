@@ -7,16 +7,17 @@ use super::evacuation_room::EvacuationRoom;
 use super::leader_queue::LeaderQueue;
 use super::move_queue::LeaderlessChanges;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::asset;
 use crate::meta::convergence::{Asset, ReconcileRequest, reconcile};
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::placement::Loads;
 use crate::meta::planner::{Departure, consumer_replicas, group_name};
-use crate::shard::ClusterContext;
 use crate::shard::assets::migration::is_new_go_server;
-use crate::shard::control::asset;
-use crate::shard::meta_state::Meta;
+use crate::shard::meta::context::LeaderContext;
+use crate::shard::meta::state::Meta;
 use cluster_raft::types::PeerId;
+use cluster_replication::facts::ClusterFacts;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::error::{ApiError, ErrorKind};
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub(crate) struct Reconciler {
     /// consumer.
     remapping: BTreeMap<Asset, String>,
     room: EvacuationRoom,
-    pub(super) leaderless: LeaderlessChanges,
+    pub(crate) leaderless: LeaderlessChanges,
 }
 
 impl Reconciler {
@@ -45,7 +46,7 @@ impl Reconciler {
     /// Queues work behind all earlier tasks.
     pub(crate) fn add_task(
         &mut self,
-        task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
+        task: impl FnOnce(&mut Reconciler, &mut LeaderContext<'_>) + Send + 'static,
     ) {
         self.queue.push(Box::new(task));
     }
@@ -53,7 +54,7 @@ impl Reconciler {
     /// Queues work that runs after all proposals of earlier tasks are committed.
     pub(crate) fn after_commit(
         &mut self,
-        task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
+        task: impl FnOnce(&mut Reconciler, &mut LeaderContext<'_>) + Send + 'static,
     ) {
         self.add_task(|reconciler, cx| {
             if let Some(last) = cx.meta.in_flight().back() {
@@ -74,7 +75,7 @@ impl Reconciler {
     }
 
     /// Runs tasks until the turn is over.
-    pub(crate) fn run_tasks(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn run_tasks(&mut self, cx: &mut LeaderContext<'_>) {
         if !self.has_work(cx.meta) {
             return;
         }
@@ -94,7 +95,7 @@ impl Reconciler {
     pub(crate) fn add_stream_tasks(
         &mut self,
         streams: Vec<Arc<StreamAssignment>>,
-        task: impl Fn(&mut Reconciler, &StreamAssignment, &mut ClusterContext<'_>)
+        task: impl Fn(&mut Reconciler, &StreamAssignment, &mut LeaderContext<'_>)
         + Copy
         + Send
         + 'static,
@@ -109,10 +110,10 @@ impl Reconciler {
     pub(crate) fn add_stream_task(
         &mut self,
         stream: Arc<StreamAssignment>,
-        task: impl FnOnce(&mut Reconciler, &StreamAssignment, &mut ClusterContext<'_>) + Send + 'static,
+        task: impl FnOnce(&mut Reconciler, &StreamAssignment, &mut LeaderContext<'_>) + Send + 'static,
     ) {
         self.add_task(move |reconciler, cx| {
-            if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
+            if let Ok(current) = cx.planned_stream(stream.account(), stream.name())
                 && (current.created == stream.created || current.has_started_over_since(&stream))
             {
                 task(reconciler, &current, cx);
@@ -124,17 +125,17 @@ impl Reconciler {
     pub(crate) fn propose_stream_change(
         &mut self,
         mut new: StreamAssignment,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         // A stream that shares no peer with its old group starts over, because a removed peer may
         // return with different messages under the same sequences.
-        let old = cx.meta.planned_stream(new.account(), new.name());
+        let old = cx.planned_stream(new.account(), new.name());
         if old.is_ok_and(|old| !old.group.shares_peer_with(&new.group)) {
             new.start_over(cx.now);
         }
 
         remap_before_return(&new, cx);
-        if cx.nodes.has_old_peer(&new.group) {
+        if cx.facts.nodes.has_old_peer(&new.group) {
             let replicas = new.replicas();
             cx.plan_without_loads(|p| p.without_desired_state(&mut new.group, replicas));
         }
@@ -147,7 +148,7 @@ impl Reconciler {
     fn remap_consumers(
         &mut self,
         stream: &StreamAssignment,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Vec<Op> {
         self.remap_from(stream, "", cx)
     }
@@ -156,13 +157,13 @@ impl Reconciler {
         &mut self,
         stream: &StreamAssignment,
         first: &str,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) -> Vec<Op> {
         // In two cases all consumers must be remapped at once. A leader of version 2.14 would end a
         // move without the consumers that have not begun to move. An unreplicated stream that
         // starts anew on another server would drop the messages that only the missing consumers
         // need.
-        let needs_all = cx.nodes.has_old_peer(&stream.group)
+        let needs_all = cx.facts.nodes.has_old_peer(&stream.group)
             || (!stream.group.is_replicated()
                 && stream.stream.config.retention == RetentionPolicy::Interest);
         let limit = if needs_all { usize::MAX } else { MAX_REMAPPED_PER_TURN };
@@ -174,7 +175,7 @@ impl Reconciler {
         {
             self.add_task(move |reconciler, cx| {
                 if let Some(next) = reconciler.remapping.remove(&key)
-                    && let Ok(stream) = cx.meta.planned_stream(&key.account, &key.stream)
+                    && let Ok(stream) = cx.planned_stream(&key.account, &key.stream)
                 {
                     let ops = reconciler.remap_from(&stream, &next, cx);
                     cx.propose_ops(ops);
@@ -195,9 +196,9 @@ impl Reconciler {
         &mut self,
         asset: &Asset,
         request: &ReconcileRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
-        let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
+        let Ok(stream) = cx.planned_stream(&asset.account, &asset.stream) else { return };
         if stream.stream.unsupported().is_some() || request.term == 0 {
             return;
         }
@@ -211,17 +212,17 @@ impl Reconciler {
         &mut self,
         old: &StreamAssignment,
         request: &ReconcileRequest,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let mut consumers =
             if old.group.desired.is_some() { self.remap_consumers(old, cx) } else { Vec::new() };
-        let stream = cx.meta.planned().stream(old.account(), old.name());
+        let stream = cx.planned().stream(old.account(), old.name());
         let mut all = stream.into_iter().flat_map(|stream| stream.consumers.values());
         let settled = consumers.is_empty() && all.all(|consumer| consumer.group.desired.is_none());
         consumers.retain(|op| {
             let Op::AssignConsumer(new) = op else { return true };
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
-            !current.is_some_and(|current| cx.meta.follows_in_the_old_way(current, old, cx.nodes))
+            !current.is_some_and(|current| cx.facts.follows_in_the_old_way(current, old))
         });
 
         // Do not unassign peers that still host consumers, because that would delete the consumers'
@@ -230,7 +231,7 @@ impl Reconciler {
         let hosts_consumer = |peer: PeerId| {
             stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
         };
-        let is_early = cx.nodes.has_old_peer(&old.group)
+        let is_early = cx.facts.nodes.has_old_peer(&old.group)
             && request.meta_peers.as_ref().is_some_and(|peers| {
                 old.group.peers.iter().any(|peer| !peers.contains(peer) && hosts_consumer(*peer))
             });
@@ -243,7 +244,7 @@ impl Reconciler {
 
     /// Replaces the peers that have left the meta group, and adds missing replicas. If `newcomer`
     /// is given, new replicas are placed only on that server.
-    pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut LeaderContext<'_>) {
         let streams = supported_streams(cx);
         self.add_stream_tasks(streams, move |reconciler, old, cx| {
             reconciler.heal(old, newcomer, cx)
@@ -255,7 +256,7 @@ impl Reconciler {
         &mut self,
         old: &StreamAssignment,
         newcomer: Option<PeerId>,
-        cx: &mut ClusterContext<'_>,
+        cx: &mut LeaderContext<'_>,
     ) {
         let members = cx.meta_members();
         let is_other = |peer: &PeerId| newcomer.is_some_and(|newcomer| newcomer != *peer);
@@ -289,13 +290,13 @@ impl Reconciler {
 pub(crate) fn check_single_move(
     group: &Group,
     replicas: usize,
-    cx: &ClusterContext<'_>,
+    facts: &ClusterFacts,
 ) -> Result<(), ApiError> {
     let mut peers = group.peers.iter().chain(group.target(0));
     if replicas == 1
         && group.peers.len() == 1
-        && cx.nodes.has_old_peer(group)
-        && peers.any(|peer| is_new_go_server(*peer, cx))
+        && facts.nodes.has_old_peer(group)
+        && peers.any(|peer| is_new_go_server(*peer, facts))
     {
         let text = "a single replica cannot move between Go servers of versions 2.14 and 2.15";
         return Err(ErrorKind::StreamUpdate.with(text));
@@ -304,16 +305,16 @@ pub(crate) fn check_single_move(
 }
 
 /// Returns the streams whose configurations this server supports, and may therefore change.
-pub(crate) fn supported_streams(cx: &ClusterContext<'_>) -> Vec<Arc<StreamAssignment>> {
-    let all = cx.meta.planned().all().map(|stream| &stream.assignment);
+pub(crate) fn supported_streams(cx: &LeaderContext<'_>) -> Vec<Arc<StreamAssignment>> {
+    let all = cx.planned().all().map(|stream| &stream.assignment);
     all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
 }
 
 /// Remaps all remaining consumers of a stream now, if `new` brings back a peer that some consumers
 /// are still assigned to. The peer deleted its consumers when it left the stream, so these
 /// consumers would be assigned to the peer without running there.
-fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
-    let Some(stream) = cx.meta.planned().stream(new.account(), new.name()) else { return };
+fn remap_before_return(new: &StreamAssignment, cx: &mut LeaderContext<'_>) {
+    let Some(stream) = cx.planned().stream(new.account(), new.name()) else { return };
     let old = stream.assignment.clone();
     let mut peers = stream.consumers.values().flat_map(|consumer| &consumer.group.peers);
     if peers.any(|peer| !old.group.has(*peer) && new.group.involves(*peer)) {
@@ -323,8 +324,8 @@ fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
 }
 
 /// Proposes a consumer's new assignment.
-pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut ClusterContext<'_>) {
-    if let Ok(stream) = cx.meta.planned_stream(new.account(), &new.stream) {
+pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut LeaderContext<'_>) {
+    if let Ok(stream) = cx.planned_stream(new.account(), &new.stream) {
         fit_to_old_peers(&mut new, &stream, cx);
     }
     cx.propose(Op::AssignConsumer(new));
@@ -336,11 +337,11 @@ pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut Clus
 fn fit_to_old_peers(
     consumer: &mut ConsumerAssignment,
     stream: &StreamAssignment,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
     let Some(desired) = &consumer.group.desired else { return };
     let is_hosted = desired.peers.iter().all(|peer| stream.group.has(*peer));
-    if is_hosted && cx.nodes.has_old_peer(&stream.group) {
+    if is_hosted && cx.facts.nodes.has_old_peer(&stream.group) {
         let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
         cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
     }
@@ -350,7 +351,7 @@ fn fit_to_old_peers(
 /// of the versions that the peers run.
 pub(crate) fn remap_with_desired_states(
     stream: &StreamAssignment,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> Vec<Op> {
     remap_step(stream, "", usize::MAX, cx).0
 }
@@ -361,7 +362,7 @@ fn remap_step(
     stream: &StreamAssignment,
     first: &str,
     limit: usize,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> (Vec<Op>, Option<String>) {
     cx.plan_with(&Loads::new(), |planner, planned| {
         let found = planned.stream(stream.account(), stream.name());
@@ -376,9 +377,9 @@ fn reconcile_consumer(
     stream: &StreamAssignment,
     name: &str,
     request: &ReconcileRequest,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) {
-    let Ok(old) = cx.meta.planned_consumer(stream.account(), stream.name(), name) else { return };
+    let Ok(old) = cx.planned_consumer(stream.account(), stream.name(), name) else { return };
     let can_host = |peer: &PeerId| old.group.has(*peer) || stream.group.has(*peer);
     if old.consumer.unsupported().is_some() || !request.meta_peers.iter().flatten().all(can_host) {
         return;
@@ -395,13 +396,13 @@ fn next_group(
     replicas: usize,
     request: &ReconcileRequest,
     settled: bool,
-    cx: &mut ClusterContext<'_>,
+    cx: &mut LeaderContext<'_>,
 ) -> Option<Group> {
     let mut group = reconcile(old, replicas, request, settled, &mut || cx.random.id())?;
     match &mut group.desired {
         // A move that version 2.14 began names no target cluster.
         Some(desired) if old.desired.is_none() => {
-            let node = desired.peers.first().and_then(|peer| cx.nodes.get(*peer));
+            let node = desired.peers.first().and_then(|peer| cx.facts.nodes.get(*peer));
             desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
         }
         // The log is deleted; a new name keeps a later scale-up from finding its remains.
@@ -412,7 +413,7 @@ fn next_group(
     }
 
     if let Some(desired) = group.desired.as_ref()
-        && cx.nodes.has_old_peer(&group)
+        && cx.facts.nodes.has_old_peer(&group)
     {
         // A leader of version 2.14 assumes that the last peers in the list stay.
         let stays = desired.peers.clone();

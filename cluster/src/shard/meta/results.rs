@@ -12,7 +12,7 @@
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_util::time::DateTime;
@@ -87,8 +87,8 @@ impl Report {
     }
 
     /// Handles a failure report on the meta leader.
-    pub(crate) fn handle(self, creations: &mut FailedCreations, cx: &mut ClusterContext<'_>) {
-        let Some(stream) = cx.meta.planned().stream(&self.account, &self.stream) else {
+    pub(crate) fn handle(self, creations: &mut FailedCreations, cx: &mut LeaderContext<'_>) {
+        let Some(stream) = cx.planned().stream(&self.account, &self.stream) else {
             return;
         };
 
@@ -100,7 +100,7 @@ impl Report {
             let failed = &stream.assignment.clone();
             // Ignore a report about an earlier group of the stream. Each failed peer sends a
             // report, even if the stream has been placed elsewhere in the meantime.
-            let committed = cx.meta.assignments().stream(&self.account, &self.stream);
+            let committed = cx.facts.assignments.stream(&self.account, &self.stream);
             let group = match committed {
                 Some(committed) if self.group.is_empty() => &committed.assignment.group.name,
                 _ => &self.group,
@@ -140,7 +140,7 @@ impl Report {
         };
 
         if let Some(response) = self.response {
-            cx.send_response(reply.as_bytes(), response.to_string().as_bytes());
+            cx.local().send_response(reply.as_bytes(), response.to_string().as_bytes());
         }
         cx.propose_ops(removal.into_iter().collect());
     }
@@ -148,14 +148,14 @@ impl Report {
 
 /// Places a new stream again, in a cluster farther from its client. Returns whether such a cluster
 /// was found.
-fn place_farther(failed: &StreamAssignment, cx: &mut ClusterContext<'_>) -> bool {
+fn place_farther(failed: &StreamAssignment, cx: &mut LeaderContext<'_>) -> bool {
     let config = &failed.stream.config;
     let full = &failed.group.cluster;
     if config.placement.as_ref().is_some_and(|placement| !placement.cluster.is_empty()) {
         return false;
     }
 
-    let nearest = cx.settings.nearest_clusters(&failed.client).into_iter();
+    let nearest = cx.facts.settings.nearest_clusters(&failed.client).into_iter();
     let farther: Vec<String> =
         nearest.skip_while(|other| other != full).filter(|other| other != full).collect();
     let Ok(group) = cx.plan(|planner, _| planner.stream_group(config, &farther)) else {

@@ -3,7 +3,7 @@
 //! Invariant: at most one snapshot is being encoded, and every change is followed by a check
 //! whether a snapshot is due.
 
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::Index;
 use jetstream_util::time::Time;
 
@@ -12,25 +12,6 @@ use jetstream_util::time::Time;
 const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
 /// The delay per byte of the last snapshot.
 const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
-
-/// The thresholds above which a snapshot replaces the meta group's log. Exceeding either threshold
-/// is enough. If no threshold is set, a snapshot follows soon after every change. A shutdown always
-/// takes a snapshot.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MetaCompaction {
-    /// `meta_compact`: the number of entries in the log; 0 disables this threshold.
-    pub entries: u64,
-    /// `meta_compact_size`: the size of the log in bytes; 0 disables this threshold.
-    pub bytes: u64,
-}
-
-impl MetaCompaction {
-    fn is_due(self, entries: u64, bytes: u64) -> bool {
-        (self.entries == 0 && self.bytes == 0)
-            || (self.entries > 0 && entries > self.entries)
-            || (self.bytes > 0 && bytes > self.bytes)
-    }
-}
 
 /// Schedules and installs the snapshots of the meta group.
 #[derive(Default)]
@@ -61,7 +42,7 @@ impl MetaSnapshots {
     }
 
     /// Starts a task that encodes a snapshot, if a snapshot is due.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut LeaderContext<'_>) {
         if self.due.take_if(|due| *due <= cx.time).is_some()
             && is_log_long(cx)
             && let Some(applied) = snapshot_index(cx)
@@ -70,43 +51,43 @@ impl MetaSnapshots {
                 return self.record_change(cx.time);
             }
             self.encoding = Some(applied);
-            let account = &cx.settings.system_account;
+            let account = &cx.facts.settings.system_account;
             let id = cx.meta.id();
-            let all = cx.meta.assignments().clone();
-            cx.engine_context().spawn_encode(account, id, move || all.snapshot());
+            let all = cx.facts.assignments.clone();
+            cx.engine.context(cx.now, cx.out).spawn_encode(account, id, move || all.snapshot());
         }
     }
 
     /// Takes a snapshot synchronously, which is slow if there are many assignments.
-    pub(crate) fn take(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn take(&mut self, cx: &mut LeaderContext<'_>) {
         if let Some(applied) = snapshot_index(cx) {
-            self.install(applied, cx.meta.assignments().snapshot(), cx);
+            self.install(applied, cx.facts.assignments.snapshot(), cx);
         }
     }
 
     /// Installs the snapshot that a task has encoded.
-    pub(crate) fn encoded(&mut self, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn encoded(&mut self, data: Vec<u8>, cx: &mut LeaderContext<'_>) {
         if let Some(index) = self.encoding.take() {
             self.install(index, data, cx);
         }
     }
 
-    fn install(&mut self, index: Index, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
+    fn install(&mut self, index: Index, data: Vec<u8>, cx: &mut LeaderContext<'_>) {
         self.bytes = data.len();
-        cx.install_snapshot(cx.meta.id(), index, data.into());
+        cx.groups.install_snapshot(cx.meta.id(), index, data.into(), cx.time, cx.out);
     }
 }
 
-fn is_log_long(cx: &ClusterContext<'_>) -> bool {
+fn is_log_long(cx: &LeaderContext<'_>) -> bool {
     let (raft, log) = (cx.groups.raft(cx.meta.id()), cx.groups.log(cx.meta.id()));
     let entries =
         raft.map_or(0, |raft| raft.last().index.0.saturating_sub(raft.log_start().index.0));
-    cx.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
+    cx.facts.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
 }
 
 /// Returns the last entry that a snapshot would replace now, or `None` if there is nothing to
 /// replace.
-fn snapshot_index(cx: &ClusterContext<'_>) -> Option<Index> {
+fn snapshot_index(cx: &LeaderContext<'_>) -> Option<Index> {
     if cx.meta.failure().is_some() {
         return None;
     }
@@ -118,6 +99,7 @@ fn snapshot_index(cx: &ClusterContext<'_>) -> Option<Index> {
 mod tests {
     use super::*;
     use crate::shard::tests::fixtures::ms;
+    use cluster_replication::settings::MetaCompaction;
 
     #[test]
     fn snapshot_delay_grows_with_snapshot_size_and_is_not_extended_by_later_changes() {

@@ -12,7 +12,7 @@
 use super::broken_routes::BrokenRoutes;
 use crate::meta::nodes::{PROTOCOL, peer_id, statsz_subject};
 use crate::meta::status::{REPEAT_INTERVAL, Status};
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::MembershipContext;
 use cluster_raft::types::PeerId;
 use jetstream_api::route::Route;
 use jetstream_util::time::Time;
@@ -37,7 +37,7 @@ struct Message {
 
 /// Determines this server's status, and sends the status to the peers.
 #[derive(Default)]
-pub(super) struct StatusReporter {
+pub(crate) struct StatusReporter {
     repeat_due: Time,
     broken_routes: BrokenRoutes,
     /// When the route to each server last stalled, within [`STALLING_FOR`].
@@ -47,18 +47,18 @@ pub(super) struct StatusReporter {
 impl StatusReporter {
     /// Updates this server's entry in the peer table, and sends the status to the peers if it has
     /// changed or a repeat is due.
-    pub(super) fn tick(
+    pub(crate) fn tick(
         &mut self,
         is_full: bool,
         wrong_clocks: &BTreeSet<PeerId>,
         routes: &[Route],
-        cx: &mut ClusterContext<'_>,
+        cx: &mut MembershipContext<'_>,
     ) {
         let stalling = routes.iter().filter(|route| route.is_stalling);
         self.stalled_at.extend(stalling.map(|route| (peer_id(&route.server_name), cx.time)));
         self.stalled_at.retain(|_, at| cx.time < *at + STALLING_FOR);
 
-        let shared = cx.shards.shared().clone();
+        let shared = cx.facts.shared.clone();
         let unreadable = shared.unreadable.lock().clone();
         let status = Status {
             is_full,
@@ -73,16 +73,16 @@ impl StatusReporter {
             wrong_clocks: wrong_clocks.clone(),
         };
 
-        let has_changed = cx.nodes.get(cx.own).is_none_or(|own| own.status != status);
+        let has_changed = cx.facts.nodes.get(cx.facts.own).is_none_or(|own| own.status != status);
         let is_due = has_changed || (status != Status::default() && self.repeat_due <= cx.time);
         if !is_due {
             return;
         }
         self.repeat_due = cx.time + REPEAT_INTERVAL;
-        cx.nodes.set_status(cx.own, status.clone(), cx.time);
-        if !cx.shards.is_disabled() {
-            let server_name = cx.settings.server_name.clone();
-            let server_id = cx.settings.server_id.clone();
+        cx.facts.nodes.set_status(cx.facts.own, status.clone(), cx.time);
+        if !cx.facts.is_disabled() {
+            let server_name = cx.facts.settings.server_name.clone();
+            let server_id = cx.facts.settings.server_id.clone();
             let message = Message { protocol: PROTOCOL, server_name, server_id, status };
             cx.out.send_system(SUBJECT, json!(message).to_string().as_bytes());
         }
@@ -90,7 +90,7 @@ impl StatusReporter {
 }
 
 /// Records the status of another server.
-pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
+pub(crate) fn received(payload: &[u8], cx: &mut MembershipContext<'_>) {
     let Message { server_name, server_id, status, .. } = match serde_json::from_slice(payload) {
         Ok(message) => message,
         Err(error) => {
@@ -100,12 +100,12 @@ pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
         }
     };
     let peer = peer_id(&server_name);
-    if peer == cx.own {
+    if peer == cx.facts.own {
         return;
     }
 
-    if cx.nodes.get(peer).is_some_and(|node| node.server_id == server_id) {
-        cx.nodes.set_status(peer, status, cx.time);
+    if cx.facts.nodes.get(peer).is_some_and(|node| node.server_id == server_id) {
+        cx.facts.nodes.set_status(peer, status, cx.time);
     } else if server_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         // The link came up after the sender's last statistics, so request new statistics. The
         // sender will repeat its status.
@@ -120,7 +120,7 @@ mod tests {
     use serde_json::json;
 
     fn impaired(cluster: &TestCluster) -> [bool; 3] {
-        ["s0", "s1", "s2"].map(|name| cluster.meta_of(1).nodes.is_impaired(peer_id(name)))
+        ["s0", "s1", "s2"].map(|name| cluster.meta_of(1).facts.nodes.is_impaired(peer_id(name)))
     }
 
     #[test]

@@ -10,8 +10,8 @@
 use super::reconcile::propose_consumer_change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::planner::Departure;
-use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{destinations, is_watcher_on};
+use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
 
 /// The maximum number of consumers that leave one replica at a time. Each consumer has a RAFT group
@@ -19,17 +19,17 @@ use cluster_raft::types::PeerId;
 const MAX_EVACUATING: usize = 32;
 
 /// Evacuates the next consumers of each unreadable replica, if this server is the meta leader.
-pub(super) fn tick(cx: &mut ClusterContext<'_>) {
+pub(crate) fn tick(cx: &mut LeaderContext<'_>) {
     if !cx.meta.leads() {
         return;
     }
     let mut replicas = Vec::new();
-    for (peer, node) in cx.nodes.iter() {
+    for (peer, node) in cx.facts.nodes.iter() {
         replicas.extend(node.status.unreadable.iter().map(|stream| (peer, stream.clone())));
     }
 
     for (peer, unreadable) in replicas {
-        if let Ok(stream) = cx.meta.planned_stream(&unreadable.account, &unreadable.stream)
+        if let Ok(stream) = cx.planned_stream(&unreadable.account, &unreadable.stream)
             && stream.group.name == unreadable.group
             && stream.group.has(peer)
         {
@@ -39,9 +39,9 @@ pub(super) fn tick(cx: &mut ClusterContext<'_>) {
 }
 
 /// Begins to move the next consumers whose only replica is on `peer`.
-fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>) {
-    let sound = destinations(&stream.group, peer, cx);
-    let planned = cx.meta.planned().stream(stream.account(), stream.name());
+fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut LeaderContext<'_>) {
+    let sound = destinations(&stream.group, peer, cx.facts);
+    let planned = cx.planned().stream(stream.account(), stream.name());
     if sound.is_empty() {
         return;
     }
@@ -56,7 +56,7 @@ fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>
     let names: Vec<String> = next.map(|it| it.name.clone()).collect();
 
     for name in names {
-        let Ok(old) = cx.meta.planned_consumer(stream.account(), stream.name(), &name) else {
+        let Ok(old) = cx.planned_consumer(stream.account(), stream.name(), &name) else {
             continue;
         };
         let group = cx.plan_without_loads(|planner| {

@@ -9,21 +9,19 @@ use crate::meta::Assignments;
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
-use crate::shard::ServerShard;
 use crate::shard::assets::info::ClusterView;
-use crate::shard::replica::streams::Condition;
 use cluster_raft::types::PeerId;
-use jetstream::shard::{Inspection, StreamId};
+use cluster_replication::stream::Condition;
+use jetstream::shard::StreamId;
 use jetstream_api::problem::{Finding, Kind};
-use jetstream_util::time::Timestamp;
 
 /// A copy of the meta group's state, which any thread can search without holding a shard's lock.
 pub struct Availability {
-    assignments: Assignments,
-    nodes: Nodes,
-    members: Vec<PeerId>,
-    has_leader: bool,
-    quorum: usize,
+    pub(crate) assignments: Assignments,
+    pub(crate) nodes: Nodes,
+    pub(crate) members: Vec<PeerId>,
+    pub(crate) has_leader: bool,
+    pub(crate) quorum: usize,
 }
 
 impl Availability {
@@ -89,50 +87,14 @@ impl Availability {
     }
 }
 
-impl ServerShard {
-    /// Returns a copy of the meta group's state, or `None` on a shard other than the meta shard.
-    pub fn availability(&self, now: Timestamp) -> Option<Availability> {
-        let (assignments, nodes, members) = self.meta_state()?;
-        let report = self.meta_report(now)?;
-        let has_leader = !report.peer.is_empty();
-        Some(Availability { assignments, nodes, members, has_leader, quorum: report.quorum_needed })
-    }
-
-    /// Takes one [step](Inspection::step) of an inspection, and adds the problems that this shard's
-    /// replicas know about.
-    pub fn inspect(&mut self, inspection: &mut Inspection, now: Timestamp) {
-        let is_first = inspection.is_between_shards();
-        let streams = inspection.step(&mut self.engine, now);
-        let Some(cluster) = self.cluster.as_deref() else { return };
-        let view = cluster.view(&self.engine, now);
-
-        if is_first {
-            let foreign = cluster.state.foreign_peers.finding(view.time);
-            for finding in cluster.state.orphan_sweeper.findings().chain(foreign) {
-                inspection.add(finding);
-            }
-            for (asset, reason) in cluster.state.hosting.failures().reasons() {
-                let consumer = asset.consumer.as_deref().unwrap_or_default();
-                let finding = Finding::new(Kind::StoreFailed, "One of its servers cannot run it.");
-                let finding = finding.of([&asset.account, &asset.stream, consumer]);
-                inspection.add(finding.with_detail(reason));
-            }
-        }
-
-        for finding in streams.into_iter().filter_map(|id| replica_finding(view, id)) {
-            inspection.add(finding);
-        }
-    }
-}
-
-fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
+pub(crate) fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
     let replicas = view.assets.replicas();
     let replica = replicas.stream(replicas.group_id(id)?)?;
     let stream = view.engine.stream(id)?;
     let (account, name) = (stream.account(), stream.config().name.as_str());
-    let own = &view.settings.server_name;
+    let own = &view.facts.settings.server_name;
 
-    let condition = replica.condition(stream, view.groups);
+    let condition = replica.condition(stream, view.groups.raft(replica.id()));
     let finding = if let Some(error) = replica.failure() {
         Finding::new(Kind::StreamDegraded, format!("Stopped: {own}.")).with_detail(error)
     } else if let Condition::MissingEverywhere { first, last } = condition {
@@ -144,7 +106,7 @@ fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
     } else if matches!(condition, Condition::Damaged { .. }) {
         Finding::new(Kind::StreamDegraded, format!("Repairing damaged messages: {own}."))
     } else {
-        let degraded = view.degraded(&view.meta.assignments().stream(account, name)?.assignment)?;
+        let degraded = view.degraded(&view.facts.assignments.stream(account, name)?.assignment)?;
         if degraded.unavailable {
             Finding::new(Kind::StreamUnavailable, "It has no leader.")
         } else if degraded.behind.is_empty() {

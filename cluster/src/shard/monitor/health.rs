@@ -8,21 +8,22 @@
 //!
 //! Invariant: a check that takes several calls visits every asset that exists throughout the check.
 
+use super::reports::MetaShardView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::assignments::Stream;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
-use crate::shard::ServerShard;
+use crate::meta::nodes::Nodes;
 use crate::shard::assets::failures::Failures;
 use crate::shard::assets::info::ClusterView;
 use crate::shard::assets::restore::Restores;
-use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
-use crate::shard::meta::start_time::StartTime;
-use crate::shard::replica::local_id;
-use crate::shard::replica::streams::Condition;
+use cluster_raft::Raft;
 use cluster_raft::State;
-use jetstream::shard::{AssetId, GroupId, HealthProblem, StoredStreams};
-use jetstream_api::route::Route;
+use cluster_replication::replicas::local_id;
+use cluster_replication::start_time::StartTime;
+use cluster_replication::stream::Condition;
+use jetstream::shard::{AssetId, GroupId, HealthProblem};
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
 use parser::compat::quote::quote;
@@ -60,69 +61,21 @@ impl HealthCheck {
     }
 }
 
-impl ServerShard {
-    /// Returns the reason why this server's meta layer is not ready. Returns `None` if the meta
-    /// layer is ready, and on a shard other than the meta shard.
-    pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
-        let cluster = self.meta_shard()?;
-        meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
-    }
-
-    /// Returns a problem if the peers at the other end of `routes` do not know the subscriptions
-    /// that this shard has made at startup. Call this after [`ServerShard::check_assets`], so that
-    /// the result covers every asset that has passed that check.
-    pub fn interest_problem(&self, routes: &[Route]) -> Option<String> {
-        let cluster = self.cluster.as_deref()?;
-        let (members, nodes) = (&cluster.services.shards.view().members, &cluster.services.nodes);
-        let awaited = cluster.state.hosting.startup_interest().awaited(routes, members, nodes);
-        if awaited.is_empty() {
-            return None;
-        }
-        let names = awaited.join(", ");
-        Some(format!("JetStream waits for other servers to learn its subscriptions: {names}"))
-    }
-
-    /// Checks the streams and consumers that this shard stores or, in a cluster, that are assigned
-    /// to this shard. `names` selects an account, a stream and a consumer; an empty name selects
-    /// all. A clustered server ignores `stored` and checks a bounded number of assets per call, so
-    /// the caller must repeat the call until `check` is done.
-    pub fn check_assets(
-        &self,
-        names: [&str; 3],
-        stored: &StoredStreams,
-        check: &mut HealthCheck,
-        now: Timestamp,
-    ) {
-        check.is_done = true;
-        let Some(cluster) = self.cluster.as_deref() else {
-            check.problems = self.engine.check_assets(names, stored).err().unwrap_or_default();
-            return;
-        };
-        let failures = cluster.state.hosting.failures();
-        let restores = cluster.state.hosting.restores();
-        let since = cluster.services.since;
-        Check { cluster: cluster.view(&self.engine, now), failures, restores, since, now }
-            .assets(names, check);
-    }
-}
-
 /// One health check of the assigned streams and consumers.
-struct Check<'a> {
-    cluster: ClusterView<'a>,
-    failures: &'a Failures,
-    restores: &'a Restores,
+pub(crate) struct Check<'a> {
+    pub(crate) cluster: ClusterView<'a>,
+    pub(crate) failures: &'a Failures,
+    pub(crate) restores: &'a Restores,
     /// When this server started.
-    since: Timestamp,
-    now: Timestamp,
+    pub(crate) since: Timestamp,
+    pub(crate) now: Timestamp,
 }
 
 impl Check<'_> {
-    fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
+    pub(crate) fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
         let [account, stream, _] = names;
         let shard = self.cluster.engine.shard();
-        if self.cluster.shards.is_meta_shard()
-            || !(stream.is_empty() || shard.holds(account, stream))
-        {
+        if !(stream.is_empty() || shard.holds(account, stream)) {
             return;
         }
         let streams = match self.selected_streams(names) {
@@ -137,7 +90,7 @@ impl Check<'_> {
         let mut left = MAX_CHECKED_PER_TURN;
         for stream in streams.into_iter().skip(start) {
             let assignment = &stream.assignment;
-            if !assignment.group.has(self.cluster.own)
+            if !assignment.group.has(self.cluster.facts.own)
                 || !shard.holds(assignment.account(), assignment.name())
                 || self.restores.is_pending(assignment, self.failures)
                 || stream.offline_reason().is_some()
@@ -176,8 +129,8 @@ impl Check<'_> {
     /// this server counts as not found.
     fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, HealthProblem> {
         let [account, stream, consumer] = names;
-        let assignments = self.cluster.meta.assignments();
-        let own = self.cluster.own;
+        let assignments = &self.cluster.facts.assignments;
+        let own = self.cluster.facts.own;
         if account.is_empty() {
             return Ok(assignments.all().collect());
         }
@@ -217,7 +170,7 @@ impl Check<'_> {
         for (name, consumer) in stream.consumers.range::<str, _>(range) {
             let Some(rest) = left.checked_sub(1) else { return Some(name) };
             *left = rest;
-            if consumer.group.has(self.cluster.own)
+            if consumer.group.has(self.cluster.facts.own)
                 && let Some(why) = self.consumer_problem(consumer)
             {
                 let text = format!(
@@ -262,7 +215,7 @@ impl Check<'_> {
         let catching_up = || Some("stream catching up".to_owned());
         let is_stalled = self.cluster.groups.raft(id).is_some_and(|it| it.has_stalled_disk(time));
         let is_current = !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY);
-        match replica.condition(engine.stream(local)?, self.cluster.groups) {
+        match replica.condition(engine.stream(local)?, self.cluster.groups.raft(id)) {
             Condition::MissingEverywhere { first, last } => Some(format!(
                 "stream catching up: no replica has the messages from {first} to {last}"
             )),
@@ -295,7 +248,7 @@ impl Check<'_> {
         let created = assignment.created.to_timestamp();
         let uptime = self.now.saturating_since(self.since);
         let start =
-            StartTime { since: self.since, uptime, nodes: self.cluster.nodes, leader: None };
+            StartTime { since: self.since, uptime, nodes: &self.cluster.facts.nodes, leader: None };
         if created > self.since
             && self.now.saturating_since(created) < NEW_CONSUMER
             && !start.is_after(created)
@@ -336,16 +289,16 @@ impl Check<'_> {
             return None;
         }
 
-        let mut details = awaited_peers(cluster, id);
+        let mut details = awaited_peers(Some(raft), &cluster.facts.nodes);
         let offline = cluster.offline_peers(group);
         if details.is_empty() && raft.leader().is_none() && !offline.is_empty() {
-            details = format!(": no leader; missing: {}", cluster.nodes.names(&offline));
+            details = format!(": no leader; missing: {}", cluster.facts.nodes.names(&offline));
         }
         Some(format!("group node unhealthy{details}"))
     }
 }
 
-fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
+pub(crate) fn meta_problem(view: MetaShardView<'_>, is_observer: bool) -> Option<String> {
     let raft = view.groups.raft(view.meta.id());
     let is_closed = raft.is_some_and(|raft| raft.state() == State::Closed);
     if let Some(error) = view.meta.failure() {
@@ -357,7 +310,7 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     }
 
     let has_leader = raft.is_some_and(|raft| raft.leader().is_some());
-    let text = if view.meta.assignments().is_recovering() {
+    let text = if view.facts.assignments.is_recovering() {
         "JetStream is still recovering meta layer"
     } else if !has_leader {
         "JetStream has not established contact with a meta leader"
@@ -365,7 +318,7 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
         "JetStream is not current with the meta leader: its disk has stalled"
     } else if raft.is_some_and(|raft| !raft.current(view.time) || raft.damaged()) {
         "JetStream is not current with the meta leader"
-    } else if raft.is_some_and(|raft| !raft.members().peers.contains(&view.own)) {
+    } else if raft.is_some_and(|raft| !raft.members().peers.contains(&view.facts.own)) {
         // The meta leader does not place any assets on this server yet.
         "JetStream is not current with the meta leader: this server is not a member yet"
     } else {
@@ -373,23 +326,23 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     };
 
     Some(if has_leader {
-        format!("{text}{}", awaited_peers(view, view.meta.id()))
+        format!("{text}{}", awaited_peers(raft, &view.facts.nodes))
     } else {
-        format!("{text}: {}", quorum_report(raft, view.nodes, is_observer))
+        format!("{text}: {}", quorum_report(raft, &view.facts.nodes, is_observer))
     })
 }
 
 /// Returns a message suffix that names the peers from which a member with a corrupt or empty log
 /// must hear. The suffix is empty if there are no such peers.
-fn awaited_peers(view: ClusterView<'_>, id: GroupId) -> String {
-    let awaited = view.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
+fn awaited_peers(raft: Option<&Raft>, nodes: &Nodes) -> String {
+    let awaited = raft.map(|raft| raft.waits_for()).unwrap_or_default();
     if awaited.is_empty() {
         return String::new();
     }
     format!(
         ": its log is damaged or empty, and it has to hear from {}; \
              remove any server that is permanently lost",
-        view.nodes.names(&awaited)
+        nodes.names(&awaited)
     )
 }
 

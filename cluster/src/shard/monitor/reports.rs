@@ -8,16 +8,18 @@
 
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
-use crate::meta::nodes::Nodes;
-use crate::meta::{self, Assignments};
-use crate::shard::ServerShard;
+use crate::meta::{self};
 use crate::shard::assets::info::ClusterView;
-use crate::shard::context::Services;
-use crate::shard::control::asset;
+use crate::shard::assets::info::replica_infos;
+use crate::shard::assets::registry::ReplicatedAsset;
+use crate::shard::meta::state::Meta;
 use cluster_raft::types::PeerId;
 use cluster_raft::{Raft, State};
-use jetstream::shard::{AccountDetail, ConsumerRaftGroup, GroupId, StreamDetail};
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::groups::Groups;
+use jetstream::shard::{ConsumerRaftGroup, GroupId, StreamDetail};
 use jetstream_api::responses::ReplicaInfo;
 use jetstream_api::types::StreamState;
 use jetstream_util::time::Time;
@@ -179,124 +181,13 @@ pub struct DegradedStream {
     pub unplaced: usize,
 }
 
-impl ServerShard {
-    /// Returns the report on the meta group, or `None` on a shard other than the meta shard.
-    pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
-        let cluster = self.meta_shard()?;
-        Some(cluster.view(&self.engine, now).meta_report(cluster.state.router.waiting()))
-    }
-
-    /// Returns the assignments of the whole cluster, the known servers, and the members of the meta
-    /// group. Returns `None` on a shard other than the meta shard. The assignments are shared, not
-    /// copied.
-    pub fn meta_state(&self) -> Option<(Assignments, Nodes, Vec<PeerId>)> {
-        let Services { meta, nodes, groups, shards, .. } = &self.meta_shard()?.services;
-        let members = shards.meta_members(meta, groups).to_vec();
-        Some((meta.assignments().clone(), nodes.clone(), members))
-    }
-
-    /// Returns a value that is cheap to compute and that changes whenever the main fields of
-    /// [`ServerShard::meta_report`] change. Returns `None` on a shard other than the meta shard.
-    pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
-        let Services { meta, shards, .. } = &self.meta_shard()?.services;
-        Some((meta.leader(), meta.leads(), shards.shared().ha_assets()))
-    }
-
-    /// Returns the numbers of streams and of consumers that this shard leads. Unreplicated streams
-    /// and consumers count as led.
-    pub fn leader_counts(&self) -> (usize, usize) {
-        let totals = self.engine.totals();
-        let Some(cluster) = self.cluster.as_deref() else {
-            return (totals.streams, totals.consumers);
-        };
-        let (streams, consumers) = cluster.state.assets.replicas().follower_counts();
-        (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
-    }
-
-    /// Adds cluster data to an account's details: the API requests that other servers answered, the
-    /// peers of each stream and consumer and, if `raft` is set, the names of their groups. A
-    /// standalone server adds nothing.
-    pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
-        let Some(cluster) = self.cluster.as_deref() else { return };
-        let view = cluster.view(&self.engine, now);
-        let (total, errors) = cluster.state.usage.remote_api_counts(&account.id);
-        account.api.total = account.api.total.saturating_add(total);
-        account.api.errors = account.api.errors.saturating_add(errors);
-        for stream in &mut account.stream_detail {
-            view.add_details(&account.id, stream, raft);
-        }
-    }
-
-    /// Returns reports on this shard's RAFT groups that `is_wanted` accepts by asset and group
-    /// name. Returns `None` on a standalone server.
-    pub fn group_reports(
-        &self,
-        mut is_wanted: impl FnMut(&Asset, &str) -> bool,
-        now: Timestamp,
-    ) -> Option<Vec<GroupReport>> {
-        let cluster = self.cluster.as_deref()?;
-        let view = cluster.view(&self.engine, now);
-        let system = asset(&view.settings.system_account, "", None);
-        let assets = view.assets.registry().iter();
-        let assets = assets.map(|(id, found)| (id, &found.asset, found.group.as_str()));
-        let meta = view.shards.is_meta_shard().then_some((view.meta.id(), &system, meta::NAME));
-        let all = meta.into_iter().chain(assets);
-        let wanted = all.filter(|(_, asset, name)| is_wanted(asset, name));
-        Some(wanted.filter_map(|(id, asset, name)| view.group_report(id, asset, name)).collect())
-    }
-
-    /// Returns the streams that hash to this shard and have lagging or missing replicas on any
-    /// server.
-    pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
-        let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
-        let view = cluster.view(&self.engine, now);
-        let all = view.meta.assignments().all().map(|stream| &stream.assignment);
-        all.filter(|stream| self.engine.shard().holds(stream.account(), stream.name()))
-            .filter_map(|stream| view.degraded(stream))
-            .collect()
-    }
-}
-
 impl ClusterView<'_> {
     /// Returns the peers of a group whose servers are offline.
     pub(crate) fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
-        group.peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
+        group.peers.iter().copied().filter(|peer| !self.facts.nodes.is_online(*peer)).collect()
     }
 
-    fn meta_report(&self, pending: usize) -> MetaReport {
-        let id = self.meta.id();
-        let (raft, log) = (self.groups.raft(id), self.groups.log(id));
-        let leader = raft.and_then(Raft::leader);
-        let mut replicas = self.replica_infos(id, self.meta_members());
-        replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
-        let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
-
-        MetaReport {
-            name: self.settings.cluster.clone(),
-            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
-            peer: leader.map(|leader| leader.to_string()).unwrap_or_default(),
-            replicas,
-            cluster_size: raft.map_or(0, |raft| raft.members().cluster_size),
-            quorum_needed: raft.map_or(0, Raft::quorum),
-            rescue: raft.is_some_and(Raft::is_rescued),
-            pending,
-            pending_requests: pending,
-            pending_infos: 0,
-            snapshot: SnapshotReport {
-                pending_entries,
-                // The store keeps a few replaced entries until removing them is worth a rewrite.
-                pending_size: match log {
-                    Some(log) if pending_entries > 0 => log.state().bytes,
-                    _ => 0,
-                },
-                last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
-            },
-            is_leader: self.meta.leads(),
-            ha_assets: self.shards.shared().ha_assets(),
-        }
-    }
-
-    fn add_details(&self, account: &str, stream: &mut StreamDetail, raft: bool) {
+    pub(crate) fn add_details(&self, account: &str, stream: &mut StreamDetail, raft: bool) {
         let name = stream.name.as_str();
         stream.cluster = Some(self.cluster_info(&asset(account, name, None)));
         for consumer in stream.consumer_detail.iter_mut().chain(&mut stream.direct_consumer_detail)
@@ -305,7 +196,7 @@ impl ClusterView<'_> {
             consumer.cluster = Some(Box::new(info));
         }
 
-        let Some(assigned) = self.meta.assignments().stream(account, name) else { return };
+        let Some(assigned) = self.facts.assignments.stream(account, name) else { return };
         if let Some(config) = &mut stream.config {
             // A stream keeps running with its old configuration during a move, so report the
             // placement and retention from the assignment.
@@ -329,71 +220,22 @@ impl ClusterView<'_> {
         raft.is_catching_up() || replica.is_some_and(|replica| replica.is_catching_up())
     }
 
-    fn group_report(&self, id: GroupId, asset: &Asset, name: &str) -> Option<GroupReport> {
-        let (raft, log) = (self.groups.raft(id)?, self.groups.log(id)?);
-        let (committed, applied) = raft.progress();
-        let hard_state = raft.hard_state();
-        let followers = raft.replicas();
-        let known = raft.committed_members();
-
-        let peer = |peer: &PeerId| {
-            let follower = followers.iter().find(|follower| follower.peer == *peer);
-            let as_leader = if raft.leader() == Some(*peer) { raft.leader_seen() } else { None };
-            let last_seen = follower.map(|follower| follower.last_seen).or(as_leader);
-            PeerReport {
-                id: *peer,
-                name: self.nodes.name(*peer),
-                known: known.peers.contains(peer),
-                online: self.nodes.is_online(*peer),
-                lag: follower.map(|follower| follower.lag),
-                silence: last_seen.map(|last_seen| self.time.saturating_sub(last_seen)),
-            }
-        };
-
-        let running = self.assets.registry().get(id);
-        let leads_meta = if id == self.meta.id() { self.meta.leader_since() } else { None };
+    pub(crate) fn group_report(
+        &self,
+        id: GroupId,
+        running: &ReplicatedAsset,
+    ) -> Option<GroupReport> {
+        let report =
+            group_report(id, &running.asset, &running.group, self.groups, self.facts, self.time)?;
         Some(GroupReport {
-            name: name.to_owned(),
-            asset: asset.clone(),
-            traffic_account: self.groups.traffic_account(id).to_owned(),
-            in_system_account: self.groups.traffic_account(id) == self.settings.system_account,
-            id: self.own,
-            state: raft.state(),
-            size: raft.members().cluster_size,
-            quorum: raft.quorum(),
-            observer: raft.is_observer(),
-            overrun: raft.is_overrun(),
-            catching_up: self.is_catching_up(id, raft),
-            damaged: raft.damaged(),
-            committed: committed.0,
-            applied: applied.0,
-            leader: raft.leader(),
-            leader_since: running
-                .and_then(|group| group.leads)
-                .map(|(_, since)| since)
-                .or(leads_meta),
-            // The meta group has no `has_had_leader` flag. It has had a leader if recovery of the
-            // assignments has ended, because that recovery needs a leader.
-            ever_had_leader: raft.leader().is_some()
-                || running
-                    .map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
-            term: hard_state.term.0,
-            vote: hard_state.vote,
-            last_term: raft.last().term.0,
-            last_index: raft.last().index.0,
-            log: log.state().clone(),
-            log_failed: log.failure().is_some(),
-            peers: raft
-                .members()
-                .peers
-                .iter()
-                .filter(|peer| **peer != self.own)
-                .map(peer)
-                .collect(),
+            catching_up: self.is_catching_up(id, self.groups.raft(id)?),
+            leader_since: running.leads.map(|(_, since)| since),
+            ever_had_leader: report.ever_had_leader || running.has_had_leader,
+            ..report
         })
     }
 
-    pub(super) fn degraded(&self, stream: &StreamAssignment) -> Option<DegradedStream> {
+    pub(crate) fn degraded(&self, stream: &StreamAssignment) -> Option<DegradedStream> {
         let (group, replicas) = (&stream.group, stream.replicas());
         let offline = self.offline_peers(group);
         let local = self.engine.hosted(stream.account(), stream.name());
@@ -412,13 +254,14 @@ impl ClusterView<'_> {
         }
 
         let unplaced = replicas.saturating_sub(group.target(replicas).len());
-        let names = |peers: &[PeerId]| peers.iter().map(|peer| self.nodes.name(*peer)).collect();
+        let names =
+            |peers: &[PeerId]| peers.iter().map(|peer| self.facts.nodes.name(*peer)).collect();
         (unavailable || unplaced > 0 || !offline.is_empty() || !behind.is_empty()).then(|| {
             DegradedStream {
                 account: stream.account().to_owned(),
                 name: stream.name().to_owned(),
                 replicas,
-                leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+                leader: leader.map(|leader| self.facts.nodes.name(leader)).unwrap_or_default(),
                 unavailable,
                 offline: names(&offline),
                 behind: names(&behind),
@@ -438,9 +281,126 @@ impl ClusterView<'_> {
                 || (follower.lag > 0 && follower.last_seen + BEHIND.1 < self.time)
                 || self.assets.replicas().catch_up_lag(id, follower.peer).is_some()
         });
-        let own = self.is_catching_up(id, raft).then_some(self.own);
+        let own = self.is_catching_up(id, raft).then_some(self.facts.own);
         followers.map(|follower| follower.peer).chain(own).collect()
     }
+}
+
+/// The state that the meta shard's reports read.
+#[derive(Clone, Copy)]
+pub(crate) struct MetaShardView<'a> {
+    pub facts: &'a ClusterFacts,
+    pub meta: &'a Meta,
+    pub groups: &'a Groups,
+    pub time: Time,
+}
+
+impl MetaShardView<'_> {
+    pub(crate) fn meta_report(&self, pending: usize) -> MetaReport {
+        let id = self.meta.id();
+        let (raft, log) = (self.groups.raft(id), self.groups.log(id));
+        let leader = raft.and_then(Raft::leader);
+        let mut replicas = replica_infos(
+            raft,
+            self.meta.members(self.groups),
+            |_| None,
+            &self.facts.nodes,
+            self.time,
+        );
+        replicas
+            .retain(|replica| leader.is_none() || replica.name != self.facts.settings.server_name);
+        let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
+
+        MetaReport {
+            name: self.facts.settings.cluster.clone(),
+            leader: leader.map(|leader| self.facts.nodes.name(leader)).unwrap_or_default(),
+            peer: leader.map(|leader| leader.to_string()).unwrap_or_default(),
+            replicas,
+            cluster_size: raft.map_or(0, |raft| raft.members().cluster_size),
+            quorum_needed: raft.map_or(0, Raft::quorum),
+            rescue: raft.is_some_and(Raft::is_rescued),
+            pending,
+            pending_requests: pending,
+            pending_infos: 0,
+            snapshot: SnapshotReport {
+                pending_entries,
+                // The store keeps a few replaced entries until removing them is worth a rewrite.
+                pending_size: match log {
+                    Some(log) if pending_entries > 0 => log.state().bytes,
+                    _ => 0,
+                },
+                last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
+            },
+            is_leader: self.meta.leads(),
+            ha_assets: self.facts.shared.ha_assets(),
+        }
+    }
+
+    /// Reports the meta group, under the name of the `system` account.
+    pub(crate) fn group_report(&self, system: &Asset) -> Option<GroupReport> {
+        let report =
+            group_report(self.meta.id(), system, meta::NAME, self.groups, self.facts, self.time)?;
+        // The recovery of the assignments needs a leader, so the group has had one if that has ended.
+        let ever_had_leader = report.ever_had_leader || !self.facts.assignments.is_recovering();
+        Some(GroupReport { leader_since: self.meta.leader_since(), ever_had_leader, ..report })
+    }
+}
+
+/// Reports what a group's RAFT engine and log know. The caller adds what the group's owner knows.
+fn group_report(
+    id: GroupId,
+    asset: &Asset,
+    name: &str,
+    groups: &Groups,
+    facts: &ClusterFacts,
+    now: Time,
+) -> Option<GroupReport> {
+    let (raft, log) = (groups.raft(id)?, groups.log(id)?);
+    let (committed, applied) = raft.progress();
+    let hard_state = raft.hard_state();
+    let followers = raft.replicas();
+    let known = raft.committed_members();
+
+    let peer = |peer: &PeerId| {
+        let follower = followers.iter().find(|follower| follower.peer == *peer);
+        let as_leader = if raft.leader() == Some(*peer) { raft.leader_seen() } else { None };
+        let last_seen = follower.map(|follower| follower.last_seen).or(as_leader);
+        PeerReport {
+            id: *peer,
+            name: facts.nodes.name(*peer),
+            known: known.peers.contains(peer),
+            online: facts.nodes.is_online(*peer),
+            lag: follower.map(|follower| follower.lag),
+            silence: last_seen.map(|last_seen| now.saturating_sub(last_seen)),
+        }
+    };
+
+    Some(GroupReport {
+        name: name.to_owned(),
+        asset: asset.clone(),
+        traffic_account: groups.traffic_account(id).to_owned(),
+        in_system_account: groups.traffic_account(id) == facts.settings.system_account,
+        id: facts.own,
+        state: raft.state(),
+        size: raft.members().cluster_size,
+        quorum: raft.quorum(),
+        observer: raft.is_observer(),
+        overrun: raft.is_overrun(),
+        catching_up: raft.is_catching_up(),
+        damaged: raft.damaged(),
+        committed: committed.0,
+        applied: applied.0,
+        leader: raft.leader(),
+        leader_since: None,
+        ever_had_leader: raft.leader().is_some(),
+        term: hard_state.term.0,
+        vote: hard_state.vote,
+        last_term: raft.last().term.0,
+        last_index: raft.last().index.0,
+        log: log.state().clone(),
+        log_failed: log.failure().is_some(),
+        peers: raft.members().peers.iter().filter(|peer| **peer != facts.own).map(peer).collect(),
+    })
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 //! bytes are assigned to the server.
 
 use crate::meta::group::peer_of;
-use crate::shard::ClusterContext;
+use crate::shard::meta::context::LeaderContext;
 use bytes::{Buf, BufMut};
 use cluster_raft::types::PeerId;
 use jetstream::shard::accounts::usage::{LocalUsage, TierBytes};
@@ -74,7 +74,7 @@ impl Usage {
 
     /// Publishes this server's usage for the accounts whose usage has changed, and periodically for
     /// all accounts.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut LeaderContext<'_>) {
         let repeats = self.repeat_at <= cx.time;
         if repeats {
             self.repeat_at = cx.time + REPEAT;
@@ -84,7 +84,7 @@ impl Usage {
         // Also publish a usage of zero for accounts that other servers may still be charging. A Go
         // server keeps counting the usage that this server published before a restart, until this
         // server publishes a new value.
-        let is_recovering = cx.meta.assignments().is_recovering();
+        let is_recovering = cx.facts.assignments.is_recovering();
         let may_be_charged = |account: &str| {
             self.published.contains_key(account)
                 || (!is_recovering && self.remote.contains_key(account))
@@ -92,18 +92,18 @@ impl Usage {
         let all = cx.engine.accounts().local_usage(may_be_charged);
         for (account, local) in all {
             if repeats || self.published.get(account) != Some(&local) {
-                cx.out.send_system(&format!("{PREFIX}{account}.{}", cx.own), &encode(&local));
+                cx.out.send_system(&format!("{PREFIX}{account}.{}", cx.facts.own), &encode(&local));
                 self.published.insert(account.to_owned(), local);
             }
         }
     }
 
     /// Stops charging the bytes that other servers no longer hold.
-    fn expire(&mut self, cx: &ClusterContext<'_>) {
-        let assignments = cx.meta.assignments();
+    fn expire(&mut self, cx: &LeaderContext<'_>) {
+        let assignments = &cx.facts.assignments;
         for (account, peers) in &mut self.remote {
             for (&peer, share) in peers.iter_mut() {
-                let is_away = !cx.nodes.is_online(peer) && cx.meta_members().contains(&peer);
+                let is_away = !cx.facts.nodes.is_online(peer) && cx.meta_members().contains(&peer);
                 if is_away {
                     share.valid_until = cx.time + VALID_FOR;
                 } else if cx.time < share.valid_until {
@@ -130,9 +130,9 @@ impl Usage {
     }
 
     /// Records another server's usage. `source` is the part of the subject after [`PREFIX`].
-    pub(crate) fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
+    pub(crate) fn received(&mut self, source: &str, payload: &[u8], cx: &mut LeaderContext<'_>) {
         let Some((account, peer)) = source.rsplit_once('.') else { return };
-        let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.own) else { return };
+        let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.facts.own) else { return };
         let Some(usage) = decode(payload) else {
             return cx.out.log(Level::Warn, "Received corrupt remote usage update");
         };

@@ -21,8 +21,8 @@
 //! transfer, and only by a leader that remembers all requests of that term.
 
 use super::relay;
-use crate::shard::ClusterContext;
 use cluster_raft::types::{PeerId, Term};
+use cluster_replication::context::LocalContext;
 use jetstream_api::headers;
 use jetstream_api::message::Incoming;
 use jetstream_util::time::Time;
@@ -134,10 +134,10 @@ pub(crate) fn subjects(own: PeerId) -> String {
 }
 
 /// Sends a copy to the successor.
-pub(crate) fn send(copy: &Incoming, successor: PeerId, cx: &mut ClusterContext<'_>) {
+pub(crate) fn send(copy: &Incoming, successor: PeerId, cx: &mut LocalContext<'_>) {
     let subject = [format!("{PREFIX}{successor}.").as_bytes(), &copy.subject[..]].concat();
     let message = Incoming { subject: subject.into(), ..copy.clone() };
-    relay::publish(&cx.settings.system_account, &message, cx.out);
+    relay::publish(&cx.facts.settings.system_account, &message, cx.out);
 }
 
 /// Returns the copy that a message carries, or `None` if the message is not a copy on one of the

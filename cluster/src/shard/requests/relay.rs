@@ -16,9 +16,12 @@
 //! of another account.
 
 use super::inbox::{Inbox, RequestId};
-use super::interest_barrier::{InterestBarrier, literal};
-use crate::shard::{ClusterContext, Settings};
 use bytes::Bytes;
+use cluster_replication::context::LocalContext;
+use cluster_replication::facts::ClusterFacts;
+use cluster_replication::interest_barrier::InterestBarrier;
+use cluster_replication::interest_barrier::literal;
+use cluster_replication::settings::Settings;
 use jetstream::shard::{ClientId, Host};
 use jetstream_api::admission::Cause;
 use jetstream_api::headers;
@@ -91,7 +94,7 @@ struct HeldReply {
 
 impl HeldReply {
     /// Sends the reply if the wait for interest is over. Returns whether the reply was sent.
-    fn try_deliver(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+    fn try_deliver(&mut self, cx: &mut LocalContext<'_>) -> bool {
         let is_over = self.barrier.poll(&self.client.account, &self.response.subject, cx);
         if is_over {
             deliver(&self.client, &self.response, cx.out);
@@ -234,17 +237,13 @@ impl Relay {
 
     /// Forwards a reply to its client. Returns `false` if the message is not addressed to the
     /// relay.
-    pub(crate) fn forward_reply(
-        &mut self,
-        response: &Incoming,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    pub(crate) fn forward_reply(&mut self, response: &Incoming, cx: &mut LocalContext<'_>) -> bool {
         if !self.inbox.contains(&response.subject) {
             return false;
         }
         let Some(number) = self.inbox.request_of(&response.subject) else { return true };
         let mut held = if let Some(client) = self.remove(number) {
-            let subjects = next_subjects(&client, &response.payload, cx).unwrap_or_default();
+            let subjects = next_subjects(&client, &response.payload, cx.facts).unwrap_or_default();
             HeldReply {
                 client,
                 response: response.clone(),
@@ -274,7 +273,7 @@ impl Relay {
 
     /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired
     /// requests.
-    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut LocalContext<'_>) {
         let now = cx.time;
         self.next_check = now + CHECK_INTERVAL;
         self.held.retain(|_, held| !held.try_deliver(cx));
@@ -346,12 +345,12 @@ fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
 fn next_subjects(
     client: &WaitingClient,
     reply: &[u8],
-    cx: &ClusterContext<'_>,
+    facts: &ClusterFacts,
 ) -> Option<Vec<String>> {
     if client.creates {
         return first_subjects(reply);
     }
-    let stream = cx.meta.assignments().stream(&client.account, client.steps_down.as_ref()?)?;
+    let stream = facts.assignments.stream(&client.account, client.steps_down.as_ref()?)?;
     Some(vec![literal(stream.assignment.stream.config.subjects.last()?)])
 }
 

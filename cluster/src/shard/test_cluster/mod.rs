@@ -13,10 +13,12 @@ mod transit;
 pub use profile::Profile;
 pub use transit::Transit;
 
-use crate::shard::exchange::META_SHARD;
-use crate::shard::groups::transport::LARGE_RECORD_BYTES;
-use crate::shard::{ServerShard, Settings, SharedState};
+use crate::shard::ServerShard;
+use crate::shard::SharedState;
+use crate::shard::commands::META_SHARD;
 use bytes::Bytes;
+use cluster_replication::settings::Settings;
+use cluster_replication::settings::Thresholds;
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Requester, Shard, Target, Watcher,
 };
@@ -34,6 +36,12 @@ use std::time::Duration;
 use sublist::subject::match_literal;
 use transit::PendingOperation;
 
+/// Unit tests lower the thresholds, so that their small inputs reach them.
+pub(crate) const THRESHOLDS: Thresholds = if cfg!(test) {
+    Thresholds { large_record_bytes: 4 << 10, ordinary_elections: 4 }
+} else {
+    Thresholds::DEFAULT
+};
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
@@ -278,8 +286,16 @@ impl Host for Port<'_> {
         self.router.has_short_turns
     }
 
+    /// Lets unit tests end a turn within their few entries.
+    #[cfg(test)]
+    fn is_turn_over_after(&self, served: usize) -> bool {
+        served > 0 && served.is_multiple_of(2) && self.is_turn_over()
+    }
+
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        if message.to.starts_with(b"$NRG.") && message.payload.len() >= LARGE_RECORD_BYTES {
+        if message.to.starts_with(b"$NRG.")
+            && message.payload.len() >= THRESHOLDS.large_record_bytes
+        {
             self.router.large_copies += 1;
         }
         self.queue(account, from, message)
@@ -608,6 +624,7 @@ impl TestCluster {
                 (None, 0) => self.members.len() as u32,
                 (Some(expected), _) | (None, expected) => expected,
             },
+            thresholds: THRESHOLDS,
             ..self.settings.clone()
         };
         if self.disks[server].is_crashed() {
@@ -930,9 +947,9 @@ impl TestCluster {
 
     /// Whether the server delivers for a consumer.
     pub(crate) fn leads_consumer(&self, server: usize) -> bool {
-        let mut shards = self.members[server].iter().flat_map(|member| &member.cluster);
+        let mut shards = self.members[server].iter().filter_map(|member| member.role.streams());
         shards.any(|it| {
-            let replicas = it.state.assets.replicas();
+            let replicas = it.assets.replicas();
             replicas
                 .groups()
                 .into_iter()
@@ -944,10 +961,7 @@ impl TestCluster {
     /// The server that leads the meta group and is not cut off.
     pub fn meta_leader(&self) -> Option<usize> {
         let leads = |shards: &[ServerShard]| {
-            shards
-                .first()
-                .and_then(ServerShard::meta_shard)
-                .is_some_and(|c| c.services.meta.leads())
+            shards.first().and_then(|it| it.role.meta()).is_some_and(|c| c.services.meta.leads())
         };
         let mut leaders = (0..self.members.len()).filter(|at| leads(&self.members[*at]));
         leaders.find(|at| !self.router.cut_off.contains(at))

@@ -2,11 +2,12 @@
 //! entries, setting limits by tier, entering lame duck mode, and inspecting subscriptions.
 
 use super::{ACCOUNT, SYSTEM, Subscriber, TestCluster};
-use crate::shard::Services;
-use crate::shard::replica::Replicas;
+use crate::shard::meta_shard::MetaServices;
+use crate::shard::stream_shard::StreamServices;
 use bytes::Bytes;
 use cluster_raft::types::{Entry, EntryKind, PeerId};
 use cluster_raft::{Effects, Raft};
+use cluster_replication::replicas::Replicas;
 use jetstream::shard::{AccountSpec, Target};
 use jetstream_api::responses::Tiers;
 use jetstream_util::time::Time;
@@ -15,21 +16,21 @@ use std::time::Duration;
 
 impl TestCluster {
     /// Returns the cluster services of a running server's meta shard.
-    pub(in crate::shard) fn meta_of(&self, server: usize) -> &Services {
-        &self.meta_shard(server).meta_shard().expect("a server of a cluster").services
+    pub(in crate::shard) fn meta_of(&self, server: usize) -> &MetaServices {
+        &self.meta_shard(server).role.meta().expect("a server of a cluster").services
     }
 
     /// Returns the cluster services of the shard that holds the stream `S` on a running server.
-    pub(in crate::shard) fn cluster_of(&self, server: usize) -> &Services {
-        &self.running(server).cluster.as_deref().expect("a server of a cluster").services
+    pub(in crate::shard) fn cluster_of(&self, server: usize) -> &StreamServices {
+        &self.running(server).role.streams().expect("a server of a cluster").services
     }
 
     /// The tables of a server that have an entry for a stream, a consumer or one of their groups.
     pub(crate) fn tables_with_assets(&self, server: usize) -> Vec<String> {
         let mut found = Vec::new();
         for shard in self.shards(server).iter().skip(1) {
-            let cluster = shard.cluster.as_deref().expect("a server of a cluster");
-            let sizes = cluster.state.assets.replicas().table_sizes(&cluster.services.work);
+            let cluster = shard.role.streams().expect("a server of a cluster");
+            let sizes = cluster.assets.replicas().table_sizes();
             let groups = [("awake groups", cluster.services.groups.awake().count())];
             let sizes = sizes.into_iter().chain(groups).chain(shard.engine().table_sizes());
             found.extend(sizes.filter(|(_, len)| *len > 0).map(|size| format!("{size:?}")));
@@ -53,13 +54,13 @@ impl TestCluster {
 
     /// Returns the replicas on the shard that holds the stream `S`.
     pub(in crate::shard) fn replicas_of(&self, server: usize) -> &Replicas {
-        self.running(server).cluster.as_deref().expect("a cluster").state.assets.replicas()
+        self.running(server).role.streams().expect("a cluster").assets.replicas()
     }
 
     /// The members of the meta group, as a server's meta shard knows them.
     pub(crate) fn meta_members(&self, server: usize) -> &[PeerId] {
-        let Services { shards, meta, groups, .. } = self.meta_of(server);
-        shards.meta_members(meta, groups)
+        let MetaServices { meta, groups, .. } = self.meta_of(server);
+        meta.members(groups)
     }
 
     /// The replies that a request of the system account to the API gets within a second.
@@ -145,8 +146,7 @@ impl TestCluster {
         call: impl FnOnce(&mut Raft, Time, &mut Effects),
     ) {
         let server = self.leading(asset);
-        let id = self.group_id(server, asset).expect("a group");
-        self.inside(server, asset, |_, cx| _ = cx.with_raft(id, call));
+        self.with_raft(server, asset, call);
         self.run_for(Duration::from_millis(10));
     }
 

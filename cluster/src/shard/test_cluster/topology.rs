@@ -4,12 +4,30 @@
 use super::{ACCOUNT, META_SHARD, Profile, Subscriber, TestCluster};
 use crate::meta::assignments::Assignments;
 use crate::meta::op::Op;
-use crate::shard::{ClusterContext, ClusterState, Settings};
+use crate::shard::assets::Assets;
+use crate::shard::assets::assignments::Hosting;
+use crate::shard::assets::leadership::Leadership;
+use crate::shard::driver_call::DriverCall;
+use crate::shard::meta_shard::MetaShard;
+use crate::shard::role::Active;
+use crate::shard::stream_shard::StreamShard;
 use bytes::Bytes;
+use cluster_raft::types::{Entry, EntryKind};
+use cluster_raft::{Effects, Raft};
+use cluster_replication::context::ReplicationContext;
+use cluster_replication::settings::Settings;
 use jetstream::shard::AccountSpec;
 use jetstream_api::responses::AccountLimits;
 use jetstream_disk::SimDisk;
+use jetstream_util::time::Time;
 use serde_json::{Value, json};
+
+/// The parts of a stream shard that tests call directly.
+pub(crate) struct StreamParts<'a> {
+    pub assets: &'a mut Assets,
+    pub hosting: &'a mut Hosting,
+    pub leadership: &'a mut Leadership,
+}
 
 impl TestCluster {
     /// The clusters `C0`, `C1`, … with these sizes. Servers are numbered across them.
@@ -93,18 +111,63 @@ impl TestCluster {
         subjects
     }
 
-    /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the
-    /// meta group (empty).
+    /// Calls the parts of the stream shard that has `asset`.
     pub(crate) fn inside<T>(
         &mut self,
         server: usize,
         asset: &str,
-        call: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) -> T,
+        call: impl FnOnce(&mut StreamParts<'_>, &mut ReplicationContext<'_>) -> T,
     ) -> T {
         self.drive(server, self.shard_of(server, asset), |member, now, port| {
-            let (cluster, mut cx) = member.split(now, port).expect("it is clustered");
-            call(cluster, &mut cx)
+            let Active::Streams(shard, mut driver) =
+                member.role.split(&mut member.engine, now, port)
+            else {
+                panic!("a stream shard")
+            };
+            let StreamShard { services, assets, hosting, leadership, .. } = shard;
+            call(
+                &mut StreamParts { assets, hosting, leadership },
+                &mut services.replication(&mut driver),
+            )
         })
+    }
+
+    /// Calls the meta shard of a server.
+    pub(crate) fn inside_meta<T>(
+        &mut self,
+        server: usize,
+        call: impl FnOnce(&mut MetaShard, &mut DriverCall<'_>) -> T,
+    ) -> T {
+        self.drive(server, META_SHARD, |member, now, port| {
+            let Active::Meta(shard, mut driver) = member.role.split(&mut member.engine, now, port)
+            else {
+                panic!("a meta shard")
+            };
+            call(shard, &mut driver)
+        })
+    }
+
+    /// Calls the RAFT engine of a stream (`S`), a consumer (`S.c`) or the meta group (empty).
+    pub(crate) fn with_raft(
+        &mut self,
+        server: usize,
+        asset: &str,
+        call: impl FnOnce(&mut Raft, Time, &mut Effects),
+    ) {
+        let called = if asset.is_empty() {
+            self.inside_meta(server, |shard, driver| {
+                let mut cx = shard.services.leader(driver);
+                cx.with_raft(cx.meta.id(), call)
+            })
+        } else {
+            let (stream, consumer) =
+                asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
+            let named = crate::meta::convergence::asset(ACCOUNT, stream, consumer);
+            self.inside(server, asset, |parts, cx| {
+                cx.with_raft(parts.assets.replicas().group_of(&named, cx.engine)?, call)
+            })
+        };
+        called.expect("an open group");
     }
 
     /// Returns the number of the shard that has the asset.
@@ -119,9 +182,13 @@ impl TestCluster {
     pub(crate) fn compact_logs(&mut self) {
         for server in 0..self.servers() {
             self.drive_all(server, |member, now, out| {
-                let (cluster, mut cx) = member.split(now, out).expect("it is clustered");
-
-                cluster.compact_all(&mut cx);
+                match member.role.split(&mut member.engine, now, out) {
+                    Active::Alone => panic!("it is clustered"),
+                    Active::Meta(shard, mut call) => {
+                        shard.meta_snapshots.take(&mut shard.services.leader(&mut call))
+                    }
+                    Active::Streams(shard, mut call) => shard.compact_all(&mut call),
+                }
             });
         }
         self.seconds(1);
@@ -152,20 +219,15 @@ impl TestCluster {
         } else {
             self.leader(asset)
         };
-        self.inside(leader, asset, |cluster, cx| {
-            let (stream, consumer) =
-                asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
-            let asset = crate::shard::control::asset(ACCOUNT, stream, consumer);
-            let id = cluster.assets.replicas().group_of(&asset, cx.engine).unwrap_or(cx.meta.id());
-            let term = cx.groups.raft(id).expect("a group").hard_state().term;
-            let entries = vec![Bytes::copy_from_slice(entry)];
-            cx.groups.propose(id, term, entries, cx.time, cx.out).expect("it leads");
+        self.with_raft(leader, asset, |raft, now, effects| {
+            let entry = Entry { kind: EntryKind::Normal, data: Bytes::copy_from_slice(entry) };
+            raft.propose(raft.hard_state().term, [entry], now, effects).expect("it leads");
         });
     }
 
     /// The assignments that the meta leader has committed.
     pub(crate) fn assignments(&self) -> &Assignments {
-        self.meta_of(self.meta_leader().expect("a meta leader")).meta.assignments()
+        &self.meta_of(self.meta_leader().expect("a meta leader")).facts.assignments
     }
 
     /// Commits an operation to the meta group, as a leader of another version would.

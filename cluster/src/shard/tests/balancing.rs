@@ -1,7 +1,7 @@
 //! Steps that the tests of queued moves and of paced catch-ups share.
 
 use super::test_cluster::TestCluster;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

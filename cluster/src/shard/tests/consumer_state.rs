@@ -387,7 +387,7 @@ fn a_stale_state_in_an_assignment_does_not_rewind_a_consumer() {
     assert_eq!(cluster.consume("c", 10), numbers(0..10));
     let away = (cluster.leading("") + 1) % 3;
     let mut stale =
-        (**cluster.meta_of(away).meta.assignments().consumer("A", "S", "c").expect("a consumer"))
+        (**cluster.meta_of(away).facts.assignments.consumer("A", "S", "c").expect("a consumer"))
             .clone();
     cluster.stop(away);
     let state = br#"{"delivered":{"consumer_seq":5,"stream_seq":5},"ack_floor":{"consumer_seq":5,"stream_seq":5}}"#;

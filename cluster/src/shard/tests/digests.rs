@@ -3,7 +3,9 @@
 use super::repair::BLOCK;
 use super::script::SECOND;
 use super::test_cluster::TestCluster;
-use crate::shard::{RepairCounts, Scrub, Settings};
+use crate::shard::RepairCounts;
+use cluster_replication::settings::Scrub;
+use cluster_replication::settings::Settings;
 use jetstream_api::problem::Kind;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -3,9 +3,9 @@
 
 use super::script::numbers;
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
-use crate::shard::groups::cluster_id::ClusterId;
 use crate::shard::meta::directories;
+use cluster_replication::groups::cluster_id::ClusterId;
+use cluster_replication::settings::Settings;
 use jetstream_disk::SimDisk;
 use serde_json::json;
 

@@ -2,16 +2,11 @@
 
 use crate::meta::assignment::{Requester, StreamAssignment};
 use crate::meta::group::Group;
-use cluster_raft::storage::LogOptions;
-use cluster_raft::types::{PeerId, PeerState};
 use jetstream::shard::{ClientId, Delivery, Host, Level, Target, Watcher};
-use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::config::StreamConfig;
 use jetstream_api::message::Outgoing;
-use jetstream_disk::SimDisk;
-use jetstream_store::RandomSource;
 use jetstream_util::time::DateTime;
 use jetstream_util::time::Time;
-use std::sync::Arc;
 
 pub(crate) fn ms(millis: u64) -> Time {
     Time::from_millis(millis)
@@ -22,30 +17,6 @@ pub(crate) fn stream(name: &str) -> StreamAssignment {
     let client = Requester { account: "A".to_owned(), ..Requester::default() };
     let config = StreamConfig { name: name.to_owned(), ..StreamConfig::default() };
     StreamAssignment::new(client, DateTime::ZERO, config, Group::default(), String::new())
-}
-
-/// A new log at `/<name>` on a disk of its own.
-pub(crate) fn log_options(name: &str) -> LogOptions {
-    LogOptions {
-        disk: Arc::new(SimDisk::new(1)),
-        dir: format!("/{name}").into(),
-        group: name.to_owned(),
-        storage: StorageType::File,
-        keys: None,
-        metadata: Default::default(),
-        secrets: Arc::new(|| Box::new(Zeros)),
-        bootstrap: Some(PeerState::expecting(1, &[PeerId([1; 8])])),
-        was_member: false,
-        memory: Default::default(),
-    }
-}
-
-struct Zeros;
-
-impl RandomSource for Zeros {
-    fn fill(&mut self, buffer: &mut [u8]) {
-        buffer.fill(0);
-    }
 }
 
 /// A host that only records, for one subscriber.

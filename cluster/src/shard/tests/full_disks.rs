@@ -2,7 +2,7 @@
 
 use super::script::error_code;
 use super::test_cluster::TestCluster;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use jetstream::shard::Inspection;
 use jetstream_api::problem::Kind;
 use jetstream_util::random::Random;

@@ -3,7 +3,7 @@
 use super::quiescence::{add_consumers, led_by, name};
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::json;
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ fn a_server_in_lame_duck_mode_transfers_consumers_to_a_go_server_only_as_a_last_
 #[ignore = "long"]
 fn leader_balancing_transfers_no_consumer_to_a_go_server() {
     let mut cluster = mixed_with_consumers(8);
-    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(shard.assets, cx.time));
     cluster.seconds(10);
     assert!(led_by(&cluster, 1, 8) > 0);
     assert_eq!(led_by(&cluster, 2, 8), 0);

@@ -3,10 +3,10 @@
 
 use super::script::{error_code, merged};
 use super::test_cluster::TestCluster;
+use crate::meta::convergence::asset;
 use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
-use crate::shard::Cluster;
-use crate::shard::control::asset;
+use crate::shard::stream_shard::StreamShard;
 use jetstream::shard::GroupId;
 use jetstream_disk::Disk;
 use serde_json::{Value, json};
@@ -70,7 +70,7 @@ impl TestCluster {
     /// The configuration of a stream with these changes.
     pub(crate) fn edited(&mut self, stream: &str, changes: Value) -> Value {
         let leader = self.leading("");
-        let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
+        let found = self.meta_of(leader).facts.assignments.stream("A", stream).expect("a stream");
         merged(json!(found.assignment.stream.config), changes)
     }
 
@@ -90,7 +90,7 @@ impl TestCluster {
     /// Waits until no change of peers is under way, and all reachable members are healthy.
     pub(crate) fn converge(&mut self) {
         let obstacle = |cluster: &TestCluster, server: usize| {
-            let streams = cluster.meta_of(server).meta.assignments().all();
+            let streams = cluster.meta_of(server).facts.assignments.all();
             let mut groups = streams.flat_map(|stream| {
                 stream
                     .consumers
@@ -123,24 +123,28 @@ impl TestCluster {
     pub(crate) fn group_id(&self, server: usize, name: &str) -> Option<GroupId> {
         let (member, (stream, consumer)) =
             (&self.shards(server)[self.shard_of(server, name)], names(name));
-        let cluster = member.cluster.as_deref()?;
-        let of_asset = || {
-            cluster.state.assets.replicas().group_of(&asset("A", stream, consumer), member.engine())
-        };
-        if name.is_empty() { Some(cluster.services.meta.id()) } else { of_asset() }
+        if name.is_empty() {
+            return Some(member.role.meta()?.services.meta.id());
+        }
+        member
+            .role
+            .streams()?
+            .assets
+            .replicas()
+            .group_of(&asset("A", stream, consumer), member.engine())
     }
 
     /// A server's member of an asset's group.
     pub(crate) fn raft_of(&self, server: usize, name: &str) -> Option<&cluster_raft::Raft> {
-        let cluster = self.shards(server).get(self.shard_of(server, name))?.cluster.as_deref()?;
-        cluster.services.groups.raft(self.group_id(server, name)?)
+        let groups = self.shards(server).get(self.shard_of(server, name))?.role.groups()?;
+        groups.raft(self.group_id(server, name)?)
     }
 
     /// Returns how many RAFT members of streams and consumers are not quiescent, across all
     /// servers.
     pub(crate) fn awake_members(&self) -> usize {
         let shards = (0..self.servers()).flat_map(|server| self.shards(server).iter().skip(1));
-        shards.flat_map(|shard| &shard.cluster).map(|it| it.services.groups.awake().count()).sum()
+        shards.filter_map(|shard| shard.role.groups()).map(|it| it.awake().count()).sum()
     }
 
     /// Waits until a reachable server leads an asset.
@@ -149,10 +153,10 @@ impl TestCluster {
         let leads = |servers: &TestCluster, server| match name {
             "" => servers.meta_of(server).meta.leads(),
             _ => servers.shards(server).iter().any(|member| {
-                let leads = |cluster: &Cluster| {
-                    cluster.state.assets.leads_asset(&asset("A", stream, consumer), member.engine())
+                let leads = |cluster: &StreamShard| {
+                    cluster.assets.leads_asset(&asset("A", stream, consumer), member.engine())
                 };
-                member.cluster.as_deref().is_some_and(leads)
+                member.role.streams().is_some_and(leads)
             }),
         };
         let find = |servers: &TestCluster| {
@@ -165,7 +169,7 @@ impl TestCluster {
     /// The group that the meta leader has assigned to an asset.
     pub(crate) fn assigned(&mut self, name: &str) -> Group {
         let (leader, (stream, consumer)) = (self.leading(""), names(name));
-        let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
+        let found = self.meta_of(leader).facts.assignments.stream("A", stream).expect("a stream");
         consumer.map_or(&found.assignment.group, |name| &found.consumers[name].group).clone()
     }
 
@@ -209,11 +213,11 @@ impl TestCluster {
     pub(crate) fn outdate_log(&mut self, name: &str) {
         let leader = self.leading(name);
         let first = |cluster: &TestCluster| {
-            let shard = cluster.shards(leader)[cluster.shard_of(leader, name)]
-                .cluster
-                .as_ref()
+            let groups = cluster.shards(leader)[cluster.shard_of(leader, name)]
+                .role
+                .groups()
                 .expect("a cluster");
-            let log = shard.services.groups.log(cluster.group_id(leader, name).expect("a group"));
+            let log = groups.log(cluster.group_id(leader, name).expect("a group"));
             log.map(|log| (log.state().first_seq, log.state().last_seq)).expect("a log")
         };
         let (last, filler) = (first(self).1, "x".repeat(60_000));

@@ -3,7 +3,7 @@
 
 use super::script::{SECOND, error_code, merged, text};
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -287,9 +287,9 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
         cluster.run_until(|cluster| {
             cluster
                 .running(leader)
-                .cluster
-                .as_ref()
-                .is_some_and(|it| it.services.shards.shared().catch_ups.get() > 0)
+                .role
+                .streams()
+                .is_some_and(|it| it.services.facts.shared.catch_ups.get() > 0)
         });
         cluster.shorten_turns();
         cluster.run_round();

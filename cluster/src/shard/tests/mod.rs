@@ -47,6 +47,7 @@ pub(crate) mod reconfiguration;
 pub(crate) mod rejoin;
 pub(crate) mod repair;
 mod replay;
+mod replicas;
 mod replication;
 pub(crate) mod requests;
 mod resources;

@@ -5,7 +5,7 @@ use super::test_cluster::{Profile, TestCluster};
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::placement::Rules;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::json;
 
 pub(crate) fn with_messages(mut cluster: TestCluster, config: serde_json::Value) -> TestCluster {
@@ -38,7 +38,7 @@ fn a_removed_peer_that_comes_back_stores_each_message_once() {
 fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_replacement() {
     let mut cluster = with_messages(TestCluster::new(4), json!({}));
     let dead = cluster.followers("S")[0];
-    let id = cluster.cluster_of(dead).own;
+    let id = cluster.cluster_of(dead).facts.own;
     (0..4).for_each(|server| cluster.stop(server));
     let others: Vec<usize> = (0..4).filter(|server| *server != dead).collect();
     others.iter().for_each(|server| cluster.start(*server));
@@ -51,13 +51,7 @@ fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_replacement() 
     cluster.converge();
     for asset in ["", "S", "S.c"] {
         for server in &others {
-            let group = cluster.group_id(*server, asset).expect("a replica");
-            let shard = if asset.is_empty() {
-                cluster.meta_of(*server)
-            } else {
-                cluster.cluster_of(*server)
-            };
-            let members = &shard.groups.raft(group).expect("a member").members().peers;
+            let members = &cluster.raft_of(*server, asset).expect("a member").members().peers;
             assert!(
                 members.len() == 3 && !members.contains(&id),
                 "{asset} on {server}: {members:?}"
@@ -119,7 +113,7 @@ fn a_stream_whose_assignment_names_no_known_cluster_can_scale_up_and_move() {
     for (cluster, moves) in [("", false), ("OLD", false), ("OLD", true)] {
         let mut servers = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
         let group = Group { cluster: cluster.to_owned(), ..servers.assigned("S") };
-        let stream = servers.meta_of(0).meta.assignments().stream("A", "S").expect("a stream");
+        let stream = servers.meta_of(0).facts.assignments.stream("A", "S").expect("a stream");
         let update = Op::UpdateStream(stream.assignment.with_group(group)).encode();
         servers.publish_as_system(0, "$NRG.P._meta_", "", &update);
         servers.seconds(1);

@@ -7,7 +7,7 @@ use super::quiescence::quiesce;
 use super::script::SECOND;
 use super::test_cluster::{Profile, TestCluster};
 use crate::meta::nodes::peer_id;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use jetstream_store::age::AgeRule;
 use serde_json::json;
 use std::time::Duration;
@@ -56,7 +56,7 @@ fn a_dead_meta_leader_behind_a_gateway_is_replaced_at_once() {
     cluster.kill(3, false);
     cluster.leading("");
     assert!(cluster.now.saturating_since(killed_at) < Duration::from_secs(2));
-    assert!((0..3).all(|server| !cluster.meta_of(server).nodes.is_online(peer_id("s3"))));
+    assert!((0..3).all(|server| !cluster.meta_of(server).facts.nodes.is_online(peer_id("s3"))));
 }
 
 /// Regression test: the leader asked the Go server on a subject that only our servers use, and

@@ -198,14 +198,13 @@ impl TestCluster {
         let asset = Asset { account: "A".into(), stream: stream.into(), consumer };
         (0..self.servers()).filter(|server| self.runs(*server)).find(|server| {
             let member = &self.shards(*server)[self.holder(*server, stream)];
-            member.cluster.as_deref().is_some_and(|cluster| {
+            member.role.streams().is_some_and(|cluster| {
                 let raft = cluster
-                    .state
                     .assets
                     .replicas()
                     .group_of(&asset, member.engine())
                     .and_then(|id| cluster.services.groups.raft(id));
-                raft.is_some_and(|raft| raft.leader() == Some(cluster.services.own))
+                raft.is_some_and(|raft| raft.leader() == Some(cluster.services.facts.own))
             })
         })
     }

@@ -4,7 +4,7 @@
 use super::operator::{assert_has, assert_refused, durable, peers_in};
 use super::script::{SECOND, numbers};
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::MetaCompaction;
+use cluster_replication::settings::MetaCompaction;
 use jetstream_disk::{Disk, Durability};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -409,7 +409,7 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         let observe = |servers: &mut TestCluster, delay| {
             for n in 0..3 {
                 servers.inside(n, "S", |cluster, cx| {
-                    cluster.leadership.observe_account("A", delay, &mut cluster.assets, cx)
+                    cluster.leadership.observe_account("A", delay, cluster.assets, cx)
                 });
             }
         };

@@ -2,7 +2,7 @@
 
 use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -66,14 +66,7 @@ fn a_replica_that_cannot_apply_an_update_keeps_its_log_and_messages() {
     cluster.fill(0..10);
     let (logs, good) = (
         cluster.stored_logs(0),
-        cluster
-            .meta_of(0)
-            .meta
-            .assignments()
-            .stream("A", "S")
-            .expect("a stream")
-            .assignment
-            .clone(),
+        cluster.meta_of(0).facts.assignments.stream("A", "S").expect("a stream").assignment.clone(),
     );
     let mut bad = good.with_group(good.group.clone());
     let storage = jetstream_api::config::StorageType::Memory;

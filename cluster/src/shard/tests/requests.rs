@@ -4,7 +4,7 @@
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::meta::placement::Rules;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use super::operator::{assert_has, assert_refused, durable, ephemeral, peers_in};
 use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
 use crate::meta::placement::Rules;
-use crate::shard::Settings;
+use cluster_replication::settings::Settings;
 use jetstream_api::responses::AccountLimits;
 use serde_json::{Value, json};
 use std::time::Duration;

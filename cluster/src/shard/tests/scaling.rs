@@ -126,7 +126,7 @@ fn consumers_scale_with_their_stream_and_keep_their_state() {
         assert_eq!(seen, expected, "with {count} replicas");
         assert_eq!(cluster.progress("S.c"), [4, 4, 0]);
         let meta = cluster.leading("");
-        let assigned = cluster.meta_of(meta).meta.assignments().consumer("A", "S", "c");
+        let assigned = cluster.meta_of(meta).facts.assignments.consumer("A", "S", "c");
         assert_eq!(assigned.expect("it exists").state, None, "the meta group carries no state");
     }
     assert_ne!(cluster.leading("S.c"), host);
@@ -203,7 +203,7 @@ fn scale_down_without_a_quorum_completes_when_the_dead_peers_are_removed() {
         if was_being_removed {
             // The survivor's log has the entry that removes the survivor, and this entry can never
             // be committed.
-            let peer = cluster.cluster_of(survivor).own;
+            let peer = cluster.cluster_of(survivor).facts.own;
             cluster.with_leader("S", |raft, time, effects| {
                 raft.remove_peer(peer, time, effects).expect("it leads");
             });

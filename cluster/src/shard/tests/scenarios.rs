@@ -2,7 +2,8 @@
 
 use super::script::{SECOND, error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
-use crate::shard::{Compaction, Settings};
+use cluster_replication::settings::Compaction;
+use cluster_replication::settings::Settings;
 use jetstream_util::clock::WallClock;
 use serde_json::json;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 use super::lost_peers::stored_on;
 use super::quiescence::{add_consumers, led_by, name};
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
 use bytes::Bytes;
+use cluster_replication::settings::Settings;
 use jetstream_util::random::Random;
 use serde_json::json;
 use std::time::Duration;
@@ -151,7 +151,7 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     cluster.start(2);
     // Trigger the balancing by hand. A simulated server keeps its id, so its peers do not notice
     // the restart.
-    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(shard.assets, cx.time));
     cluster.seconds(10);
     assert_eq!(led_by(&cluster, 2, CONSUMERS), 0);
     cluster.wait_until("the balancing", |cluster| led_by(cluster, 2, CONSUMERS) > 0);

@@ -48,7 +48,7 @@ impl TestCluster {
     /// The bytes on all servers that one server counts towards the account's limits.
     pub(crate) fn charged_bytes(&self, server: usize) -> u64 {
         let accounts = self.meta_shard(server).engine().accounts();
-        let info = accounts.account_info_of(self.meta_of(server).meta.assignments(), "A");
+        let info = accounts.account_info_of(&self.meta_of(server).facts.assignments, "A");
         let total = info.expect("the account").total;
         total.memory + total.storage
     }
@@ -73,7 +73,7 @@ impl TestCluster {
     /// Describes a directory of a server that takes more than its bound.
     fn excess_on(&self, server: usize) -> Option<String> {
         let mut bounds = Vec::new();
-        for stream in self.meta_of(server).meta.assignments().all() {
+        for stream in self.meta_of(server).facts.assignments.all() {
             let name = stream.assignment.name();
             let engine = self.shards(server)[self.holder(server, name)].engine();
             let Some(stream) = engine.hosted("A", name).and_then(|id| engine.stream(id)) else {
@@ -108,7 +108,7 @@ impl TestCluster {
         };
         for _ in 0..240 {
             let leader = self.leading("");
-            let streams = self.meta_of(leader).meta.assignments().all();
+            let streams = self.meta_of(leader).facts.assignments.all();
             let names: Vec<String> = streams.map(|it| it.assignment.name().to_owned()).collect();
             if names.is_empty() && self.files_of_assets().is_empty() && tables(self).is_empty() {
                 return;

@@ -264,6 +264,16 @@ impl StreamEntry {
         }
     }
 
+    /// Returns the stream.
+    pub fn stream(&self) -> &Stream {
+        &self.stream
+    }
+
+    /// Returns the stream, so that a replica can apply its log.
+    pub fn stream_mut(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+
     /// Whether committed entries can be applied to a stream now. Entries cannot be applied while
     /// another thread has the stream's store, or while work that an earlier entry began is
     /// unfinished.

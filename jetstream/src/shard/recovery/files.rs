@@ -160,7 +160,8 @@ impl Files {
         &self.secrets
     }
 
-    pub(crate) fn disk(&self) -> &SharedDisk {
+    /// Returns the disk of the store directory.
+    pub fn disk(&self) -> &SharedDisk {
         &self.disk
     }
 

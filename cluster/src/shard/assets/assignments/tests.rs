@@ -1,8 +1,8 @@
-use crate::shard::Settings;
 use crate::shard::tests::large_streams::crowded;
 use crate::shard::tests::scaling::{half_consumed, replicas};
 use crate::shard::tests::script::{SECOND, error_code, numbers};
 use crate::shard::tests::test_cluster::TestCluster;
+use cluster_replication::settings::Settings;
 use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::time::Duration;

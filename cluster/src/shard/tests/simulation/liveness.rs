@@ -2,9 +2,9 @@
 //! the seeds.
 
 use super::run_seeds;
-use crate::shard::Settings;
 use crate::shard::tests::script::{SECOND, text};
 use crate::shard::tests::test_cluster::TestCluster;
+use cluster_replication::settings::Settings;
 use jetstream_util::random::Random;
 use serde_json::json;
 use std::time::Duration;

@@ -18,9 +18,11 @@ mod space;
 mod transfers;
 
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::{Compaction, Scrub, Settings};
 use clients::Clients;
 use cluster_raft::Parameters;
+use cluster_replication::settings::Compaction;
+use cluster_replication::settings::Scrub;
+use cluster_replication::settings::Settings;
 use faults::Faults;
 use jetstream_util::random::Random;
 use std::collections::BTreeMap;

@@ -1,0 +1,157 @@
+//! What a function may use beyond its own part, for the duration of one call from the driver.
+//!
+//! A function takes the least that it needs: the [`ClusterFacts`], a [`LocalContext`], or a
+//! [`ReplicationContext`]. A replica gets a [`ReplicaTurn`](crate::turn::ReplicaTurn).
+//!
+//! Invariant: no context here can change the assignments or the known servers, reach a replica or
+//! its worklists, or command another shard.
+
+use crate::changes::{ChangeQueue, Origin};
+use crate::facts::ClusterFacts;
+use crate::groups::Groups;
+use cluster_meta::op::Op;
+use cluster_raft::{Effects, Raft};
+use jetstream::shard::{AssetId, ClientId, GroupId, Host, Shard, ShardContext, StreamEntry};
+use jetstream_api::message::Outgoing;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_util::random::Random;
+use jetstream_util::time::{Time, Timestamp};
+
+/// Lets a function use the shard's engine and send messages. The function cannot change a RAFT
+/// group.
+pub struct LocalContext<'a> {
+    /// What the shard knows about its cluster.
+    pub facts: &'a ClusterFacts,
+    /// The wall-clock time.
+    pub now: Timestamp,
+    /// The monotonic time.
+    pub time: Time,
+    /// The streams and consumers of this shard.
+    pub engine: &'a mut Shard,
+    /// The RAFT groups of this shard.
+    pub groups: &'a Groups,
+    /// The rest of the server.
+    pub out: &'a mut dyn Host,
+}
+
+impl LocalContext<'_> {
+    /// Runs `f` on a stream's entry, like [`Shard::with_stream`].
+    pub fn with_stream<R>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> Option<R> {
+        self.engine.with_stream(id, self.now, self.out, f)
+    }
+
+    /// Returns the engine's context, like [`Shard::context`].
+    pub fn engine_context(&mut self) -> ShardContext<'_> {
+        self.engine.context(self.now, self.out)
+    }
+
+    /// Sends a reply in the system account, if there is a reply subject.
+    pub fn send_response(&mut self, reply: &[u8], json: &[u8]) {
+        send_response(reply, json, self.facts, self.out);
+    }
+
+    /// Sends a request in the system account. Returns whether any subscriber receives the request.
+    pub fn send_request(&mut self, subject: &str, reply: &str, payload: &[u8]) -> bool {
+        let message = Outgoing::request(subject, reply, payload);
+        self.out.send(&self.facts.settings.system_account, ClientId::API, message)
+    }
+}
+
+/// Sends a reply in the system account, if there is a reply subject.
+pub(crate) fn send_response(reply: &[u8], json: &[u8], facts: &ClusterFacts, out: &mut dyn Host) {
+    if !reply.is_empty() {
+        out.send(&facts.settings.system_account, ClientId::API, Outgoing::answer(reply, json));
+    }
+}
+
+/// Lets a function start, stop and drive the RAFT groups of streams and consumers, in addition to
+/// all that a [`LocalContext`] allows.
+pub struct ReplicationContext<'a> {
+    /// What the shard knows about its cluster.
+    pub facts: &'a ClusterFacts,
+    /// The wall-clock time.
+    pub now: Timestamp,
+    /// The monotonic time.
+    pub time: Time,
+    /// The streams and consumers of this shard.
+    pub engine: &'a mut Shard,
+    /// The RAFT groups of this shard.
+    pub groups: &'a mut Groups,
+    /// The assignment changes that the shard has not carried out yet.
+    pub changes: &'a mut ChangeQueue,
+    /// The shard's seeded randomness.
+    pub random: &'a mut Random,
+    /// The rest of the server.
+    pub out: &'a mut dyn Host,
+}
+
+impl ReplicationContext<'_> {
+    /// Returns the narrower context.
+    pub fn local(&mut self) -> LocalContext<'_> {
+        let ReplicationContext { facts, now, time, engine, groups, out, .. } = self;
+        LocalContext { facts, now: *now, time: *time, engine, groups, out: &mut **out }
+    }
+
+    /// Runs `f` on a stream's entry, like [`Shard::with_stream`].
+    pub fn with_stream<R>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> Option<R> {
+        self.engine.with_stream(id, self.now, self.out, f)
+    }
+
+    /// Runs a fallible call on a stream's entry. Fails with `StoreError::Closed` if the stream no
+    /// longer exists.
+    pub fn try_with_stream<T>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> StoreResult<T>,
+    ) -> StoreResult<T> {
+        self.with_stream(id, f).ok_or(StoreError::Closed)?
+    }
+
+    /// Queues the current assignments of a stream and its consumers to be carried out again.
+    /// Without a `name`, does so for all streams of the account on this shard.
+    pub fn requeue(&mut self, account: &str, name: Option<&str>) {
+        let assignments = &self.facts.assignments;
+        let origin =
+            if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
+        let streams = assignments.streams(account);
+        let streams =
+            streams.filter(|found| self.facts.shard.holds(account, found.assignment.name()));
+        let streams =
+            streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
+        let changes = streams.flat_map(|stream| stream.as_changes()).collect();
+        self.changes.extend(changes, origin);
+    }
+
+    /// Sends a change to the meta leader, which proposes it. The proposal is lost if the leader
+    /// changes.
+    pub fn forward_proposal(&mut self, op: &Op) {
+        forward_proposal(op, self.out);
+    }
+
+    /// Calls the RAFT engine of a group; see [`Groups::with_raft`].
+    pub fn with_raft<T>(
+        &mut self,
+        id: GroupId,
+        call: impl FnOnce(&mut Raft, Time, &mut Effects) -> T,
+    ) -> Option<T> {
+        self.groups.with_raft(id, self.time, self.out, call)
+    }
+
+    /// Leaves a group, and removes its log.
+    pub(crate) fn close_group(&mut self, id: GroupId, name: &str) {
+        self.groups.leave(id, self.engine.disk().clone(), self.facts.log_dir(name), self.out);
+    }
+}
+
+/// Sends a change of the assignments to the meta leader.
+pub fn forward_proposal(op: &Op, out: &mut dyn Host) {
+    out.send_system(&format!("$NRG.P.{}", cluster_meta::NAME), &op.encode());
+}
