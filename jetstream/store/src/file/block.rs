@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::cache::BlockUse;
-use super::cold::index_search::BlockSearch;
-use super::cold::point_read::Marks;
+use super::block_search::BlockSearch;
+use super::block_use::BlockUse;
 use super::encryption::AssetKey;
+use super::marks::Marks;
 use super::message_table::{MessageTable, Outline};
 use super::record::{
     Checksum, NamedHash, NewRecord, RawRecord, RecordError, RecordKind, RecordRun,
@@ -34,6 +34,9 @@ use jetstream_api::types::MessageTtl;
 use jetstream_disk::DiskFile;
 use jetstream_util::work_counter;
 
+/// Buffered bytes at which the store writes to the file without waiting for a flush.
+pub(super) const FLUSH_THRESHOLD: u64 = 256 << 10;
+
 /// A sequence and its timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Mark {
@@ -48,11 +51,15 @@ const NO_RECORD: u32 = u32::MAX;
 pub(super) const MAX_SPAN: u64 = 1 << 24;
 /// Scanning this many sketches takes as long as checking the subject of one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
+
 /// The capacity of a tail buffer. A larger record gets its own buffer. The capacity exceeds the
 /// flush threshold by one ordinary record, so that a flush needs only one write.
-const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
+const TAIL_CAPACITY: usize = crate::file::block::FLUSH_THRESHOLD as usize + (16 << 10);
+
 /// The maximum number of spare tails, which is enough for one block of the largest size.
-const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
+const SPARE_TAILS: usize =
+    crate::file::files::MAX_BLOCK_SIZE as usize / crate::file::block::FLUSH_THRESHOLD as usize;
+
 /// The capacity of the first tail buffer after a stream was idle. The capacity is small because a
 /// server may have thousands of quiet streams.
 const FIRST_TAIL_CAPACITY: usize = 4 << 10;

@@ -20,20 +20,21 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 
 use xxhash_rust::xxh64::xxh64;
 
 use super::block::Block;
-use super::cold::point_read::{COST_OF_SEEK, Marks};
+use super::costs::COST_OF_SEEK;
+use super::files::Paths;
+use super::marks::Marks;
 use super::record::{CHECKSUM_LEN, Checksum};
-use super::store_files::StoreFiles;
-use super::summary::SubjectGroups;
 use super::summary_file;
 use super::summary_file::corrupt;
 use crate::read_budget::ReadMeter;
-use jetstream_disk::{DiskFile, OpenMode};
+use jetstream_disk::{Disk, DiskFile, OpenMode};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 use jetstream_util::work_counter;
 
@@ -191,7 +192,7 @@ fn sorted_places(counts: &[(&[u8], u64)]) -> impl Iterator<Item = usize> + use<>
     let subjects = || counts.iter().map(|(subject, _)| *subject);
     let common = subjects().reduce(|a, b| &a[..shared_len(a, b)]).map_or(0, <[u8]>::len);
     // Most subjects differ in the eight bytes after the common prefix, which compare faster.
-    let words = subjects().map(|subject| super::subject_totals::word_at(subject, common));
+    let words = subjects().map(|subject| crate::file::block_index::word_at(subject, common));
     let mut keys = Vec::from_iter(words.zip(0_usize..));
     keys.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| counts[a.1].0.cmp(counts[b.1].0)));
     keys.into_iter().map(|(_, place)| place)
@@ -331,7 +332,8 @@ pub(super) struct IndexEntry<'a> {
 /// Reads the pages of one index. Its methods return `None` if a page is unreadable or invalid, or
 /// if a quick read gives up.
 pub(super) struct IndexReader<'a> {
-    files: &'a StoreFiles,
+    disk: &'a dyn Disk,
+    paths: &'a Paths,
     meter: &'a ReadMeter,
     pub block: &'a Block,
     pub index: &'a BlockIndex,
@@ -342,13 +344,14 @@ pub(super) struct IndexReader<'a> {
 
 impl<'a> IndexReader<'a> {
     pub(super) fn new(
-        files: &'a StoreFiles,
+        disk: &'a dyn Disk,
+        paths: &'a Paths,
         meter: &'a ReadMeter,
         block: &'a Block,
         index: &'a BlockIndex,
     ) -> Self {
         let (file, cost, error) = Default::default();
-        IndexReader { files, meter, block, index, file, cost, error }
+        IndexReader { disk, paths, meter, block, index, file, cost, error }
     }
 
     /// Returns the reason why a method returned `None`. Does not apply if a quick read gave up.
@@ -427,7 +430,7 @@ impl<'a> IndexReader<'a> {
                 Cow::Borrowed(pages.get(start as usize..(start + len) as usize)?)
             }
             Pages::File(offset) => {
-                let (disk, paths, meter) = (self.files.disk(), self.files.paths(), self.meter);
+                let (disk, paths, meter) = (self.disk, self.paths, self.meter);
                 // Later extents are close to the first extent, so seeking to them is cheaper.
                 let seek = if self.file.get().is_some() { COST_OF_SEEK / 16 } else { COST_OF_SEEK };
                 meter.spend(seek).ok()?;
@@ -446,5 +449,40 @@ impl<'a> IndexReader<'a> {
         self.cost.set(self.cost.get() + cost);
         self.meter.spend(cost).ok()?;
         Some(content)
+    }
+}
+
+/// The eight bytes from `at` on, zero-padded, as a big-endian integer that sorts like the bytes.
+pub(super) fn word_at(name: &[u8], at: usize) -> u64 {
+    let rest = name.get(at..).unwrap_or_default();
+    let mut word = [0; 8];
+    let len = rest.len().min(word.len());
+    word[..len].copy_from_slice(&rest[..len]);
+    u64::from_be_bytes(word)
+}
+
+/// The subjects of a block's messages, grouped.
+pub(super) struct SubjectGroups<'a> {
+    /// Each subject with the number of its messages, in the order of their first messages.
+    pub counts: Vec<(&'a [u8], u64)>,
+    /// For each message, the index of its subject in `counts`.
+    pub places: Vec<usize>,
+}
+
+impl<'a> SubjectGroups<'a> {
+    /// Groups the subjects of consecutive messages.
+    pub(super) fn of(subjects: &[&'a [u8]]) -> SubjectGroups<'a> {
+        let mut known = HashMap::with_hasher(ahash::RandomState::new());
+        let mut counts: Vec<(&[u8], u64)> = Vec::new();
+        let mut places = Vec::with_capacity(subjects.len());
+        for run in subjects.chunk_by(|a, b| a == b) {
+            let place = *known.entry(run[0]).or_insert(counts.len());
+            if place == counts.len() {
+                counts.push((run[0], 0));
+            }
+            counts[place].1 += run.len() as u64;
+            places.extend(std::iter::repeat_n(place, run.len()));
+        }
+        SubjectGroups { counts, places }
     }
 }

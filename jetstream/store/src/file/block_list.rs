@@ -12,9 +12,8 @@ use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
 
-use super::COST_OF_INDEX_LOOKUP;
 use super::block::{Block, LoadedRecords};
-use super::lookup::corrupt_message;
+use super::costs::COST_OF_INDEX_LOOKUP;
 use super::record::{DEPENDENT_TIME, RawRecord, RecordError, RecordKind};
 use super::totals::Totals;
 use crate::deletes::DeleteBlock;
@@ -226,4 +225,8 @@ impl DerefMut for BlockList {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.blocks
     }
+}
+
+pub(super) fn corrupt_message(block: u32, error: RecordError) -> StoreError {
+    StoreError::CorruptMessage { block: u64::from(block), reason: error.to_string() }
 }

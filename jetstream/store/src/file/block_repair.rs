@@ -14,9 +14,10 @@ use super::effects::Effects;
 use super::encryption::AssetKey;
 use super::files::{BlockContent, disk_error, numbered, read_block, replace_block};
 use super::index_db::IndexFile;
-use super::purge::each_record;
 use super::record::{NamedHash, NewRecord, RecordKind, find_next};
-use super::scan::{find_unwritten, is_never_written, last_before_damage, scan_verified};
+use super::scan::{
+    each_record, find_unwritten, is_never_written, last_before_damage, scan_verified,
+};
 use super::store_files::{BlockKey, StoreFiles};
 use super::store_keys::StoreKeys;
 use super::subject_totals::SubjectTotals;

@@ -1,7 +1,7 @@
 //! Rebuilds a block's accounting from its bytes.
 
 use super::block::{Block, MAX_SPAN, Mark};
-use super::cold::point_read::Marks;
+use super::marks::Marks;
 use super::message_table::Outline;
 use super::record::{EMPTY_RECORD_LEN, NamedHash, Record, RecordKind};
 use super::scan::{ScanItem, scan_verified};

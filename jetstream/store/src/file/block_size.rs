@@ -1,7 +1,6 @@
 //! The size at which a store closes its last block and starts a new block.
 
 use super::block_list::BlockList;
-use super::meta::MIN_BLOCK_SIZE;
 
 /// A small block that fills up in less time is followed by a larger block.
 const BUSY_FILL_NANOS: u64 = 1_000_000_000;
@@ -9,6 +8,8 @@ const BUSY_FILL_NANOS: u64 = 1_000_000_000;
 const QUIET_NANOS: u64 = 30 * BUSY_FILL_NANOS;
 /// The size up to which the smallest blocks grow.
 const MAX_ADAPTED_BLOCK_SIZE: u64 = 32 * MIN_BLOCK_SIZE;
+
+pub(super) const MIN_BLOCK_SIZE: u64 = 32_000;
 
 /// The block size of a store. The size is fixed, unless it starts at [`MIN_BLOCK_SIZE`].
 ///

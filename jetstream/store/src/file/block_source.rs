@@ -19,8 +19,8 @@ use super::store_keys::StoreKeys;
 use super::subject_totals::SubjectTotals;
 use super::summaries::Summaries;
 use super::summary::Summary;
+use super::summary_file;
 use super::summary_file::Part;
-use super::{FileStore, summary_file};
 use crate::error::StoreResult;
 use jetstream_disk::{if_exists, staging_path};
 
@@ -47,12 +47,6 @@ pub(super) struct BlockSource<'a> {
     encryption: Option<&'a EncryptionConfig>,
     stream: &'a str,
     summaries: &'a Summaries,
-}
-
-impl FileStore {
-    pub(super) fn source(&self) -> BlockSource<'_> {
-        BlockSource::new(&self.files, &self.keys, &self.config.name, &self.maintenance.summaries)
-    }
 }
 
 impl<'a> BlockSource<'a> {

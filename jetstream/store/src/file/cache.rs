@@ -20,10 +20,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::FileStore;
 use super::block::{Block, SpareTails};
-use super::cold::point_read::{ColdRecord, Marks};
-use super::readahead::{Window, Windows};
+use super::marks::Marks;
+use super::readahead::{ColdRecord, Window, Windows};
 use crate::memory_budget::{MemoryBudget, Purpose};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
@@ -96,27 +95,6 @@ struct Activity {
     /// The number of rounds that had begun when the store was opened, or last looked for idle
     /// blocks.
     rounds_at_expiry: u64,
-}
-
-/// The usage data that the [`BlockCache`] keeps for one block.
-#[derive(Debug, Default)]
-pub(super) struct BlockUse {
-    /// The value of the cache's access counter when the block was last read.
-    access: u64,
-    /// When the block was last read or written.
-    at: i64,
-    /// Whether the block was loaded for a reader, as opposed to being only written or counted.
-    has_reader: bool,
-    /// When the block was evicted. Set only if reloading the block should raise the wanted size.
-    evicted_at: Option<i64>,
-}
-
-impl BlockUse {
-    /// Records that the block was loaded only to count its messages, so evicting the block affects
-    /// no reader.
-    pub(super) fn forget_reader(&mut self) {
-        self.has_reader = false;
-    }
 }
 
 /// The limits and deadlines of a store's loaded blocks, with its read windows and spare buffers.
@@ -320,13 +298,13 @@ impl BlockCache {
     }
 
     /// Whether the cache charges the budget for more than `bytes`.
-    fn holds_more_than(&self, bytes: u64) -> bool {
+    pub(super) fn holds_more_than(&self, bytes: u64) -> bool {
         self.charges.total() > bytes
     }
 
     /// Ends the store's part in an eviction round. Returns the bytes that the store may keep, and
     /// the index of a block that must stay loaded.
-    fn plan_release(&mut self, is_log: bool) -> (u64, Option<u32>) {
+    pub(super) fn plan_release(&mut self, is_log: bool) -> (u64, Option<u32>) {
         // An eviction round spares the block that was loaded last, because its reader may not have
         // read the block yet.
         let is_in_round = std::mem::take(&mut self.activity.is_in_round);
@@ -346,7 +324,7 @@ impl BlockCache {
 
     /// Frees memory until `allowance` bytes are left: spare buffers, closed blocks, the written
     /// part of the last block, and then read windows. The block at position `keep` stays.
-    fn release(
+    pub(super) fn release(
         &mut self,
         blocks: &mut VecDeque<Block>,
         keep: Option<usize>,
@@ -506,34 +484,6 @@ impl BlockCache {
 
     fn max_bytes(&self) -> usize {
         to_usize(self.budget.limit()).min(self.configured_bytes * MAX_GROWTH)
-    }
-}
-
-impl FileStore {
-    /// Implements [`crate::Store::release_memory`].
-    pub(super) fn release_for_round(&mut self) {
-        self.cold().release_directories();
-        self.cache.count(&self.blocks);
-        let (allowance, spared) = self.cache.plan_release(self.is_log);
-        let keep = spared.and_then(|index| self.blocks.position_of_block(index));
-        self.release_to(allowance, keep);
-    }
-
-    /// Frees cached bytes until `allowance` bytes and the block at position `keep` are left.
-    pub(super) fn release_to(&mut self, allowance: u64, keep: Option<usize>) {
-        // Until a purge is durable, reading its block again would have to wait for the sync.
-        let is_settled = !self.closed && self.failed.is_none() && !self.syncs.is_purging();
-        if !is_settled || !self.cache.holds_more_than(allowance) {
-            return;
-        }
-
-        // A RAFT log writes only in its jobs. A stream replica may buffer records for a long time.
-        if !self.is_log {
-            // If the write fails, the records stay in memory, and the next message or sync reports
-            // the error.
-            let _ = self.write_last(false);
-        }
-        self.cache.release(&mut self.blocks, keep, allowance, self.now);
     }
 }
 

@@ -1,12 +1,12 @@
 //! Counting: states of subjects and filters, pending messages, the stream's detailed and binary
 //! state.
 
+use super::FileStore;
 use super::cold::index_search::SearchPlan;
+use super::costs::LOADED_DISCOUNT;
 use super::last_sequences::SubjectEntry;
-use super::lookup::{Candidate, LOADED_DISCOUNT, MAX_REQUESTED, visit_matches};
-use super::remove::LAST_BLOCK_IS_BOUND;
-use super::subjects::Subjects;
-use super::{FileStore, SubjectInfo};
+use super::loaded_search::visit_matches;
+use super::subjects::{Candidate, LAST_BLOCK_IS_BOUND, MAX_REQUESTED, SubjectInfo, Subjects};
 use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;

@@ -21,6 +21,9 @@ pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 /// The suffix that follows a block's number in the name of its summary file.
 pub(super) const SUMMARY_SUFFIX: &str = ".summary.fss";
 
+/// The largest block size that is accepted, in bytes.
+pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
+
 /// The paths of one store.
 #[derive(Debug, Clone)]
 pub(super) struct Paths {

@@ -2,9 +2,9 @@
 
 use super::block::Mark;
 use super::block_list::BlockList;
-use super::purge::each_record;
 use super::reclaimer::{Reclaimer, Tombstones};
 use super::record::{DEPENDENT_TIME, NewRecord, RecordKind};
+use super::scan::each_record;
 use jetstream_util::work_counter;
 
 /// The new content of a block: its live messages, the tombstones that are still needed, and the

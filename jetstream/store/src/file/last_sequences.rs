@@ -9,11 +9,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::FileStore;
 use super::block::Block;
 use super::cold::ColdReader;
-use super::lookup::{MAX_REQUESTED, last_in_block};
-use super::remove::LAST_BLOCK_IS_BOUND;
-use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
+use super::costs::COST_OF_INDEX_LOOKUP;
+use super::lookup::last_in_block;
+use super::subjects::{LAST_BLOCK_IS_BOUND, MAX_REQUESTED, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};

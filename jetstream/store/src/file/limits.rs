@@ -12,56 +12,18 @@
 
 use super::FileStore;
 use super::append::Placement;
-use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
-use super::subjects::PriorSubjectState;
+use super::remove::Removal;
+use super::subjects::{LAST_BLOCK_IS_BOUND, PriorSubjectState};
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::limits::{Admission, Limits, StreamUsage, limit, removing_subject_limit};
-use crate::{DiscardNewCheck, NewMessage, Store, StoreEffect};
+use crate::{DiscardNewCheck, NewMessage, StoreEffect};
 use jetstream_api::config::DiscardPolicy;
 use jetstream_api::headers;
-use jetstream_api::types::StreamSequence;
 
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
 /// scan.
 const MAX_REMOVED_SINGLY: u64 = 1_000;
-
-/// Decides whether the messages that a limit displaces get their tombstones immediately.
-///
-/// Displaced messages get their tombstones immediately until `max_spare` such tombstones have been
-/// written since the last requested removal. A stream without requested removals therefore soon
-/// stops writing tombstones, and a requested removal needs a sync only after that many
-/// displacements.
-#[derive(Debug)]
-pub(super) struct Displacements {
-    /// See [`FileStoreOptions::max_spare_tombstones`](super::FileStoreOptions).
-    pub max_spare: u64,
-    /// How many more displaced messages get their tombstones at once.
-    spare_left: u64,
-    /// A displaced message has no tombstone. After a crash, recovery removes that message only by
-    /// enforcing the limits again.
-    pub has_unrecorded: bool,
-}
-
-impl Displacements {
-    pub(super) fn new(max_spare: u64) -> Displacements {
-        Displacements { max_spare, spare_left: max_spare, has_unrecorded: false }
-    }
-
-    /// Records that every displaced message has a tombstone, and resets `spare_left` to its
-    /// maximum.
-    pub(super) fn renew(&mut self) {
-        *self = Displacements::new(self.max_spare);
-    }
-
-    /// Subtracts `count` from the number of optional tombstones that may still be written. Returns
-    /// `false` if too few are left.
-    fn take_spare(&mut self, count: u64) -> bool {
-        let left = self.spare_left.checked_sub(count);
-        self.spare_left = left.unwrap_or(0);
-        left.is_some()
-    }
-}
 
 impl FileStore {
     /// Checks a message against the limits of a stream that discards new messages. Returns `true`
@@ -262,7 +224,7 @@ impl FileStore {
         over.sort_unstable();
         for (_, subject) in over {
             let Some(seq) = self.last_of_subject(&subject)? else { continue };
-            let last = self.load(StreamSequence::new(seq))?;
+            let last = self.load_message(seq)?;
             if !last.is_some_and(|last| headers::has_value(last.header(), headers::ROLLUP)) {
                 continue;
             }

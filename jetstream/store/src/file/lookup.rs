@@ -1,17 +1,16 @@
 //! Loading messages and finding the next, previous and last ones.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
 use super::FileStore;
 use super::block::{Block, LoadedRecords};
+use super::block_list::corrupt_message;
 use super::cold::index_search::SearchPlan;
-use super::cold::point_read::COST_OF_SEEK;
+use super::costs::{COST_OF_SEEK, LOADED_DISCOUNT};
 use super::record::{RawRecord, RecordError};
-use super::remove::LAST_BLOCK_IS_BOUND;
 use super::sketch::SketchPatterns;
 use super::subject_index::SubjectHash;
+use super::subjects::{Candidate, LAST_BLOCK_IS_BOUND, MAX_REQUESTED, sublist_indexes};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::{MessageLayout, MessageMetadata, StoredMessage};
@@ -21,17 +20,11 @@ use jetstream_api::types::StreamSequence;
 use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 
-/// The maximum number of subjects looked up one by one in a block's index; for more, the records
-/// are scanned.
-pub(super) const MAX_REQUESTED: usize = 2048;
 /// Like [`MAX_REQUESTED`], when sketches can speed up the scan.
 const FEW_ASKED: usize = 32;
 
 /// A sequence with the position of its block.
 pub(super) type SequenceLocation = (u64, usize);
-
-/// Searching a loaded block is about this many times cheaper than reading the block.
-pub(super) const LOADED_DISCOUNT: u64 = 8;
 
 /// Where a forward search has stopped.
 enum Stop {
@@ -592,15 +585,6 @@ impl FileStore {
     }
 }
 
-/// Returns whether the subject tree can index `subject`.
-pub(super) fn sublist_indexes(subject: &[u8]) -> bool {
-    !subject.is_empty() && sublist::stree::SubjectTree::<()>::is_indexable(subject)
-}
-
-pub(super) fn corrupt_message(block: u32, error: RecordError) -> StoreError {
-    StoreError::CorruptMessage { block: u64::from(block), reason: error.to_string() }
-}
-
 /// A live message as a slice of its block.
 fn read_live(block: &mut Block, seq: u64) -> Result<StoredMessage, RecordError> {
     let raw = block.verified(seq)?;
@@ -620,22 +604,6 @@ pub(super) fn message_of(raw: &RawRecord, buffer: Bytes, seq: u64) -> Option<Sto
     let sequence = StreamSequence::new(seq);
     let timestamp = Timestamp::from_nanos(raw.timestamp);
     StoredMessage::new(buffer, layout, sequence, timestamp)
-}
-
-/// A matching subject, with the range of blocks that may hold it.
-#[derive(Debug)]
-pub(super) struct Candidate {
-    pub subject: Box<[u8]>,
-    pub hash: SubjectHash,
-    pub total: u64,
-    pub first_block: u32,
-    pub last_block: u32,
-}
-
-impl Candidate {
-    pub(super) fn may_be_in(&self, block: u32) -> bool {
-        self.first_block <= block && block <= self.last_block
-    }
 }
 
 fn is_unindexed(filter: &SubjectFilter) -> bool {
@@ -688,38 +656,6 @@ fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> O
         .filter(|one| one.may_be_in(index))
         .filter_map(|one| loaded.last_of(&one.subject, one.hash, to))
         .max()
-}
-
-/// Calls `visit` with each match among these sequences of the loaded records, until `visit` returns
-/// `false`. One scan costs less than building the hash table, so only repeated searches build the
-/// table.
-pub(super) fn visit_matches(
-    loaded: &mut LoadedRecords,
-    filter: &SubjectFilter,
-    sequences: Range<u64>,
-    meter: &ReadMeter,
-    mut visit: impl FnMut(u64) -> bool,
-) {
-    if let SubjectFilter::Literal(subject) = filter
-        && loaded.deserves_index()
-    {
-        let (hash, mut next) = (SubjectHash::of(subject), sequences.start);
-        while let Some(seq) = loaded.first_of(subject, hash, next)
-            && seq < sequences.end
-            && visit(seq)
-        {
-            jetstream_util::cpu_yield::offer_in_round(seq);
-            next = seq + 1;
-        }
-        return;
-    }
-
-    let prefix = filter.literal_prefix();
-    loaded.visit_from(sequences.start, |seq, subject| {
-        jetstream_util::cpu_yield::offer_in_round(seq);
-        let is_match = || subject.starts_with(prefix) && meter.matches(filter, subject);
-        seq < sequences.end && (!is_match() || visit(seq))
-    });
 }
 
 /// Returns the first match in a loaded block at or after `start`. Scans the records in order. If

@@ -9,7 +9,6 @@ use super::block_scan::Findings;
 use super::effects::Effects;
 use super::index_db::{IndexFile, IndexedBlock};
 use super::store_files::StoreFiles;
-use super::summaries::Summaries;
 use super::totals::Totals;
 use crate::StoreEffect;
 use crate::deletes::ReplicatedState;
@@ -273,12 +272,12 @@ impl LostMessages {
     pub(super) fn report_missing_end(
         &self,
         effects: &mut Effects,
-        summaries: &Summaries,
         last_block: u32,
+        has_summary: bool,
         prior: Option<&IndexFile>,
     ) {
         let is_listed = prior.is_some_and(|prior| prior.last_block > last_block);
-        if summaries.has(last_block) && !is_listed {
+        if has_summary && !is_listed {
             effects.warn(format!("The message blocks after {last_block}.blk are missing"));
             if self.sequences.is_empty() {
                 self.report_unreadable(effects);

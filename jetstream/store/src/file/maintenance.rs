@@ -1,28 +1,14 @@
 //! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the
 //! index file, emptying the trash.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::block::Block;
-use super::block_list::BlockList;
-use super::effects::Effects;
-use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
-use super::index_state::IndexState;
-use super::repair::SuspectBlocks;
-use super::store_files::StoreFiles;
-use super::store_keys::StoreKeys;
-use super::summaries::Summaries;
 use super::summary_upkeep::ROOM_TO_WRITE;
-use super::totals::Totals;
 use super::{FileStore, compression};
 use crate::StoreEffect;
 use crate::error::StoreResult;
-use jetstream_disk::{
-    Journal, OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists,
-};
-use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 
 /// How often the index file is written while the stream changes.
@@ -34,145 +20,6 @@ const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
 const MAX_BURIED: u64 = 100_000;
 /// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
-/// Purged files removed per maintenance pass.
-const TRASH_BATCH: usize = 64;
-
-/// The key of a block that does not exist yet. The key file is written in advance, because writing
-/// it requires a sync. Recovery ignores a key file without a block.
-#[derive(Debug)]
-pub(super) struct NextKey {
-    pub index: u32,
-    /// `None` if the file could not be written.
-    pub key: Option<AssetKey>,
-}
-
-/// Pending maintenance work.
-#[derive(Debug, Default)]
-pub(super) struct Maintenance {
-    /// A block has become empty, so the block list needs tidying.
-    pub emptied: bool,
-    /// Blocks with bytes that a rewrite must remove: corruption, or erased messages that could not
-    /// be overwritten for lack of disk space.
-    pub erase: BTreeSet<u32>,
-    /// Blocks to be compressed.
-    pub compress: BTreeSet<u32>,
-    /// Blocks that may hold displaced messages without tombstones.
-    pub displaced: BTreeSet<u32>,
-    /// No message up to this sequence still has a copy in the journal.
-    pub scrubbed_through: u64,
-    /// A purge left a directory behind.
-    pub trash: bool,
-    /// The number for the next block if the store has no blocks.
-    pub next_block_index: u32,
-    pub next_key: Option<NextKey>,
-    pub summaries: Summaries,
-    pub suspects: SuspectBlocks,
-    index_deadline: Option<i64>,
-}
-
-impl Maintenance {
-    /// Creates the state without pending work. `next_block_index` is the number of the first block.
-    pub(super) fn new(next_block_index: u32, summaries: Summaries) -> Maintenance {
-        Maintenance { next_block_index, summaries, ..Maintenance::default() }
-    }
-
-    pub(super) fn forget_block(&mut self, index: u32) {
-        self.erase.remove(&index);
-        self.compress.remove(&index);
-        self.displaced.remove(&index);
-        self.summaries.forget_block(index);
-    }
-
-    /// Forgets the pending work of all blocks. `last` is the number of the block that remains.
-    pub(super) fn forget_all_blocks(&mut self, last: u32) {
-        self.erase.clear();
-        self.compress.clear();
-        self.displaced.clear();
-        self.summaries.forget_all_blocks();
-        self.next_key = None;
-        self.emptied = false;
-        self.next_block_index = last.saturating_add(1);
-    }
-
-    /// Shifts the deadline after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(&mut self.index_deadline);
-        self.summaries.clock_stepped(step);
-    }
-
-    fn has_work(&self) -> bool {
-        !self.compress.is_empty() || self.trash
-    }
-
-    /// Removes one batch of purged files. After an error, the rest is retried when the store is
-    /// next opened.
-    pub(super) fn empty_trash(&mut self, files: &StoreFiles) {
-        let trash = files.paths().purged();
-        let Ok(entries) = files.disk().list(&trash) else {
-            self.trash = false;
-            return;
-        };
-
-        let left = entries.len();
-        for entry in entries.into_iter().take(TRASH_BATCH) {
-            let path = trash.join(entry.name);
-            let removed = if entry.is_dir {
-                remove_dir_if_exists(files.disk().as_ref(), &path)
-            } else {
-                remove_file_if_exists(files.disk().as_ref(), &path)
-            };
-            if removed.is_err() {
-                self.trash = false;
-                return;
-            }
-        }
-
-        if left <= TRASH_BATCH {
-            // After an error, only an empty directory remains.
-            let _ = remove_dir_if_exists(files.disk().as_ref(), &trash);
-            self.trash = false;
-        }
-    }
-
-    /// The next block, if it needs a key that is not written yet.
-    pub(super) fn missing_key(&self, keys: &StoreKeys, blocks: &BlockList) -> Option<u32> {
-        keys.encryption()?;
-        let index = blocks.back()?.index.checked_add(1)?;
-        self.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
-    }
-
-    /// Schedules the rewrite of a block whose corruption affects no live message. Recovery would
-    /// rewrite such a block, but does not scan a block that has a summary.
-    pub(super) fn plan_mending(
-        &mut self,
-        effects: &mut Effects,
-        index: &mut IndexState,
-        block: u32,
-    ) {
-        if self.summaries.has(block) && self.erase.insert(block) {
-            effects.warn(format!("Message block {block}.blk is damaged, but has lost no message"));
-            index.mark_stale();
-        }
-    }
-
-    /// Removes any copy of a message from the journal. All messages must be durable. This requires
-    /// a checkpoint of the server's whole journal, which also removes the copies of all other
-    /// messages stored so far.
-    pub(super) fn scrub_journal(
-        &mut self,
-        files: &StoreFiles,
-        totals: &Totals,
-        seq: u64,
-    ) -> StoreResult<()> {
-        if seq > self.scrubbed_through {
-            let scrubbed = files.disk().journal().map_or(Ok(true), Journal::scrub);
-            if scrubbed.map_err(|error| disk_error("sync", &files.paths().msgs, &error))? {
-                self.scrubbed_through = totals.last.seq;
-            }
-        }
-        Ok(())
-    }
-}
 
 fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
@@ -289,31 +136,6 @@ impl FileStore {
         Ok(())
     }
 
-    /// Returns the number of the block whose key should be written in advance. That is the next
-    /// block, once the last block is a quarter full and growing.
-    fn wanted_key(&self) -> Option<u32> {
-        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size.get() / 4;
-        let index = self.maintenance.missing_key(&self.keys, &self.blocks)?;
-        (self.index.is_stale() && self.blocks.back().is_some_and(is_due)).then_some(index)
-    }
-
-    pub(super) fn write_key_ahead(&mut self, index: u32) -> StoreResult<()> {
-        self.settle_purge()?;
-        // After an error, creating the block retries the write and reports the error.
-        let key = self
-            .keys
-            .create_key_in(
-                &self.files,
-                &mut self.syncs,
-                &self.config.name,
-                &self.files.paths().msgs.clone(),
-                index,
-            )
-            .unwrap_or_default();
-        self.maintenance.next_key = Some(NextKey { index, key });
-        Ok(())
-    }
-
     fn write_index_if_small(&mut self) -> StoreResult<()> {
         let deletes: u64 = self.blocks.iter().map(|block| block.deleted.len()).sum();
         let displaced: u64 = self.blocks.iter().map(|block| block.displaced.len()).sum();
@@ -378,18 +200,4 @@ impl FileStore {
         }
         Ok(())
     }
-}
-
-/// Whether a block's file starts like a compressed one.
-pub(super) fn file_is_compressed(files: &StoreFiles, block: &Block) -> std::io::Result<bool> {
-    let path = files.paths().block(block.index);
-    let file = files.disk().open(&path, OpenMode::Read)?;
-    let mut start = [0u8; 5];
-    if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
-        return Ok(false);
-    }
-    if let Some(key) = &block.key {
-        key.apply_keystream(&mut start, 0);
-    }
-    Ok(compression::is_compressed(&start))
 }

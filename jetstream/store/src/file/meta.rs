@@ -3,18 +3,18 @@
 
 use std::path::PathBuf;
 
-use super::files::disk_error;
+use super::FileStore;
+use super::block_size::MIN_BLOCK_SIZE;
+use super::files::{MAX_BLOCK_SIZE, disk_error};
 use super::record::NamedHash;
 use super::store_files::StoreFiles;
 use super::store_keys::StoreKeys;
 use super::sync_order::SyncOrder;
-use super::{FileStore, MAX_BLOCK_SIZE};
 use crate::error::{StoreError, StoreResult};
 use jetstream_api::config::{RetentionPolicy, StreamConfig, StreamMeta};
 use jetstream_disk::{replace_together, replace_with_key, stage_together};
 use jetstream_util::time::DateTime;
 
-pub(super) const MIN_BLOCK_SIZE: u64 = 32_000;
 const MEDIUM_BLOCK_SIZE: u64 = 4 << 20;
 const ENCRYPTED_BLOCK_SIZE: u64 = 2 << 20;
 const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;

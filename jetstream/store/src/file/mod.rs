@@ -61,32 +61,49 @@ mod block_index;
 mod block_list;
 mod block_repair;
 mod block_scan;
+mod block_search;
 mod block_size;
 mod block_source;
+mod block_use;
 mod cache;
 mod checkpoint;
 mod cold;
 mod compaction;
 pub mod compression;
+mod costs;
 mod counts;
+mod displacements;
 mod effects;
 pub mod encryption;
 mod epochs;
+mod eviction;
 mod expiry;
 mod failure;
 mod files;
 mod full_disk;
+mod full_disk_purge;
 mod index_check;
+mod index_file;
 mod kept_records;
+mod load;
+mod loaded_search;
 mod loss_check;
 mod lost;
+mod maintenance_plan;
+mod marks;
+mod next_key;
 mod pending_erasures;
+mod publish;
 mod search;
+mod snapshot_flag;
 mod source_file;
+mod space_reserve;
 mod store_files;
 mod store_keys;
 mod subjects;
+mod summary_removal;
 mod summary_upkeep;
+mod suspect_blocks;
 mod timers;
 mod totals;
 // Checksums are most of the cost of storing; the module explains its unsafe code.
@@ -134,11 +151,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use self::block::Mark;
 use self::block_list::BlockList;
 use self::block_size::BlockSize;
+use self::block_source::BlockSource;
+use self::cold::ColdReader;
 use self::effects::Effects;
 use self::encryption::EncryptionConfig;
 use self::lost::LostMessages;
@@ -163,12 +180,10 @@ use jetstream_util::parallel::{ParallelFor, in_turn};
 use jetstream_util::time::{DateTime, Timestamp};
 
 pub use self::epochs::forget_stored_epochs;
-pub use self::files::disk_error;
+pub use self::files::{MAX_BLOCK_SIZE, disk_error};
 pub use self::meta::block_size_for;
 pub use self::raft_log::SuspendedLog;
 
-/// The largest block size that is accepted, in bytes.
-pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 /// How long a loaded block stays in memory after its last use.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// The default for `summaries_from`. A stream with fewer blocks is quick to read, and its blocks
@@ -176,10 +191,6 @@ pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 const DEFAULT_SUMMARIES_FROM: usize = 8;
 /// The default for `max_spare_tombstones`: 300 kB, which take about as long to write as a sync.
 const DEFAULT_SPARE_TOMBSTONES: u64 = 10_000;
-/// Buffered bytes at which the store writes to the file without waiting for a flush.
-const FLUSH_THRESHOLD: u64 = 256 << 10;
-/// The cost that a quick read is charged for a lookup in a block's index.
-const COST_OF_INDEX_LOOKUP: u64 = 256;
 
 /// The options for opening a store. The stream's own settings are in its [`StreamConfig`].
 pub struct FileStoreOptions {
@@ -272,18 +283,6 @@ impl FileStoreOptions {
     }
 }
 
-/// The entry of a subject in the stream-wide subject tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SubjectInfo {
-    total: u64,
-    /// No block below this one holds the subject.
-    first_block: u32,
-    last_block: u32,
-    /// The subject's last sequence, or 0 if the sequence must be looked up in the subject's last
-    /// block.
-    last: u64,
-}
-
 /// The file store of one stream. The module documentation gives its durability rules.
 pub struct FileStore {
     files: StoreFiles,
@@ -317,9 +316,9 @@ pub struct FileStore {
 
     failed: failure::Failure,
     overdue_limits: OverdueLimits,
-    displacements: limits::Displacements,
+    displacements: crate::file::displacements::Displacements,
     erasures: PendingErasures,
-    room: full_disk::SpaceReserve,
+    room: crate::file::space_reserve::SpaceReserve,
     closed: bool,
     syncs: sync_order::SyncOrder,
     index: index_state::IndexState,
@@ -328,10 +327,10 @@ pub struct FileStore {
     surcharge: surcharge::Surcharge,
     /// The latest time passed to any call.
     now: i64,
-    maintenance: maintenance::Maintenance,
+    maintenance: crate::file::maintenance_plan::Maintenance,
     reclaimer: reclaimer::Reclaimer,
     expiry: timers::Expiry,
-    snapshots: snapshot::SnapshotFlag,
+    snapshots: crate::file::snapshot_flag::SnapshotFlag,
 }
 
 impl fmt::Debug for FileStore {
@@ -386,84 +385,6 @@ impl FileStore {
         NamedHash::for_block(&self.config.name, index)
     }
 
-    /// Loads and indexes a block. Live messages without a valid record are removed and reported as
-    /// lost.
-    fn load_block(&mut self, position: usize) -> StoreResult<()> {
-        self.load_block_with(position, Self::declare_lost)
-    }
-
-    /// Loads and indexes a block, and passes the live messages without a valid record to `on_loss`.
-    fn load_block_with(
-        &mut self,
-        position: usize,
-        on_loss: fn(&mut Self, usize, block::MissingRecords),
-    ) -> StoreResult<()> {
-        let now = self.now;
-        let Some(block) = self.blocks.get_mut(position) else {
-            return Err(StoreError::NoMessageBlock);
-        };
-        self.cache.record_read(block, now);
-        if block.is_loaded() {
-            return Ok(());
-        }
-
-        self.meter.spend_slowly(block.raw_len)?;
-        self.settle_purge()?;
-        let block = &mut self.blocks[position];
-        let load = self.cache.budget().begin_load(block.raw_len);
-        self.cache.record_miss(block, now);
-        let path = self.files.paths().block(block.index);
-        let mut content = match files::read_block(
-            self.files.disk().as_ref(),
-            &path,
-            block.key.as_ref(),
-            &block.hash,
-        ) {
-            Ok(content) => {
-                block.packed = content.compressed;
-                content.data
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-            Err(error) => {
-                self.unreadable = Some(block.index);
-                return Err(self.read_failed(disk_error("read", &path, &error)));
-            }
-        };
-
-        match &mut block.loaded {
-            Some(loaded) => {
-                // The newest records are already in memory. Only the earlier records come from the
-                // file.
-                content.truncate(loaded.start);
-                loaded.prepend(content);
-            }
-            None => block.loaded = Some(block::LoadedRecords::whole(content)),
-        }
-
-        block.table = None;
-        let damage = block.index_and_find_damage();
-        let index = block.index;
-        // Release the permission to load first, because handling corruption loads further blocks.
-        drop(load);
-        self.cache.arm(now);
-        match damage {
-            None => {}
-            Some(missing) if missing.sequences.is_empty() => {
-                self.maintenance.plan_mending(&mut self.effects, &mut self.index, index)
-            }
-            Some(missing) => {
-                on_loss(self, position, missing);
-                // Counting the subjects of all blocks may have evicted this block, and a search
-                // would then miss its intact messages.
-                if self.blocks.get(position).is_some_and(|block| !block.is_loaded()) {
-                    return self.load_block_with(position, on_loss);
-                }
-            }
-        }
-        self.cache.shrink(&mut self.blocks, position, now);
-        Ok(())
-    }
-
     /// Reports a failed read to the store's owner, and returns the error.
     fn read_failed(&mut self, error: StoreError) -> StoreError {
         // A RAFT log gets the original error, because the log has its own rules for which errors it
@@ -473,139 +394,6 @@ impl FileStore {
             self.effects.push_back(StoreEffect::ReadFailed(error.clone()));
         }
         error
-    }
-
-    /// Loads a block whose subjects are then looked up in its index.
-    fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
-        self.load_block(position)?;
-        self.blocks.pay_for_index(&self.meter, position)
-    }
-
-    /// Removes messages with damaged records from the totals, and reports them as lost.
-    fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
-        self.subtract_lost(position, missing);
-        // The subjects of the lost messages are unknown, so all subjects are recounted.
-        self.rebuild_subjects();
-    }
-
-    /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
-    fn subtract_lost(&mut self, position: usize, missing: block::MissingRecords) {
-        let Some(block) = self.blocks.get_mut(position) else { return };
-        let count = missing.sequences.len() as u64;
-        let bytes = block.bytes.saturating_sub(missing.live_bytes);
-
-        for seq in &missing.sequences {
-            block.deleted.insert(*seq);
-        }
-        block.messages = block.messages.saturating_sub(count);
-        block.bytes = missing.live_bytes;
-        // The block's highest record may be one of the corrupt records.
-        block.highest_seq = 0;
-        let index = block.index;
-        if block.messages == 0 {
-            block.set_empty();
-        } else if let Some(first) = block.deleted.next_absent(block.first.seq) {
-            block.first.seq = first;
-            block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
-            block.deleted.remove_below(first);
-        }
-
-        self.totals.messages = self.totals.messages.saturating_sub(count);
-        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
-        self.lost.add(&missing.sequences, bytes);
-        self.lost.save(&self.files, &mut self.effects);
-        self.totals.select_first(&self.blocks);
-        self.index.mark_stale();
-
-        let (low, high) = (missing.sequences.first(), missing.sequences.last());
-        self.effects.warn(format!(
-            "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
-             sequences {} and {} cannot be read",
-            low.copied().unwrap_or_default(),
-            high.copied().unwrap_or_default()
-        ));
-        self.lost.report_unreadable(&mut self.effects);
-        self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
-
-        if let Err(error) = self.retire_summary(position) {
-            self.effects.warn(format!("The next start may overlook the damage: {error}"));
-        }
-    }
-
-    /// Recounts all subjects from the blocks, after the loss of messages whose subjects are
-    /// unknown.
-    fn rebuild_subjects(&mut self) {
-        // A quick read that has found damage must not give up halfway.
-        let meter = std::mem::take(&mut self.meter);
-        let counted = self.count_subjects();
-        self.meter = meter;
-        let Err(error) = counted else { return };
-
-        // The old entries still cover all blocks of their subjects, so lookups stay correct. Their
-        // totals are too high, and must not be used for the limits or written to the index file.
-        std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
-            self.subjects
-                .insert(subject, SubjectInfo { last: remove::LAST_BLOCK_IS_BOUND, ..*info });
-            true
-        });
-        self.fail(error);
-    }
-
-    /// Replaces the subject tree, if all blocks can be read.
-    fn count_subjects(&mut self) -> StoreResult<()> {
-        let mut subjects = Subjects::default();
-        for position in 0..self.blocks.len() {
-            let was_loaded = self.blocks[position].is_loaded();
-            if self.blocks[position].is_empty() {
-                continue;
-            }
-
-            let block = &self.blocks[position];
-            if let Some(listed) = self.source().listed_subjects(block) {
-                for it in listed.iter() {
-                    subjects.add_many(it.subject, it.total, block.index);
-                }
-                continue;
-            }
-
-            // Use `subtract_lost`, which does not recount the subjects. A nested recount for each
-            // corrupt block would overflow the stack.
-            let messages = self.totals.messages;
-            self.load_block_with(position, Self::subtract_lost)?;
-            let is_damaged = self.totals.messages != messages;
-            let block = &mut self.blocks[position];
-            let index = block.index;
-            if let Some(loaded) = &mut block.loaded {
-                loaded.visit_subjects(|subject, messages| {
-                    subjects.add_many(subject, messages, index);
-                });
-            }
-            if !was_loaded && !is_damaged && position + 1 < self.blocks.len() {
-                self.blocks[position].unload();
-            }
-        }
-        self.subjects = subjects;
-        Ok(())
-    }
-
-    /// Looks up the timestamp of a block's first message, if the timestamp is not known.
-    fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
-        let Some(block) = self.blocks.get(position) else { return Ok(()) };
-        if block.is_empty() || block.first.timestamp != 0 {
-            return Ok(());
-        }
-        let first = block.first.seq;
-        if let Some(record) = self.cold().read_cold(position, first) {
-            self.blocks[position].first.timestamp = record.raw.timestamp;
-            return Ok(());
-        }
-        self.load_block(position)?;
-        if let Some(block) = self.blocks.get_mut(position)
-            && let Some(timestamp) = block.timestamp(block.first.seq)
-        {
-            block.first.timestamp = timestamp;
-        }
-        Ok(())
     }
 
     fn state_without_lists(&self) -> StreamState {
@@ -657,6 +445,28 @@ impl FileStore {
         if !self.closed {
             self.cache.check_invariants(&self.blocks);
         }
+    }
+
+    #[inline]
+    fn cold(&mut self) -> ColdReader<'_> {
+        ColdReader {
+            files: &self.files,
+            meter: &self.meter,
+            subjects: &self.subjects,
+            index_bytes: &self.index_bytes,
+            blocks: &mut self.blocks,
+            cache: &mut self.cache,
+            summaries: &mut self.maintenance.summaries,
+            effects: &mut self.effects,
+            block_size: self.block_size.get(),
+            is_bucket: self.config.max_msgs_per_subject > 0,
+            is_log: self.is_log,
+            now: self.now,
+        }
+    }
+
+    fn source(&self) -> BlockSource<'_> {
+        BlockSource::new(&self.files, &self.keys, &self.config.name, &self.maintenance.summaries)
     }
 }
 

@@ -66,18 +66,6 @@ impl FileStore {
         }
     }
 
-    /// Writes the key of the next block, if a record of that length would start the block.
-    pub(super) fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
-        if let Some(index) = self.maintenance.missing_key(&self.keys, &self.blocks)
-            && self.failed.is_none()
-            && !self.last_block_takes(bytes)
-        {
-            self.meter.spend_slowly(0)?;
-            self.write_key_ahead(index)?;
-        }
-        Ok(())
-    }
-
     fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
         if let Some(max) = limit(self.config.max_msgs_per_subject)
             && self.subjects.find(subject).is_some_and(|info| info.total >= max)
@@ -105,31 +93,6 @@ impl FileStore {
         Ok(())
     }
 
-    /// Prepares the removal of a message from a compressed block, which cannot be read in pieces.
-    /// If the block has a message table, the table is loaded and serves all removals from the
-    /// block. Otherwise a read window is kept, which serves the next removals even if the block is
-    /// evicted.
-    pub(super) fn unpack_for_removal(&mut self, position: usize, seq: u64) -> StoreResult<()> {
-        let block = &mut self.blocks[position];
-        if !block.packed {
-            return Ok(());
-        }
-        if block.is_loaded() || block.table.is_some() {
-            self.cache.record_read(block, self.now);
-            return Ok(());
-        }
-        // Removing a block's first message also needs the timestamp of the next message.
-        let next = if block.first.seq == seq { block.next_live(seq + 1) } else { None };
-        let mut needed = [Some(seq), next].into_iter().flatten();
-        if needed.all(|seq| self.cache.find(block.index, seq, self.now).is_some()) {
-            return Ok(());
-        }
-
-        self.load_outlines_for_removal(position)?;
-        self.cold().keep_unpacked_window(position, seq);
-        Ok(())
-    }
-
     /// Prepares a requested removal, for which the message table is enough. After startup,
     /// retention calls this for every delivered message, and usually needs only the message's
     /// subject.
@@ -140,19 +103,6 @@ impl FileStore {
         } else if self.blocks[position].table.is_some() || !self.cold().removes_cold(position, seq)
         {
             self.load_outlines_for_removal(position)?;
-        }
-        Ok(())
-    }
-
-    fn load_outlines_for_removal(&mut self, position: usize) -> StoreResult<()> {
-        let had_table = self.blocks[position].table.is_some();
-        self.load_outlines(position)?;
-
-        // Count the load of the table as a cache miss, so that the cache grows if removals in many
-        // different blocks keep evicting each other's tables.
-        let block = &mut self.blocks[position];
-        if !had_table && block.table.is_some() {
-            self.cache.record_miss(block, self.now);
         }
         Ok(())
     }

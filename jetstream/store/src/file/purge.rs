@@ -7,16 +7,16 @@ use bytes::Bytes;
 use super::FileStore;
 use super::block::{Block, LoadedRecords, Mark};
 use super::cold::index_search::SearchPlan;
-use super::cold::point_read::COST_OF_SEEK;
+use super::costs::COST_OF_SEEK;
 use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
-use super::lookup::{Candidate, MAX_REQUESTED, visit_matches};
+use super::loaded_search::visit_matches;
 use super::reclaimer::{Reclaimer, URGENT_BYTES};
-use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, RecordKind};
+use super::record::{EMPTY_RECORD_LEN, RecordKind};
 use super::remove::Removal;
-use super::scan::{ScanItem, scan_verified};
+use super::scan::{each_record, highest};
 use super::store_files::StoreFiles;
-use super::subjects::MatchCount;
+use super::subjects::{Candidate, MAX_REQUESTED, MatchCount};
 use super::totals::Totals;
 use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
@@ -1054,28 +1054,5 @@ fn cut_file(
 fn is_raw_file(files: &StoreFiles, block: &Block) -> bool {
     let path = files.paths().block(block.index);
     files.disk().metadata(&path).is_ok_and(|found| found.len == block.raw_len)
-        && matches!(super::maintenance::file_is_compressed(files, block), Ok(false))
-}
-
-/// The highest sequence of the records of a block.
-pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
-    let mut highest = 0;
-    each_record(content, hash, |raw, _| highest = highest.max(raw.seq));
-    highest
-}
-
-/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose
-/// the records after it.
-pub(super) fn each_record(
-    content: &[u8],
-    hash: &NamedHash,
-    mut visit: impl FnMut(&RawRecord, &[u8]),
-) {
-    scan_verified(content, hash, &mut |item| {
-        if let ScanItem::Record(at, record) = item
-            && let Some(bytes) = content.get(at..at + record.len)
-        {
-            visit(record, bytes);
-        }
-    });
+        && matches!(crate::file::store_files::file_is_compressed(files, block), Ok(false))
 }

@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 
-use super::cold::point_read::ColdRecord;
 use super::record::{NamedHash, RawRecord, RecordKind, RecordRun};
 use jetstream_util::clock::ClockStep;
 
@@ -128,4 +127,12 @@ impl Windows {
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
+}
+
+/// A verified record that was read without loading its block.
+#[derive(Debug, Clone)]
+pub(in crate::file) struct ColdRecord {
+    pub raw: RawRecord,
+    /// The record's bytes up to the end of its payload.
+    pub bytes: Bytes,
 }

@@ -141,8 +141,8 @@ impl FileStore {
         if let Some(last_block) = numbers.last() {
             self.lost.report_missing_end(
                 &mut self.effects,
-                &self.maintenance.summaries,
                 *last_block,
+                self.maintenance.summaries.has(*last_block),
                 prior,
             );
         }

@@ -15,8 +15,7 @@ use std::collections::BTreeMap;
 
 use super::block::Block;
 use super::block_list::BlockList;
-use super::block_size::BlockSize;
-use super::meta::MIN_BLOCK_SIZE;
+use super::block_size::{BlockSize, MIN_BLOCK_SIZE};
 use super::record::EMPTY_RECORD_LEN;
 use jetstream_util::clock::ClockStep;
 

@@ -11,17 +11,19 @@ use std::path::Path;
 use super::block::Mark;
 use super::block_size::BlockSize;
 use super::cache::BlockCache;
+use super::displacements::Displacements;
+use super::files::MAX_BLOCK_SIZE;
 use super::index_check::IndexCheck;
 use super::index_db::{IndexError, IndexFile};
-use super::limits::Displacements;
-use super::maintenance::Maintenance;
+use super::maintenance_plan::Maintenance;
 use super::record::NamedHash;
 use super::source_file::SourceFile;
 use super::store_files::StoreFiles;
 use super::store_keys::StoreKeys;
+use super::subjects::SubjectInfo;
 use super::summaries::Summaries;
 use super::totals::Totals;
-use super::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, SubjectInfo, meta};
+use super::{FileStore, FileStoreOptions, meta};
 use crate::StoreEffect;
 use crate::error::{StoreError, StoreResult};
 use crate::read_budget::ReadMeter;
@@ -190,13 +192,13 @@ impl FileStore {
                 let is_single = numbers.len() == 1 && !self.maintenance.trash;
                 let synced = if is_single { synced_through } else { None };
                 if synced.is_none() {
-                    self.files.sync_found(&self.maintenance.summaries, &numbers)?;
+                    self.files.sync_found(&numbers, |it| self.maintenance.summaries.has(it))?;
                 }
                 unused_summaries =
                     self.recover_from_blocks(&entries, prior.as_deref(), parallel_for)?;
                 if synced.is_some_and(|last| last.get() != self.totals.last.seq) {
-                    self.files
-                        .sync_found(&self.maintenance.summaries, &self.files.block_numbers()?)?;
+                    let numbers = self.files.block_numbers()?;
+                    self.files.sync_found(&numbers, |it| self.maintenance.summaries.has(it))?;
                 }
                 if let Some(prior) = prior.filter(|it| self.may_lack_tombstones(it)) {
                     self.epochs.mark_outdated();

@@ -10,17 +10,14 @@ use super::append::Placement;
 use super::block::{Block, Mark};
 use super::files::{disk_error, replace_block};
 use super::full_disk::NoFiller;
-use super::purge::highest;
 use super::record::{RawRecord, erase_in_place};
+use super::scan::highest;
 use super::{FileStore, compression};
 use crate::error::{StoreError, StoreResult};
 use crate::{RandomSource, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::MessageTtl;
 use jetstream_util::work_counter;
-
-/// The value of `SubjectInfo::last` when even the subject's last block is only an upper bound.
-pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 
 /// The reason why a message is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -369,14 +366,6 @@ impl FileStore {
         Ok(Some((raw, Bytes::copy_from_slice(before))))
     }
 
-    /// Checks every record of a block, after one was found damaged.
-    pub(super) fn find_damage(&mut self, position: usize) {
-        let missing = self.blocks[position].index_loaded_verifying();
-        if let Some(missing) = missing {
-            self.declare_lost(position, missing);
-        }
-    }
-
     /// Removes all messages of a block from the totals and indexes. Returns their count and bytes.
     pub(super) fn empty_block(&mut self, position: usize, why: Removal) -> StoreResult<(u64, u64)> {
         self.forget_subjects_and_ttls(position)?;
@@ -559,14 +548,5 @@ impl FileStore {
         self.reclaimer.record_dropped(&block);
         self.maintenance.forget_block(block.index);
         self.syncs.drop_block(block, self.files.paths());
-    }
-
-    /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
-    /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
-    pub(super) fn preserve_last_sequence(&mut self) -> StoreResult<()> {
-        if self.blocks.last_is_recorded(&self.totals) {
-            return Ok(());
-        }
-        self.append_tombstone(self.totals.last.seq, self.totals.last.timestamp)
     }
 }

@@ -6,40 +6,17 @@
 //! reports it as deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use parking_lot::Mutex;
-
+use super::FileStore;
 use super::block::{MAX_SPAN, Mark};
-use super::purge::each_record;
 use super::record::{NewRecord, RecordKind};
-use super::remove::LAST_BLOCK_IS_BOUND;
-use super::{FileStore, SubjectInfo};
+use super::scan::each_record;
+use super::subjects::{LAST_BLOCK_IS_BOUND, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
 use crate::{NewMessage, RestoredMessage, ScrubProgress, StoreEffect};
 use jetstream_api::headers;
 use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_util::time::Timestamp;
-
-/// The blocks in which a reader has found corruption that the reader cannot record itself. An
-/// example of such a reader is a backup on another thread. The store's maintenance scrubs these
-/// blocks. Clones share the set.
-#[derive(Debug, Default, Clone)]
-pub(super) struct SuspectBlocks(Arc<Mutex<BTreeSet<u32>>>);
-
-impl SuspectBlocks {
-    pub(super) fn report(&self, index: u32) {
-        self.0.lock().insert(index);
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-
-    fn pop(&self) -> Option<u32> {
-        self.0.lock().pop_first()
-    }
-}
 
 impl FileStore {
     /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.

@@ -122,6 +122,29 @@ fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
     }
 }
 
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose
+/// the records after it.
+pub(super) fn each_record(
+    content: &[u8],
+    hash: &NamedHash,
+    mut visit: impl FnMut(&RawRecord, &[u8]),
+) {
+    scan_verified(content, hash, &mut |item| {
+        if let ScanItem::Record(at, record) = item
+            && let Some(bytes) = content.get(at..at + record.len)
+        {
+            visit(record, bytes);
+        }
+    });
+}
+
+/// The highest sequence of the records of a block.
+pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
+    let mut highest = 0;
+    each_record(content, hash, |raw, _| highest = highest.max(raw.seq));
+    highest
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

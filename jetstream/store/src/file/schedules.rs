@@ -9,8 +9,8 @@
 
 use super::FileStore;
 use super::message_table::Outline;
-use super::purge::each_record;
 use super::record::RecordKind;
+use super::scan::each_record;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;

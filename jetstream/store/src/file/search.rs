@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use super::FileStore;
 use super::block_index::BlockIndex;
 use super::cold::growing_index::index_in_memory;
 use super::cold::index_search::SearchPlan;
-use super::lookup::Candidate;
-use super::{COST_OF_INDEX_LOOKUP, FileStore};
+use super::costs::COST_OF_INDEX_LOOKUP;
+use super::subjects::Candidate;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::read_budget::COST_OF_VISIT;

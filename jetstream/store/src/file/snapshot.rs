@@ -5,10 +5,9 @@
 //! messages that were since removed; in that case the index would be stale and is left out.
 
 use std::collections::VecDeque;
-use std::io::{self, Read};
+use std::io;
+use std::io::Read;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -20,26 +19,14 @@ use super::files::read_block;
 use super::index_db::IndexFile;
 use super::meta::{meta_json, sum_text};
 use super::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
-use super::repair::SuspectBlocks;
 use super::scan::{ScanItem, scan_verified};
+use super::snapshot_flag::RunningGuard;
+use super::suspect_blocks::SuspectBlocks;
 use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
 use crate::{ConsumerSnapshot, Snapshot, SnapshotRequest};
 use jetstream_disk::SharedDisk;
 use jetstream_util::time::Timestamp;
-
-/// Whether a snapshot is in progress; shared with its archive.
-#[derive(Debug, Default, Clone)]
-pub(super) struct SnapshotFlag(Arc<AtomicBool>);
-
-/// Marks the snapshot as running until it is dropped.
-struct RunningGuard(SnapshotFlag);
-
-impl Drop for RunningGuard {
-    fn drop(&mut self) {
-        self.0.0.store(false, Ordering::Release);
-    }
-}
 
 /// An item still to be added to the archive.
 enum Part {
@@ -187,10 +174,9 @@ impl FileStore {
     /// Syncs everything appended so far, then starts a snapshot.
     pub(super) fn take_snapshot(&mut self, request: &SnapshotRequest) -> StoreResult<Snapshot> {
         self.writable()?;
-        if self.snapshots.0.swap(true, Ordering::AcqRel) {
+        let Some(guard) = self.snapshots.start() else {
             return Err(StoreError::SnapshotInProgress);
-        }
-        let guard = RunningGuard(self.snapshots.clone());
+        };
 
         if request.check_messages {
             self.check_all()?;

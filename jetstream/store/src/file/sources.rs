@@ -2,8 +2,8 @@
 //! has the rules.
 
 use super::FileStore;
-use super::purge::each_record;
 use super::record::RecordKind;
+use super::scan::each_record;
 use crate::error::StoreResult;
 use jetstream_api::config::StreamSource;
 use jetstream_util::time::Timestamp;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use super::block::Block;
 use super::block_list::BlockList;
-use super::cold::point_read::COST_OF_SEEK;
+use super::compression;
+use super::costs::COST_OF_SEEK;
 use super::encryption::{AssetKey, EncryptionConfig};
 use super::files::{Paths, disk_error, numbered, numbers_of, read_block};
-use super::purge::highest;
-use super::summaries::Summaries;
+use super::scan::highest;
 use super::sync_order::SyncOrder;
 use crate::error::{StoreError, StoreResult};
 use crate::read_budget::ReadMeter;
@@ -334,10 +334,14 @@ impl StoreFiles {
     /// Syncs the files of a store that was not closed cleanly, because everything that recovery
     /// finds counts as durable. The sync at server startup does not cover a store that has failed
     /// since then, for example on a full disk, and is reopened.
-    pub(super) fn sync_found(&self, summaries: &Summaries, numbers: &[u32]) -> StoreResult<()> {
+    pub(super) fn sync_found(
+        &self,
+        numbers: &[u32],
+        has_summary: impl Fn(u32) -> bool,
+    ) -> StoreResult<()> {
         let mut job = DiskJob::default();
         for &number in numbers {
-            if !summaries.has(number) {
+            if !has_summary(number) {
                 job.sync_named(self.disk.clone(), self.paths.block(number));
             }
         }
@@ -372,4 +376,18 @@ impl StoreFiles {
 /// Returns the path of the hard link to a block in the backup directory `place`.
 pub(super) fn kept_path(place: &Path, block: &Block) -> PathBuf {
     place.join(format!("{}.blk", block.index))
+}
+
+/// Whether a block's file starts like a compressed one.
+pub(super) fn file_is_compressed(files: &StoreFiles, block: &Block) -> std::io::Result<bool> {
+    let path = files.paths().block(block.index);
+    let file = files.disk().open(&path, OpenMode::Read)?;
+    let mut start = [0u8; 5];
+    if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
+        return Ok(false);
+    }
+    if let Some(key) = &block.key {
+        key.apply_keystream(&mut start, 0);
+    }
+    Ok(compression::is_compressed(&start))
 }

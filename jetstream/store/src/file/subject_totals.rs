@@ -6,13 +6,13 @@
 //! grouped by table: each table is small enough to stay in the CPU cache, and threads that read
 //! different blocks rarely contend for one.
 
-use parking_lot::Mutex;
-
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
-use sublist::stree::SubjectTree;
+use parking_lot::Mutex;
 
-use super::SubjectInfo;
+use super::block_index::word_at;
+use super::subjects::SubjectInfo;
+use sublist::stree::SubjectTree;
 
 #[derive(Debug)]
 struct Entry {
@@ -131,15 +131,6 @@ impl SubjectTotals {
 fn common_start<'a>(a: &'a [u8], b: &[u8]) -> &'a [u8] {
     let len = a.iter().zip(b).take_while(|(a, b)| a == b).count();
     a.get(..len).unwrap_or_default()
-}
-
-/// The eight bytes from `at` on, zero-padded, as a big-endian integer that sorts like the bytes.
-pub(super) fn word_at(name: &[u8], at: usize) -> u64 {
-    let rest = name.get(at..).unwrap_or_default();
-    let mut word = [0; 8];
-    let len = rest.len().min(word.len());
-    word[..len].copy_from_slice(&rest[..len]);
-    u64::from_be_bytes(word)
 }
 
 impl Table {

@@ -5,18 +5,21 @@
 
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
-use sublist::stree::SubjectTree;
-
-use super::SubjectInfo;
 use super::block::Block;
 use super::index_db::{IndexedSubject, IndexedSubjects};
-use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes};
-use super::remove::LAST_BLOCK_IS_BOUND;
 use super::subject_index::SubjectHash;
 use super::totals::Totals;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::read_budget::ReadMeter;
+use sublist::stree::SubjectTree;
+
+/// The value of `SubjectInfo::last` when even the subject's last block is only an upper bound.
+pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
+
+/// The maximum number of subjects looked up one by one in a block's index; for more, the records
+/// are scanned.
+pub(super) const MAX_REQUESTED: usize = 2048;
 
 /// What the subject tree knows about the messages that match a filter.
 pub(super) struct MatchCount {
@@ -265,4 +268,37 @@ impl DerefMut for Subjects {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.0
     }
+}
+
+/// The entry of a subject in the stream-wide subject tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SubjectInfo {
+    pub(super) total: u64,
+    /// No block below this one holds the subject.
+    pub(super) first_block: u32,
+    pub(super) last_block: u32,
+    /// The subject's last sequence, or 0 if the sequence must be looked up in the subject's last
+    /// block.
+    pub(super) last: u64,
+}
+
+/// A matching subject, with the range of blocks that may hold it.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub subject: Box<[u8]>,
+    pub hash: SubjectHash,
+    pub total: u64,
+    pub first_block: u32,
+    pub last_block: u32,
+}
+
+impl Candidate {
+    pub(super) fn may_be_in(&self, block: u32) -> bool {
+        self.first_block <= block && block <= self.last_block
+    }
+}
+
+/// Returns whether the subject tree can index `subject`.
+pub(super) fn sublist_indexes(subject: &[u8]) -> bool {
+    !subject.is_empty() && sublist::stree::SubjectTree::<()>::is_indexable(subject)
 }

@@ -15,21 +15,21 @@
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
 //! The `summaries` module defines when a block has a summary.
 
-use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
 use super::block::{Block, Mark};
-use super::block_index::{BlockIndex, EncodedIndex, Pages};
+use super::block_index::{BlockIndex, EncodedIndex, Pages, SubjectGroups};
 use super::block_scan::{BlockScan, Findings, Tombstone};
-use super::cold::point_read::Marks;
 use super::encryption::AssetKey;
 use super::files::MAX_BLOCK_CONTENT;
 use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
+use super::marks::Marks;
 use super::message_table::MessageTable;
 use super::record::{CHECKSUM_LEN, Checksum};
 use super::summary_cache::SummaryCache;
-use super::summary_file::{self, Part};
+use super::summary_file;
+use super::summary_file::Part;
 use crate::RandomSource;
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_disk::{Disk, OpenMode, read_full_at};
@@ -39,32 +39,6 @@ use jetstream_util::varint::{put_uvarint, put_varint, take_uvarint, take_varint}
 const VERSION: u8 = 4;
 const COMPRESSED: u8 = 1;
 const WITHOUT_IDS: u8 = 2;
-
-/// The subjects of a block's messages, grouped.
-pub(super) struct SubjectGroups<'a> {
-    /// Each subject with the number of its messages, in the order of their first messages.
-    pub counts: Vec<(&'a [u8], u64)>,
-    /// For each message, the index of its subject in `counts`.
-    pub places: Vec<usize>,
-}
-
-impl<'a> SubjectGroups<'a> {
-    /// Groups the subjects of consecutive messages.
-    pub(super) fn of(subjects: &[&'a [u8]]) -> SubjectGroups<'a> {
-        let mut known = HashMap::with_hasher(ahash::RandomState::new());
-        let mut counts: Vec<(&[u8], u64)> = Vec::new();
-        let mut places = Vec::with_capacity(subjects.len());
-        for run in subjects.chunk_by(|a, b| a == b) {
-            let place = *known.entry(run[0]).or_insert(counts.len());
-            if place == counts.len() {
-                counts.push((run[0], 0));
-            }
-            counts[place].1 += run.len() as u64;
-            places.extend(std::iter::repeat_n(place, run.len()));
-        }
-        SubjectGroups { counts, places }
-    }
-}
 
 /// The result of scanning a block that is intact and does not depend on earlier blocks.
 pub(super) struct Summary {

@@ -14,9 +14,9 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use super::MAX_BLOCK_SIZE;
 use super::block::Block;
 use super::block_index::EncodedIndex;
+use super::files::MAX_BLOCK_SIZE;
 use super::record::CHECKSUM_LEN;
 use crate::RandomSource;
 use jetstream_disk::{Disk, DiskFile, OpenMode, read_full_at};

@@ -2,13 +2,9 @@
 //! the rules and the state.
 
 use super::FileStore;
-use super::block_scan::Tombstone;
-use super::files::disk_error;
-use super::lookup::LOADED_DISCOUNT;
-use super::maintenance::Maintenance;
+use super::maintenance_plan::Maintenance;
 use super::summaries::SummaryWriter;
-use crate::error::{StoreError, StoreResult};
-use jetstream_disk::remove_file_if_exists;
+use crate::error::StoreResult;
 
 /// The maximum number of blocks that one tick summarises before the store is returned to the
 /// stream.
@@ -29,32 +25,6 @@ const REMOVALS_PER_SYNC: usize = 8;
 const REMOVALS_PER_TICK: usize = 256;
 
 impl FileStore {
-    /// Ensures that `Block::outline` works for all live messages of a block. Loads the block
-    /// itself only if the block has no valid table.
-    pub(super) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
-        let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
-        if block.table.is_none() {
-            if block.is_loaded() || !self.maintenance.summaries.is_available(block.index) {
-                return self.load_block(position);
-            }
-            self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
-            let summary = self.source().summary_unless_loaded(block);
-            let table =
-                summary.as_ref().and_then(|summary| self.source().read_table(summary, block));
-            let Some((summary, table)) = summary.zip(table) else {
-                return self.load_block(position);
-            };
-
-            let block = &mut self.blocks[position];
-            block.table = Some(Box::new(table));
-            block.marks = summary.into_marks();
-            self.cache.arm(self.now);
-            self.cache.shrink(&mut self.blocks, position, self.now);
-        }
-        self.cache.record_read(&mut self.blocks[position], self.now);
-        Ok(())
-    }
-
     /// Removes the summaries that recovery has not used. These summaries may be the only evidence
     /// of a loss or a removal. The caller must therefore write `lost.db` first, and this method
     /// first syncs the new tombstones.
@@ -74,67 +44,6 @@ impl FileStore {
                 self.remove_file(&self.files.paths().block_key(*index))?;
             }
         }
-        Ok(())
-    }
-
-    /// Removes the summary of a block that has lost messages, so that recovery detects the
-    /// corruption. A summary that lists tombstones may hold their only copy, and stays until the
-    /// block is rewritten.
-    pub(super) fn retire_summary(&mut self, position: usize) -> StoreResult<()> {
-        let index = self.blocks[position].index;
-        if self.maintenance.summaries.has(index)
-            && !self.source().listed_tombstones(&self.blocks[position])?.is_empty()
-        {
-            self.maintenance.erase.insert(index);
-            return Ok(());
-        }
-        self.discard_summaries(&[index])
-    }
-
-    /// Durably writes new copies of the tombstones for earlier blocks that a block's summary lists.
-    pub(super) fn repeat_tombstones(&mut self, position: usize) -> StoreResult<()> {
-        let tombstones = self.source().listed_tombstones(&self.blocks[position])?;
-        if tombstones.is_empty() {
-            return Ok(());
-        }
-
-        for Tombstone { seq, timestamp, .. } in tombstones {
-            if self.blocks.earlier_block_of(seq, position).is_some_and(|block| !block.is_live(seq))
-            {
-                self.append_tombstone(seq, timestamp)?;
-            }
-        }
-        self.sync_now().map(drop)
-    }
-
-    /// Durably removes the summaries of these blocks. Call this before their files change.
-    pub(super) fn discard_summaries(&mut self, blocks: &[u32]) -> StoreResult<()> {
-        for &index in blocks {
-            self.maintenance.summaries.evict(index);
-            if let Some(position) = self.blocks.position_of_block(index) {
-                self.blocks[position].table = None;
-                self.blocks[position].search.reset();
-            }
-        }
-
-        let summaries = &self.maintenance.summaries;
-        let present = Vec::from_iter(blocks.iter().copied().filter(|index| summaries.has(*index)));
-        if present.is_empty() {
-            return Ok(());
-        }
-
-        let remove = |index: &u32| {
-            remove_file_if_exists(self.files.disk().as_ref(), &self.files.paths().summary(*index))
-        };
-        let removed = present.iter().try_for_each(|index| remove(index).map(drop));
-        if let Err(error) =
-            removed.and_then(|()| self.files.disk().sync_dir(&self.files.paths().msgs))
-        {
-            let error = disk_error("remove a summary from", &self.files.paths().msgs, &error);
-            return Err(if error.is_passing() { error } else { self.fail(error) });
-        }
-
-        self.maintenance.summaries.record_removed(&present);
         Ok(())
     }
 

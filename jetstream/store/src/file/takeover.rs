@@ -8,9 +8,9 @@
 use super::FileStore;
 use super::append::Placement;
 use super::index_db::IndexFile;
-use super::purge::each_record;
 use super::record::{RawRecord, RecordKind};
 use super::remove::Removal;
+use super::scan::each_record;
 use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
 

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::ColdReader;
-use super::point_read::Marks;
 use crate::error::{StoreError, StoreResult};
 use crate::file::block::Block;
-use crate::file::block_index::{BlockIndex, EncodedIndex, Pages};
+use crate::file::block_index::{BlockIndex, EncodedIndex, Pages, SubjectGroups};
+use crate::file::costs::LOADED_DISCOUNT;
 use crate::file::files::read_block;
-use crate::file::lookup::{LOADED_DISCOUNT, visit_matches};
+use crate::file::loaded_search::visit_matches;
+use crate::file::marks::Marks;
 use crate::file::record::{RawRecord, RecordKind};
 use crate::file::scan::{ScanItem, scan_verified};
-use crate::file::summary::SubjectGroups;
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};
 

@@ -11,28 +11,25 @@
 //! block has an index on the disk, a stream that exceeds its cache keeps one in memory
 //! (`growing_index`).
 
-use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::ColdReader;
-use super::point_read::{COST_OF_SEEK, Marks};
 use crate::error::{StoreError, StoreResult};
 use crate::file::block::Block;
 use crate::file::block_index::{BlockIndex, IndexReader, Pages};
-use crate::file::lookup::{Candidate, MAX_REQUESTED};
+use crate::file::block_search::{BlockSearch, MAX_RECENT, Matches, ResidentIndex};
+use crate::file::costs::{COST_OF_INDEX_LOOKUP, COST_OF_SEEK};
+use crate::file::marks::Marks;
 use crate::file::readahead::WINDOW;
-use crate::file::subjects::Subjects;
+use crate::file::subjects::{Candidate, MAX_REQUESTED, Subjects};
 use crate::file::summary::file_ends_with;
-use crate::file::{COST_OF_INDEX_LOOKUP, summary_file};
+use crate::file::summary_file;
 use crate::filter::SubjectFilter;
 use crate::memory_budget::Purpose;
 use crate::read_budget::ReadMeter;
-use jetstream_util::meter::Charge;
 
-/// The number of filters whose matches a block keeps.
-const MAX_RECENT: usize = 8;
 /// The cost of decoding about two pages. A search that costs no more than this is not added to
 /// [`BlockSearch::spent`], and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
@@ -49,68 +46,6 @@ pub(in crate::file) enum SearchPlan {
     Listed,
     /// The block is loaded.
     Loaded,
-}
-
-/// An index that is charged to its store and to the server's memory budget until it is dropped.
-#[derive(Debug)]
-struct ResidentIndex {
-    index: Arc<BlockIndex>,
-    _charges: [Charge; 2],
-}
-
-/// The sequences of the messages in a block that match a filter. Some may have been removed since.
-#[derive(Debug)]
-struct Matches {
-    filter: SubjectFilter,
-    sequences: VecDeque<u64>,
-    /// The last sequence that has been searched.
-    through: u64,
-}
-
-/// The state that a block keeps in memory for searches. Any change to the block's records, except
-/// an append, resets the state.
-#[derive(Debug, Default)]
-pub(in crate::file) struct BlockSearch {
-    /// The index stays in memory when the block is unloaded, because each search checks many
-    /// blocks.
-    resident: Option<ResidentIndex>,
-    /// The summary file has no valid index.
-    is_rejected: bool,
-    /// The matches of the latest filters, most recent first, so that a consumer reads them once.
-    recent: Vec<Matches>,
-    /// The accumulated cost of expensive searches and of read windows since the block was unloaded.
-    /// The block is loaded once this cost exceeds the cost of loading the block.
-    pub spent: u64,
-}
-
-impl BlockSearch {
-    /// Forgets the index and the matches, because the block's records change.
-    pub(in crate::file) fn reset(&mut self) {
-        *self = BlockSearch::default();
-    }
-
-    /// Frees the matches, which are evicted like the bytes of the block.
-    pub(in crate::file) fn forget_matches(&mut self) {
-        self.recent = Vec::new();
-        self.spent = 0;
-    }
-
-    pub(in crate::file) fn has_matches(&self) -> bool {
-        !self.recent.is_empty()
-    }
-
-    /// The bytes of memory that the matches take.
-    pub(in crate::file) fn match_bytes(&self) -> usize {
-        let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
-        let entries = self.recent.iter();
-        entries
-            .map(|it| size_of_val(it) + filter_len(&it.filter) + it.sequences.capacity() * 8)
-            .sum()
-    }
-
-    pub(in crate::file) fn index(&self) -> Option<&Arc<BlockIndex>> {
-        self.resident.as_ref().map(|resident| &resident.index)
-    }
 }
 
 impl Block {
@@ -339,7 +274,8 @@ impl ColdReader<'_> {
         read: impl FnOnce(&IndexReader<'_>) -> Option<T>,
     ) -> StoreResult<Option<T>> {
         let (result, cost) = {
-            let reader = IndexReader::new(self.files, self.meter, &self.blocks[position], index);
+            let (disk, paths) = (self.files.disk().as_ref(), self.files.paths());
+            let reader = IndexReader::new(disk, paths, self.meter, &self.blocks[position], index);
             (read(&reader).ok_or_else(|| reader.failure()), reader.cost())
         };
         if self.meter.is_exceeded() {

@@ -4,15 +4,14 @@
 //! * `index_search` finds the matches of a filter in the index of a block.
 //! * `growing_index` indexes a block that has no summary file yet.
 
-use super::FileStore;
-use super::block::Block;
-use super::block_list::BlockList;
-use super::cache::BlockCache;
-use super::effects::Effects;
-use super::store_files::StoreFiles;
-use super::subjects::Subjects;
-use super::summaries::Summaries;
 use crate::error::StoreResult;
+use crate::file::block::Block;
+use crate::file::block_list::BlockList;
+use crate::file::cache::BlockCache;
+use crate::file::effects::Effects;
+use crate::file::store_files::StoreFiles;
+use crate::file::subjects::Subjects;
+use crate::file::summaries::Summaries;
 use crate::read_budget::ReadMeter;
 use jetstream_util::meter::Meter;
 
@@ -25,39 +24,19 @@ pub(super) mod point_read;
 /// It writes no file, and cannot change the totals or subjects of the store or declare a message
 /// lost. If a read finds anything unexpected, the caller loads the block, which handles corruption.
 pub(super) struct ColdReader<'a> {
-    files: &'a StoreFiles,
-    meter: &'a ReadMeter,
-    subjects: &'a Subjects,
-    index_bytes: &'a Meter,
-    blocks: &'a mut BlockList,
-    cache: &'a mut BlockCache,
-    summaries: &'a mut Summaries,
-    effects: &'a mut Effects,
-    block_size: u64,
+    pub(super) files: &'a StoreFiles,
+    pub(super) meter: &'a ReadMeter,
+    pub(super) subjects: &'a Subjects,
+    pub(super) index_bytes: &'a Meter,
+    pub(super) blocks: &'a mut BlockList,
+    pub(super) cache: &'a mut BlockCache,
+    pub(super) summaries: &'a mut Summaries,
+    pub(super) effects: &'a mut Effects,
+    pub(super) block_size: u64,
     /// The stream has a per-subject limit, as a key-value bucket does.
-    is_bucket: bool,
-    is_log: bool,
-    now: i64,
-}
-
-impl FileStore {
-    #[inline]
-    pub(super) fn cold(&mut self) -> ColdReader<'_> {
-        ColdReader {
-            files: &self.files,
-            meter: &self.meter,
-            subjects: &self.subjects,
-            index_bytes: &self.index_bytes,
-            blocks: &mut self.blocks,
-            cache: &mut self.cache,
-            summaries: &mut self.maintenance.summaries,
-            effects: &mut self.effects,
-            block_size: self.block_size.get(),
-            is_bucket: self.config.max_msgs_per_subject > 0,
-            is_log: self.is_log,
-            now: self.now,
-        }
-    }
+    pub(super) is_bucket: bool,
+    pub(super) is_log: bool,
+    pub(super) now: i64,
 }
 
 impl ColdReader<'_> {
