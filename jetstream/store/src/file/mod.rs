@@ -53,120 +53,56 @@
 //! * Others: `schedules` (firing and recovering schedules), `repair` (restoring lost messages),
 //!   `raft_log` (additions for RAFT logs).
 
-mod append;
-pub mod archive;
-pub mod audit;
+mod api;
+mod backup;
 mod block;
-mod block_index;
-mod block_list;
-mod block_repair;
-mod block_scan;
-mod block_search;
-mod block_size;
-mod block_source;
-mod block_use;
 mod cache;
-mod checkpoint;
 mod cold;
-mod compaction;
-pub mod compression;
-mod costs;
-mod counts;
-mod displacements;
-mod effects;
-pub mod encryption;
-mod epochs;
-mod eviction;
-mod expiry;
-mod failure;
-mod files;
-mod full_disk;
-mod full_disk_purge;
-mod index_check;
-mod index_file;
-mod kept_records;
-mod load;
-mod loaded_search;
-mod loss_check;
-mod lost;
-mod maintenance_plan;
-mod marks;
-mod next_key;
-mod pending_erasures;
-mod publish;
-mod search;
-mod snapshot_flag;
-mod source_file;
-mod space_reserve;
-mod store_files;
-mod store_keys;
-mod subjects;
-mod summary_removal;
-mod summary_upkeep;
-mod suspect_blocks;
-mod timers;
-mod totals;
-// Checksums are most of the cost of storing; the module explains its unsafe code.
-#[allow(unsafe_code)]
-mod highway64;
-pub mod index_db;
-mod index_state;
-mod last_sequences;
-mod limits;
-mod lookup;
-mod maintenance;
-mod message_table;
-mod meta;
-mod overdue_limits;
-mod prefetch;
-mod purge;
-mod raft_log;
-mod readahead;
-mod rebuild;
-mod reclaimer;
-pub mod record;
-mod recovery;
-mod remove;
-mod repair;
-mod scan;
-mod schedules;
-mod sketch;
-mod snapshot;
-mod sources;
-mod store;
-mod subject_index;
-mod subject_totals;
-mod summaries;
+mod contents;
+mod directory;
+mod format;
+mod open;
+mod pending;
+mod read;
+mod removal;
 mod summary;
-mod summary_cache;
-mod summary_file;
-mod surcharge;
-mod sync;
-mod sync_order;
-mod takeover;
 #[cfg(test)]
 mod tests;
+mod upkeep;
+mod write;
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use self::block::Mark;
-use self::block_list::BlockList;
-use self::block_size::BlockSize;
-use self::block_source::BlockSource;
+use self::cache::BlockCache;
 use self::cold::ColdReader;
-use self::effects::Effects;
-use self::encryption::EncryptionConfig;
-use self::lost::LostMessages;
-use self::overdue_limits::OverdueLimits;
-use self::pending_erasures::PendingErasures;
-use self::record::NamedHash;
-use self::source_file::SourceFile;
-use self::store_files::StoreFiles;
-use self::store_keys::StoreKeys;
-use self::subjects::Subjects;
-use self::totals::Totals;
+use self::contents::block_list::BlockList;
+use self::contents::block_size::BlockSize;
+use self::contents::subjects::Subjects;
+use self::contents::surcharge::Surcharge;
+use self::contents::totals::Totals;
+use self::directory::effects::Effects;
+use self::directory::epochs::EpochFile;
+use self::directory::failure::Failure;
+use self::directory::index_state::IndexState;
+use self::directory::lost::LostMessages;
+use self::directory::source_file::SourceFile;
+use self::directory::store_files::StoreFiles;
+use self::directory::store_keys::StoreKeys;
+use self::directory::sync_order::SyncOrder;
+use self::format::encryption::EncryptionConfig;
+use self::format::record::NamedHash;
+use self::pending::displacements::Displacements;
+use self::pending::maintenance_plan::Maintenance;
+use self::pending::overdue_limits::OverdueLimits;
+use self::pending::pending_erasures::PendingErasures;
+use self::pending::reclaimer::Reclaimer;
+use self::pending::snapshot_flag::SnapshotFlag;
+use self::pending::space_reserve::SpaceReserve;
+use self::pending::timers::Expiry;
+use self::summary::block_source::BlockSource;
 use crate::age::{AgeRule, ExpiryLimit};
 use crate::error::{StoreError, StoreResult};
 use crate::memory_budget::MemoryBudget;
@@ -179,10 +115,12 @@ use jetstream_util::meter::Meter;
 use jetstream_util::parallel::{ParallelFor, in_turn};
 use jetstream_util::time::{DateTime, Timestamp};
 
-pub use self::epochs::forget_stored_epochs;
-pub use self::files::{MAX_BLOCK_SIZE, disk_error};
-pub use self::meta::block_size_for;
-pub use self::raft_log::SuspendedLog;
+pub use self::api::raft_log::SuspendedLog;
+pub use self::directory::epochs::forget_stored_epochs;
+pub use self::format::files::{MAX_BLOCK_SIZE, disk_error};
+pub use self::format::{archive, compression, encryption, index_db, record};
+pub use self::open::audit;
+pub use self::write::meta::block_size_for;
 
 /// How long a loaded block stays in memory after its last use.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
@@ -295,7 +233,7 @@ pub struct FileStore {
     /// How blocks are compressed. A configuration change applies only to blocks rolled after the
     /// next open.
     compression: StoreCompression,
-    cache: cache::BlockCache,
+    cache: BlockCache,
     meter: ReadMeter,
     name_hash: NamedHash,
 
@@ -312,25 +250,25 @@ pub struct FileStore {
     link_checked_at: i64,
     consumers: u64,
     sources: SourceFile,
-    epochs: epochs::EpochFile,
+    epochs: EpochFile,
 
-    failed: failure::Failure,
+    failed: Failure,
     overdue_limits: OverdueLimits,
-    displacements: crate::file::displacements::Displacements,
+    displacements: Displacements,
     erasures: PendingErasures,
-    room: crate::file::space_reserve::SpaceReserve,
+    room: SpaceReserve,
     closed: bool,
-    syncs: sync_order::SyncOrder,
-    index: index_state::IndexState,
+    syncs: SyncOrder,
+    index: IndexState,
 
     effects: Effects,
-    surcharge: surcharge::Surcharge,
+    surcharge: Surcharge,
     /// The latest time passed to any call.
     now: i64,
-    maintenance: crate::file::maintenance_plan::Maintenance,
-    reclaimer: reclaimer::Reclaimer,
-    expiry: timers::Expiry,
-    snapshots: crate::file::snapshot_flag::SnapshotFlag,
+    maintenance: Maintenance,
+    reclaimer: Reclaimer,
+    expiry: Expiry,
+    snapshots: SnapshotFlag,
 }
 
 impl fmt::Debug for FileStore {

@@ -6,12 +6,12 @@
 
 use crate::error::StoreResult;
 use crate::file::block::Block;
-use crate::file::block_list::BlockList;
 use crate::file::cache::BlockCache;
-use crate::file::effects::Effects;
-use crate::file::store_files::StoreFiles;
-use crate::file::subjects::Subjects;
-use crate::file::summaries::Summaries;
+use crate::file::contents::block_list::BlockList;
+use crate::file::contents::subjects::Subjects;
+use crate::file::directory::effects::Effects;
+use crate::file::directory::store_files::StoreFiles;
+use crate::file::summary::summaries::Summaries;
 use crate::read_budget::ReadMeter;
 use jetstream_util::meter::Meter;
 

@@ -4,16 +4,16 @@
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
 //! some records ([`Marks`]), and any other block takes the offsets from its index. So only the span
 //! between two marks is read, or a larger window for sequential readers
-//! ([`crate::file::readahead`]). A read that finds anything unexpected falls back to loading the
+//! ([`crate::file::cache::readahead`]). A read that finds anything unexpected falls back to loading the
 //! block, which handles corruption.
 
 use bytes::Bytes;
 
 use super::ColdReader;
 use crate::file::block::Block;
-use crate::file::marks::SPACING;
-use crate::file::readahead::{ColdRecord, WINDOW, Window};
-use crate::file::record::{RawRecord, RecordKind};
+use crate::file::block::marks::SPACING;
+use crate::file::cache::readahead::{ColdRecord, WINDOW, Window};
+use crate::file::format::record::{RawRecord, RecordKind};
 
 /// A read at most this many sequences after the previous one counts as sequential.
 const NEAR: u64 = 64;

@@ -1,7 +1,7 @@
 //! Reclaiming disk space by compaction, compression and the removal of blocks.
 
 use super::*;
-use crate::file::store_files::file_is_compressed;
+use crate::file::directory::store_files::file_is_compressed;
 
 /// Which blocks are compressed in their files.
 pub(super) fn compressed(rig: &mut Rig) -> Vec<bool> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::PurgeRequest;
-use crate::file::files::SUMMARY_SUFFIX;
+use crate::file::format::files::SUMMARY_SUFFIX;
 use crate::read_budget::{ALLOWANCE, quickly};
 
 type Subjects = BTreeMap<u64, String>;
@@ -232,7 +232,7 @@ fn a_search_reads_only_the_unindexed_tail_of_the_last_block() {
         ("restarted", Rig::reopen),
         ("crashed and written", |rig| {
             rig.kill_after_sync();
-            rig.store().blocks.iter_mut().for_each(super::super::block::Block::unload);
+            rig.store().blocks.iter_mut().for_each(crate::file::block::Block::unload);
             publish(rig, 10);
         }),
         ("idle with a short tail", |rig| {

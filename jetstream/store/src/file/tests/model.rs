@@ -152,7 +152,7 @@ fn dump(rig: &mut Rig) {
         let block = &mut store.blocks[position];
         let content = block.loaded.as_mut().unwrap().contiguous();
         eprintln!("block {} first {:?} last {:?}", block.index, block.first, block.last);
-        crate::file::scan::each_record(&content, &block.hash, |raw, _| {
+        crate::file::format::scan::each_record(&content, &block.hash, |raw, _| {
             eprintln!("  {:?} {}", raw.kind, raw.seq);
         });
     }

@@ -117,9 +117,9 @@ fn erased_bytes_are_gone_from_the_file() {
         assert_eq!(rig.all(), expected);
         for name in rig.files(".blk") {
             let raw = rig.read_file(&name);
-            let index = super::super::files::numbered(&name, ".blk").unwrap();
+            let index = crate::file::format::files::numbered(&name, ".blk").unwrap();
             let hash = rig.store().hash_for_block(index);
-            let content = super::super::files::open_content(raw, &hash).data;
+            let content = crate::file::format::files::open_content(raw, &hash).data;
             for number in [2, 6, 7, 8, 28, 29] {
                 let secret = format!("secret {number:02} secret");
                 assert!(!content.windows(secret.len()).any(|w| w == secret.as_bytes()));

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::error::StoreResult;
+use crate::file::block::summary_file::{self, Part};
 use crate::file::block::{Block, Mark};
-use crate::file::files::SUMMARY_SUFFIX;
-use crate::file::full_disk::NoFiller;
+use crate::file::format::files::SUMMARY_SUFFIX;
 use crate::file::record::NamedHash;
 use crate::file::summary::Summary;
-use crate::file::summary_file::{self, Part};
+use crate::file::write::full_disk::NoFiller;
 use jetstream_disk::Fault;
 use jetstream_util::varint::put_uvarint;
 

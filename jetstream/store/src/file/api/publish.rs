@@ -1,0 +1,150 @@
+//! Storing a message or a skip: checking it, appending its record, and enforcing the limits.
+
+use crate::error::{StoreError, StoreResult};
+use crate::file::FileStore;
+use crate::file::block::{FLUSH_THRESHOLD, Mark};
+use crate::file::format::record::{NewRecord, RecordKind, stored_len};
+use crate::file::write::append::{Placement, fits_skips};
+use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
+use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
+use jetstream_util::time::Timestamp;
+
+impl FileStore {
+    /// Implements [`crate::Store::store_raw_message`].
+    pub(super) fn store(
+        &mut self,
+        message: NewMessage<'_>,
+        sequence: u64,
+        timestamp: i64,
+        check: DiscardNewCheck,
+    ) -> StoreResult<StoreReceipt> {
+        self.writable()?;
+        self.overdue_limits.check()?;
+        let seq = self.totals.next_sequence(sequence)?;
+        let len = stored_len(message.subject.len(), message.header.len(), message.payload.len());
+        let replaced = self.admit(&message, len, check)?;
+        if seq != self.totals.last.seq + 1 {
+            return Err(StoreError::SequenceMismatch);
+        }
+
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // Recovery or expiry has removed messages without writing tombstones. Storing this
+            // message may free room under the limits, and the next recovery would then keep those
+            // messages.
+            self.append_tombstones_of_displaced(Placement::Anywhere)?;
+        }
+        // If the caller supplies the sequence, the timestamp comes from an origin or a backup. Such
+        // a timestamp must not force a new block.
+        if sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.find_room(len)?;
+
+        let record = NewRecord {
+            seq,
+            timestamp,
+            kind: RecordKind::Message,
+            subject: message.subject,
+            header: message.header,
+            payload: message.payload,
+        };
+        self.append_record(&record, Placement::Anywhere)?;
+
+        let block = self.blocks.back_mut().expect("the record was appended to it");
+        block.count_message(&record, len, message.ttl);
+        self.totals.add_message(Mark { seq, timestamp }, len);
+        let held = self.subjects.add_message(message.subject, seq, block.index);
+        self.sources.positions_mut().record(message.header, Timestamp::from_nanos(timestamp));
+        self.effects
+            .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes: len });
+        self.expiry.on_stored(
+            seq,
+            Timestamp::from_nanos(timestamp),
+            &message,
+            &self.config,
+            Timestamp::from_nanos(self.now),
+        );
+
+        let had_unrecorded = self.displacements.has_unrecorded;
+        // If the subject had only one message, no search is needed.
+        let enforced = if replaced && held.messages > 1 {
+            self.remove_oldest_of(message.subject).map(drop)
+        } else {
+            self.enforce_per_subject_on(message.subject, held)
+        };
+        let enforced = enforced.and_then(|()| self.enforce_stream_limits());
+        self.overdue_limits.defer_if_unreadable(&mut self.effects, enforced)?;
+        if self.displacements.has_unrecorded && !self.maintenance.displaced.is_empty() {
+            // The message is stored regardless. A later call reports the write error.
+            let _ = self.record_displacements(had_unrecorded);
+        }
+        self.tidy()?;
+
+        if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
+            // The message is stored regardless. A later call reports the write error, at the latest
+            // the sync.
+            let _ = self.flush_last();
+        }
+        self.index.mark_stale();
+        Ok(StoreReceipt {
+            sequence: StreamSequence::new(seq),
+            timestamp: Timestamp::from_nanos(timestamp),
+            bytes: len,
+        })
+    }
+
+    /// Skips a sequence. The skip's timestamp becomes the last timestamp of its block, so it must
+    /// not be earlier than a message's timestamp. Otherwise a search by time would miss the block.
+    pub(super) fn skip_one(
+        &mut self,
+        sequence: u64,
+        dates_last: bool,
+        now: Timestamp,
+    ) -> StoreResult<u64> {
+        self.writable()?;
+        let seq = self.totals.next_sequence(sequence)?;
+        let last_time = self.totals.last.timestamp;
+        let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
+        if dates_last && sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.append_skip(Mark { seq, timestamp })?;
+        Ok(seq)
+    }
+
+    /// Skips `count` sequences with one record.
+    pub(super) fn skip_range(
+        &mut self,
+        sequence: u64,
+        count: u64,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.writable()?;
+        let first = self.totals.next_sequence(sequence)?;
+        if count == 0 {
+            return Ok(());
+        }
+        let last = first.saturating_add(count - 1);
+        if last > MAX_SEQUENCE {
+            return Err(StoreError::SequencesExhausted);
+        }
+
+        if self.blocks.back().is_some_and(|block| !fits_skips(block, count)) {
+            self.roll()?;
+        }
+
+        let last_time = self.totals.last.timestamp;
+        let timestamp = if last_time == 0 { now.nanos() } else { last_time };
+        self.append_skip(Mark { seq: last, timestamp })?;
+        Ok(())
+    }
+
+    /// Appends a record that skips all sequences up to `last`.
+    fn append_skip(&mut self, last: Mark) -> StoreResult<()> {
+        self.append_record(&NewRecord::skip(last.seq, last.timestamp), Placement::Anywhere)?;
+        self.blocks.back_mut().expect("the record was appended to it").count_skip(last);
+        self.totals.skip_to(last);
+        self.index.mark_stale();
+        Ok(())
+    }
+}

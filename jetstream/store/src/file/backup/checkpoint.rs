@@ -1,0 +1,203 @@
+//! A point-in-time view of a store's messages, for a backup.
+//!
+//! The block files are hard-linked into the backup's directory, so they survive later removals and
+//! rewrites. If the file system has no hard links, the blocks are read in place, and messages
+//! removed by then are missing.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use crate::error::{StoreError, StoreResult};
+use crate::file::FileStore;
+use crate::file::directory::store_files::kept_path;
+use crate::file::format::encryption::AssetKey;
+use crate::file::format::files::read_block;
+use crate::file::format::record::{NamedHash, RawRecord, RecordKind};
+use crate::file::format::scan::{ScanItem, scan_verified};
+use crate::file::read::lookup::message_of;
+use crate::file::summary::suspect_blocks::SuspectBlocks;
+use crate::frozen::{FrozenMessages, FrozenStore};
+use crate::message::StoredMessage;
+use crate::seqset::SequenceSet;
+use jetstream_disk::SharedDisk;
+
+/// The state of a block when the view was created.
+struct FrozenBlock {
+    index: u32,
+    path: PathBuf,
+    key: Option<AssetKey>,
+    hash: NamedHash,
+    first: u64,
+    last: u64,
+    deleted: SequenceSet,
+    live_messages: u64,
+}
+
+struct FrozenBlocks {
+    disk: SharedDisk,
+    blocks: VecDeque<FrozenBlock>,
+    /// The messages up to this sequence are omitted. A block without later messages is not read.
+    after: u64,
+    /// The files are hard-linked, so they cannot disappear.
+    are_kept: bool,
+    /// The messages of the block that is being read.
+    messages: VecDeque<StoredMessage>,
+    suspects: SuspectBlocks,
+}
+
+impl FrozenMessages for FrozenBlocks {
+    fn next_message(&mut self) -> StoreResult<Option<StoredMessage>> {
+        loop {
+            if let Some(message) = self.messages.pop_front() {
+                return Ok(Some(message));
+            }
+            let Some(block) = self.blocks.pop_front() else { return Ok(None) };
+            if block.last <= self.after {
+                continue;
+            }
+            let read = read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash);
+            let found = match read {
+                Ok(content) => block.messages(&content.data, self.are_kept),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {
+                    Ok(VecDeque::new())
+                }
+                Err(error) => Err(crate::file::disk_error("read", &block.path, &error)),
+            };
+            let is_whole = found.as_ref().is_ok_and(|it| it.len() as u64 == block.live_messages);
+            if !is_whole {
+                self.suspects.report(block.index);
+            }
+            self.messages = found?;
+            self.messages.retain(|message| message.sequence().get() > self.after);
+        }
+    }
+
+    fn list_omitted(&self, each: &mut dyn FnMut(RangeInclusive<u64>)) {
+        for block in self.blocks.iter().take_while(|block| block.first <= self.after) {
+            let last = block.last.min(self.after);
+            if block.deleted.is_empty() {
+                each(block.first..=last);
+                continue;
+            }
+            let mut next = block.first;
+            while let Some(live) = block.deleted.next_absent(next).filter(|seq| *seq <= last) {
+                each(live..=live);
+                next = live + 1;
+            }
+        }
+    }
+}
+
+impl FrozenBlock {
+    /// Returns the block's live messages in `content`.
+    fn messages(
+        &self,
+        content: &Bytes,
+        must_have_all: bool,
+    ) -> StoreResult<VecDeque<StoredMessage>> {
+        let mut messages = VecDeque::new();
+        // Records that were erased in place on a full disk count as removed, not as lost.
+        let mut erased = SequenceSet::new();
+        let mut previous = 0;
+        scan_verified(content, &self.hash, &mut |item| {
+            let ScanItem::Record(at, record) = item else { return };
+            let is_here = (self.first..=self.last).contains(&record.seq);
+            if record.kind == RecordKind::Tombstone || !is_here || self.deleted.contains(record.seq)
+            {
+                return;
+            }
+            if record.kind == RecordKind::Erased {
+                erased.insert(record.seq);
+            } else if record.seq > previous {
+                previous = record.seq;
+                messages.extend(self.message(record, at, content));
+            }
+        });
+
+        let mut expected = self.first;
+        for message in &messages {
+            self.expect(expected, message.sequence().get(), &erased, must_have_all)?;
+            expected = message.sequence().get() + 1;
+        }
+        self.expect(expected, self.last + 1, &erased, must_have_all)?;
+        Ok(messages)
+    }
+
+    fn message(&self, record: &RawRecord, at: usize, content: &Bytes) -> Option<StoredMessage> {
+        let end = at.checked_add(record.payload.end).filter(|end| *end <= content.len())?;
+        message_of(record, content.slice(at..end), record.seq)
+    }
+
+    /// Checks that no live message is missing in `from..below`.
+    fn expect(
+        &self,
+        from: u64,
+        below: u64,
+        erased: &SequenceSet,
+        must_have_all: bool,
+    ) -> StoreResult<()> {
+        let mut next = from;
+        while let Some(missing) = self.deleted.next_absent(next).filter(|seq| *seq < below) {
+            if must_have_all && !erased.contains(missing) {
+                let reason = format!("message {missing} cannot be read");
+                return Err(StoreError::CorruptMessage { block: self.index.into(), reason });
+            }
+            next = missing + 1;
+        }
+        Ok(())
+    }
+}
+
+impl FileStore {
+    /// Flushes the store and returns a point-in-time view of its messages.
+    pub(in crate::file) fn freeze_messages(
+        &mut self,
+        place: &Path,
+        after: u64,
+    ) -> StoreResult<FrozenStore> {
+        self.check_open()?;
+        self.settle_purge()?;
+        self.flush_last()?;
+        // A failed backup may be retried before maintenance has scrubbed the corrupt block that the
+        // backup reported, so scrub that block now.
+        self.scrub_suspect();
+
+        let are_kept = self.files.link_blocks(&self.blocks, place, after).is_ok();
+        if !are_kept {
+            // Remove the links made so far.
+            let _ = jetstream_disk::remove_dir_if_exists(self.files.disk().as_ref(), place);
+        }
+
+        let blocks = self.blocks.iter().filter(|block| !block.is_empty());
+        let blocks = blocks.map(|block| FrozenBlock {
+            index: block.index,
+            path: if are_kept {
+                kept_path(place, block)
+            } else {
+                self.files.paths().block(block.index)
+            },
+            key: block.key.clone(),
+            hash: block.hash.clone(),
+            first: block.first.seq,
+            last: block.last.seq,
+            deleted: block.deleted.clone(),
+            live_messages: block.messages,
+        });
+
+        let disk = self.files.disk().clone();
+        let messages = VecDeque::new();
+        let suspects = self.maintenance.suspects.clone();
+        let blocks = blocks.collect();
+        let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects };
+        let sources = self.sources.positions().export();
+        Ok(FrozenStore {
+            state: self.state_without_lists(),
+            sources,
+            epochs: self.epochs.record(),
+            messages: Box::new(frozen),
+        })
+    }
+}

@@ -1,0 +1,138 @@
+//! Read windows: cached parts of blocks, for sequential readers.
+//!
+//! A sequential reader needs each record once, and there may be hundreds of readers at different
+//! positions. One window per reader takes little memory and is cheap to reload after an eviction.
+
+use bytes::Bytes;
+
+use crate::file::format::record::{NamedHash, RawRecord, RecordKind, RecordRun};
+use jetstream_util::clock::ClockStep;
+
+/// A window's size in bytes, unless the requested record is longer.
+pub(in crate::file) const WINDOW: u64 = 256 << 10;
+/// The maximum number of windows cached at a time.
+const MAX: usize = 64;
+
+/// A part of a block, with its verified messages.
+#[derive(Debug)]
+pub(in crate::file) struct Window {
+    block: u32,
+    bytes: Bytes,
+    /// Sequences, ascending, with the offsets of their records.
+    records: Vec<(u64, u32)>,
+    used_at: i64,
+}
+
+impl Window {
+    /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a
+    /// record.
+    pub(in crate::file) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
+        let mut records = Vec::new();
+        let mut run = RecordRun::default();
+        let mut at = 0;
+        let mut previous = 0;
+        loop {
+            let run_start = at;
+            for (offset, record) in run.read(&bytes, at, hash) {
+                at = offset + record.len;
+                if record.kind == RecordKind::Message && record.seq > previous {
+                    previous = record.seq;
+                    records.push((record.seq, *offset as u32));
+                }
+            }
+            if at == run_start {
+                break;
+            }
+        }
+        Window { block, bytes: bytes.into(), records, used_at: now }
+    }
+
+    /// The messages' sequences and their offsets in the window.
+    pub(in crate::file) fn records(&self) -> &[(u64, u32)] {
+        &self.records
+    }
+
+    fn record(&self, seq: u64) -> Option<ColdRecord> {
+        let (first, _) = self.records.first()?;
+        // Usually there are no gaps, so the index is the distance from the first sequence.
+        let even = usize::try_from(seq.checked_sub(*first)?).ok()?;
+        let found = match self.records.get(even) {
+            Some(record) if record.0 == seq => record,
+            _ => self.records.get(self.records.binary_search_by_key(&seq, |(s, _)| *s).ok()?)?,
+        };
+        let at = found.1 as usize;
+        let raw = RawRecord::parse(self.bytes.get(at..)?).ok()?;
+        let bytes = self.bytes.slice(at..at + raw.payload.end);
+        Some(ColdRecord { raw, bytes })
+    }
+}
+
+/// A store's cached windows, most recently used first.
+#[derive(Debug, Default)]
+pub(in crate::file) struct Windows(Vec<Window>);
+
+impl Windows {
+    /// The record of a live sequence in `block`, if a window holds it.
+    pub(super) fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
+        let mut windows = self.0.iter().enumerate().filter(|(_, window)| window.block == block);
+        let (at, record) = windows.find_map(|(at, window)| Some((at, window.record(seq)?)))?;
+        if at > 0 {
+            self.0[..=at].rotate_right(1);
+        }
+        self.0[0].used_at = now;
+        Some(record)
+    }
+
+    /// Whether a window of `block` ends at most `near` sequences before `seq`.
+    pub(in crate::file) fn ends_before(&self, block: u32, seq: u64, near: u64) -> bool {
+        let mut ends = self.0.iter().filter(|w| w.block == block).filter_map(|w| w.records.last());
+        ends.any(|(last, _)| seq.checked_sub(*last).is_some_and(|distance| distance <= near))
+    }
+
+    pub(super) fn add(&mut self, window: Window) {
+        self.0.truncate(MAX - 1);
+        self.0.insert(0, window);
+    }
+
+    /// Drops the windows not used after `since`. Returns the oldest last-use time among the rest.
+    pub(super) fn expire(&mut self, since: i64) -> Option<i64> {
+        self.0.retain(|window| window.used_at > since);
+        self.0.iter().map(|window| window.used_at).min()
+    }
+
+    /// Shifts the last-use times after a step of the wall clock.
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift_nanos(self.0.iter_mut().map(|window| &mut window.used_at));
+    }
+
+    /// Drops the windows of a block whose content changes.
+    pub(super) fn forget(&mut self, block: u32) {
+        self.0.retain(|window| window.block != block);
+    }
+
+    /// The bytes of memory that the windows take.
+    pub(super) fn memory(&self) -> usize {
+        let memory = |it: &Window| it.bytes.len() + it.records.capacity() * size_of::<(u64, u32)>();
+        self.0.iter().map(memory).sum()
+    }
+
+    /// Drops the least recently used windows until the remaining windows use at most `bytes`.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        while self.memory() > bytes {
+            self.0.pop();
+        }
+    }
+
+    /// Drops all windows.
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// A verified record that was read without loading its block.
+#[derive(Debug, Clone)]
+pub(in crate::file) struct ColdRecord {
+    pub raw: RawRecord,
+    /// The record's bytes up to the end of its payload.
+    pub bytes: Bytes,
+}

@@ -1,0 +1,225 @@
+//! Scanning the bytes of a block that may be corrupt.
+//!
+//! Every record is verified by its checksum. After an invalid record, the scan searches byte by
+//! byte for the next valid one, so that only the corrupt records are lost (the Go server truncates
+//! the block there).
+
+use std::ops::Range;
+
+use super::record::{
+    DEPENDENT_TIME, NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next,
+};
+
+/// An item found by a scan.
+#[derive(Debug)]
+pub(in crate::file) enum ScanItem<'a> {
+    /// A verified record at this offset.
+    Record(usize, &'a Record),
+    /// Bytes that are not a valid record.
+    Damage(Range<usize>),
+}
+
+/// Reports the records and the damage of `data` in the order of their offsets.
+pub(in crate::file) fn scan_verified(
+    data: &[u8],
+    hash: &NamedHash,
+    visit: &mut dyn FnMut(ScanItem<'_>),
+) {
+    let mut at = 0usize;
+    let mut previous = 0u64;
+    let mut run = RecordRun::default();
+    while at < data.len() {
+        let start = at;
+        for (offset, record) in run.read(data, at, hash) {
+            if record.kind != RecordKind::Tombstone {
+                previous = previous.max(record.seq);
+            }
+            jetstream_util::cpu_yield::offer_in_round(record.seq);
+            visit(ScanItem::Record(*offset, record));
+            at = offset + record.len;
+        }
+        if at > start {
+            continue;
+        }
+
+        // Stale records in reused disk space have lower sequences than the records before the
+        // corruption, so accept only records that continue the block. Dependent tombstones are
+        // discarded along with the corrupt bytes.
+        let found = find_next(data, at + 1, hash, &|raw| match raw.kind {
+            RecordKind::Tombstone => raw.timestamp != DEPENDENT_TIME,
+            _ => raw.seq > previous,
+        });
+        let end = found.as_ref().map_or(data.len(), |(next, _)| *next);
+        visit(ScanItem::Damage(at..end));
+        at = end;
+    }
+}
+
+/// If corruption other than a torn write follows the last message of a block, returns the highest
+/// sequence in the block, or 0 if the block has no sequence. Only the first `written` bytes have
+/// reached the disk.
+pub(in crate::file) fn last_before_damage(
+    data: &[u8],
+    written: usize,
+    hash: &NamedHash,
+) -> Option<u64> {
+    let mut last = 0;
+    let mut is_damaged = false;
+    scan_verified(data, hash, &mut |item| match item {
+        ScanItem::Record(_, record) => {
+            last = last.max(record.seq);
+            is_damaged &= record.kind == RecordKind::Tombstone;
+        }
+        ScanItem::Damage(range) => {
+            is_damaged |=
+                range.end < data.len() || !is_never_written(data, range.start, written, hash);
+        }
+    });
+    is_damaged.then_some(last)
+}
+
+/// If the first invalid bytes of a block look unwritten, and valid records follow, returns their
+/// offset and the highest sequence before that offset. `file` is `data` before decryption.
+///
+/// After a power loss, an unwritten part of a file reads as zeros. A payload may have zeros too, so
+/// only the start of a record and the end of its checksum count.
+pub(in crate::file) fn find_unwritten(
+    data: &[u8],
+    file: &[u8],
+    hash: &NamedHash,
+) -> Option<(usize, u64)> {
+    let (mut last, mut gap) = (0, None);
+    scan_verified(data, hash, &mut |item| match item {
+        _ if gap.is_some() => {}
+        ScanItem::Record(_, record) => last = last.max(record.seq),
+        ScanItem::Damage(range) => gap = Some(range),
+    });
+    let gap = gap.filter(|gap| gap.end < data.len())?;
+
+    let bytes = file.get(gap.clone())?;
+    let first_len = RawRecord::parse(data.get(gap.clone())?).map_or(0, |record| record.len);
+    let is_unwritten = [0, first_len, bytes.len()].into_iter().any(|boundary| {
+        let (before, after) = bytes.split_at(boundary);
+        before.ends_with(&[0; 4]) || after.starts_with(&[0; 8])
+    });
+    is_unwritten.then_some((gap.start, last))
+}
+
+/// Whether the bytes of a block from `offset` on are what a power loss leaves of an unfinished write:
+/// the start of a record, then zeros. The zeros are those of the file, whose first `written` bytes
+/// precede them, because decryption turns zeros into noise.
+pub(in crate::file) fn is_never_written(
+    data: &[u8],
+    offset: usize,
+    written: usize,
+    hash: &NamedHash,
+) -> bool {
+    is_torn(data.get(offset..written).unwrap_or_default(), hash)
+}
+
+/// Whether `tail` is only the start of a record.
+fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
+    match RawRecord::parse(tail) {
+        Err(RecordError::TooShort) => true,
+        Err(RecordError::Overrun) => {
+            // A complete record with a flipped bit in its length also looks truncated.
+            let mut record = tail.to_vec();
+            !(0..32).any(|bit| {
+                record[..4].copy_from_slice(&tail[..4]);
+                record[bit / 8] ^= 1 << (bit % 8);
+                Record::read(&record, hash).is_ok()
+            })
+        }
+        _ => false,
+    }
+}
+
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose
+/// the records after it.
+pub(in crate::file) fn each_record(
+    content: &[u8],
+    hash: &NamedHash,
+    mut visit: impl FnMut(&RawRecord, &[u8]),
+) {
+    scan_verified(content, hash, &mut |item| {
+        if let ScanItem::Record(at, record) = item
+            && let Some(bytes) = content.get(at..at + record.len)
+        {
+            visit(record, bytes);
+        }
+    });
+}
+
+/// The highest sequence of the records of a block.
+pub(in crate::file) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
+    let mut highest = 0;
+    each_record(content, hash, |raw, _| highest = highest.max(raw.seq));
+    highest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::format::record::NewRecord;
+
+    fn block(hash: &NamedHash, sequences: std::ops::RangeInclusive<u64>) -> Vec<u8> {
+        let mut data = Vec::new();
+        for seq in sequences {
+            let record = NewRecord {
+                seq,
+                timestamp: seq as i64,
+                kind: RecordKind::Message,
+                subject: b"foo",
+                header: b"",
+                payload: b"payload",
+            };
+            record.encode(&mut data, hash).unwrap();
+        }
+        data
+    }
+
+    fn walk(data: &[u8], hash: &NamedHash) -> (Vec<u64>, Vec<Range<usize>>) {
+        let (mut records, mut damage) = (Vec::new(), Vec::new());
+        scan_verified(data, hash, &mut |item| match item {
+            ScanItem::Record(_, record) => records.push(record.seq),
+            ScanItem::Damage(range) => damage.push(range),
+        });
+        (records, damage)
+    }
+
+    #[test]
+    fn any_corrupt_byte_loses_at_most_one_record() {
+        let hash = NamedHash::for_block("S", 1);
+        let good = block(&hash, 1..=5);
+        let len = good.len() / 5;
+        for at in 0..good.len() {
+            let mut bad = good.clone();
+            bad[at] ^= 0x10;
+            let (records, damage) = walk(&bad, &hash);
+            let hit = (at / len) as u64 + 1;
+            let expected: Vec<u64> = (1..=5).filter(|seq| *seq != hit).collect();
+            if records.len() == 5 {
+                // The boundary between subject and payload has moved, which the format cannot
+                // detect.
+                assert!((20..22).contains(&(at % len)), "byte {at}");
+                continue;
+            }
+            assert_eq!(records, expected, "byte {at}");
+            let start = (hit as usize - 1) * len;
+            assert_eq!(damage.len(), 1, "byte {at}");
+            assert_eq!(damage[0], start..start + len, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn truncated_blocks_keep_their_complete_records() {
+        let hash = NamedHash::for_block("S", 1);
+        let good = block(&hash, 1..=3);
+        let len = good.len() / 3;
+        for cut in 0..good.len() {
+            let (records, damage) = walk(&good[..cut], &hash);
+            assert_eq!(records.len(), cut / len);
+            assert_eq!(damage.is_empty(), cut % len == 0);
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Checks the block files of a store on the disk, before any recovery.
+//!
+//! A store reports only the live messages that it has lost. The audit finds other corruption:
+//! corrupt tombstones, corrupt dead records, and blocks that are missing without a trace.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use crate::file::format::encryption::{AssetKey, EncryptionConfig, EncryptionError};
+use crate::file::format::files::{Paths, numbered, read_block};
+use crate::file::format::index_db::IndexFile;
+use crate::file::format::record::{NamedHash, RecordKind};
+use crate::file::format::scan::{ScanItem, scan_verified};
+use crate::file::write::meta::sum_text;
+use jetstream_disk::SharedDisk;
+
+/// A check of all block files of one store, in their order.
+pub struct BlockAudit {
+    disk: SharedDisk,
+    paths: Paths,
+    name: String,
+    encryption: Option<EncryptionConfig>,
+    left: std::vec::IntoIter<u32>,
+    /// The number of the last block, and the highest sequence so far.
+    previous: Option<(u32, u64)>,
+    /// The sequences of missing blocks for which no tombstone was found, in ascending order.
+    gaps: Vec<RangeInclusive<u64>>,
+}
+
+/// The result of checking one block file.
+pub struct AuditedBlock {
+    /// The number in the file's name.
+    pub number: u32,
+    /// The highest sequence of a message in the block, or 0.
+    pub last: u64,
+    /// The bytes that belong to no record with a valid checksum.
+    pub damaged_bytes: u64,
+    /// The number of bytes after the last valid record of the last block, unless the index file
+    /// proves that these bytes are corrupt. A crash can leave such trailing bytes.
+    pub doubtful_bytes: u64,
+    /// The reason why the block's key file cannot be decrypted. In that case the block itself is
+    /// not read.
+    pub key_error: Option<EncryptionError>,
+}
+
+/// The result of checking a file that is not a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The file matches its checksum.
+    Intact,
+    /// The file fails its checksum.
+    Corrupt,
+    /// The file is not as expected, but the cause may be harmless. The text gives details.
+    Doubtful(&'static str),
+    /// The file was not checked, for this reason.
+    Unchecked(&'static str),
+}
+
+impl Verdict {
+    /// The verdict on a file that cannot be checked.
+    pub const NO_CHECKSUM: Verdict = Verdict::Unchecked("no checksum");
+
+    /// The verdict after a comparison of checksums.
+    pub fn of(is_intact: bool) -> Verdict {
+        if is_intact { Verdict::Intact } else { Verdict::Corrupt }
+    }
+
+    /// Checks a file that ends with its checksum, such as an index file or a RAFT snapshot. `name`
+    /// is the name of the stream or the group.
+    pub fn of_summed(file: &[u8], name: &str) -> Verdict {
+        let parts = file.split_last_chunk();
+        Verdict::of(parts.is_some_and(|(content, sum)| NamedHash::new(name).sum(content) == *sum))
+    }
+
+    /// Checks the `meta.inf` of the store `name` against its `meta.sum`.
+    pub fn of_meta(meta: &[u8], sum: &[u8], name: &str) -> Verdict {
+        Verdict::of(sum_text(&NamedHash::new(name).sum(meta)).as_bytes() == sum)
+    }
+}
+
+impl BlockAudit {
+    /// Lists the blocks of the store `name` in `dir`.
+    ///
+    /// # Errors
+    /// The message directory cannot be listed.
+    pub fn new(
+        disk: SharedDisk,
+        dir: &Path,
+        name: &str,
+        encryption: Option<EncryptionConfig>,
+    ) -> io::Result<BlockAudit> {
+        let paths = Paths::new(dir);
+        let entries = disk.list_if_exists(&paths.msgs)?;
+        let mut numbers =
+            Vec::from_iter(entries.iter().filter_map(|it| numbered(&it.name, ".blk")));
+        numbers.sort_unstable();
+
+        let name = name.to_owned();
+        let left = numbers.into_iter();
+        // Blocks and sequences both begin with 1.
+        let previous = Some((0, 0));
+        Ok(BlockAudit { disk, paths, name, encryption, left, previous, gaps: Vec::new() })
+    }
+
+    /// Checks the next block; `None` after the last.
+    ///
+    /// # Errors
+    /// The block's file cannot be read.
+    pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
+        let Some(number) = self.left.next() else { return Ok(None) };
+        let mut block =
+            AuditedBlock { number, last: 0, damaged_bytes: 0, doubtful_bytes: 0, key_error: None };
+        let context = format!("{}:{number}", self.name);
+        let key = match self.key(&self.paths.block_key(number), &context)? {
+            Ok(key) => key,
+            Err(error) => {
+                self.previous = None;
+                block.key_error = Some(error);
+                return Ok(Some(block));
+            }
+        };
+
+        let hash = NamedHash::for_block(&self.name, number);
+        let content = read_block(&*self.disk, &self.paths.block(number), key.as_ref(), &hash)?;
+
+        let open_end = (self.left.len() == 0).then_some(content.data.len());
+        let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
+        let mut gap_from = before_gap.map(|(_, last)| last + 1);
+        block.damaged_bytes = content.missing;
+        scan_verified(&content.data, &hash, &mut |item| match item {
+            ScanItem::Damage(range) if Some(range.end) == open_end => {
+                block.doubtful_bytes = range.len() as u64;
+            }
+            ScanItem::Damage(range) => block.damaged_bytes += range.len() as u64,
+            ScanItem::Record(_, record) if record.kind == RecordKind::Tombstone => {
+                gap_from.take_if(|from| *from <= record.seq);
+                let at = self.gaps.partition_point(|gap| *gap.end() < record.seq);
+                if self.gaps.get(at).is_some_and(|gap| gap.contains(&record.seq)) {
+                    self.gaps.remove(at);
+                }
+            }
+            ScanItem::Record(_, record) => {
+                if let Some(from) = gap_from.take().filter(|from| *from < record.seq) {
+                    self.gaps.push(from..=record.seq - 1);
+                }
+                block.last = block.last.max(record.seq);
+            }
+        });
+        if block.doubtful_bytes > 0 && self.lacks_indexed_end(number, &content.data, &hash)? {
+            block.damaged_bytes += std::mem::take(&mut block.doubtful_bytes);
+        }
+        self.previous = (block.last > 0).then_some((number, block.last));
+        Ok(Some(block))
+    }
+
+    /// The sequences of missing blocks that neither a tombstone nor the index file accounts for.
+    ///
+    /// # Errors
+    /// The index file cannot be read, or the store's key file cannot be decrypted.
+    pub fn unexplained_gaps(mut self) -> io::Result<Vec<RangeInclusive<u64>>> {
+        if !self.gaps.is_empty()
+            && let Some(index) = self.index()?
+        {
+            self.gaps.retain(|gap| *gap.end() > index.last_seq);
+        }
+        Ok(self.gaps)
+    }
+
+    /// Returns whether the record that the index file names as the block's last is missing from the
+    /// valid records.
+    fn lacks_indexed_end(&self, number: u32, data: &[u8], hash: &NamedHash) -> io::Result<bool> {
+        // The index of an empty block has zeros for the checksum.
+        let ends_here = |it: &IndexFile| it.last_block == number && it.last_checksum != [0; 8];
+        let Some(index) = self.index()?.filter(ends_here) else { return Ok(false) };
+        let mut is_found = false;
+        scan_verified(data, hash, &mut |item| {
+            if let ScanItem::Record(offset, record) = item {
+                let through = data.get(..offset + record.len);
+                is_found |= through.is_some_and(|bytes| bytes.ends_with(&index.last_checksum));
+            }
+        });
+        Ok(!is_found)
+    }
+
+    /// The index file, if there is a valid one.
+    fn index(&self) -> io::Result<Option<IndexFile>> {
+        let Some(file) = self.disk.read_if_exists(&self.paths.index_db())? else { return Ok(None) };
+        let key = self.key(&self.paths.meta_key(), &self.name)?.map_err(io::Error::other)?;
+        Ok(IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()).ok())
+    }
+
+    /// Reads and decrypts a key file. Returns `None` if the file that the key would protect is not
+    /// encrypted.
+    fn key(
+        &self,
+        path: &Path,
+        context: &str,
+    ) -> io::Result<Result<Option<AssetKey>, EncryptionError>> {
+        let Some(encryption) = &self.encryption else { return Ok(Ok(None)) };
+        let Some(file) = self.disk.read_if_exists(path)? else { return Ok(Ok(None)) };
+        Ok(encryption.open_key_file(context, &file).map(|(key, _)| Some(key)))
+    }
+}

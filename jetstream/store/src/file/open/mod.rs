@@ -1,0 +1,9 @@
+//! Opening a store: recovery from its index file or its blocks, and the offline audit.
+
+pub mod audit;
+mod block_repair;
+mod index_check;
+mod loss_check;
+mod rebuild;
+pub(super) mod recovery;
+mod takeover;

@@ -1,0 +1,309 @@
+//! Loading a block or its table, and recording the messages that a load finds to be lost.
+
+use bytes::Bytes;
+
+use crate::StoreEffect;
+use crate::error::{StoreError, StoreResult};
+use crate::file::block::costs::LOADED_DISCOUNT;
+use crate::file::contents::subjects::{SubjectInfo, Subjects};
+use crate::file::format::files;
+use crate::file::format::files::disk_error;
+use crate::file::{FileStore, block};
+
+impl FileStore {
+    /// Loads and indexes a block. Live messages without a valid record are removed and reported as
+    /// lost.
+    pub(in crate::file) fn load_block(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block_with(position, Self::declare_lost)
+    }
+
+    /// Loads and indexes a block, and passes the live messages without a valid record to `on_loss`.
+    fn load_block_with(
+        &mut self,
+        position: usize,
+        on_loss: fn(&mut Self, usize, block::MissingRecords),
+    ) -> StoreResult<()> {
+        let now = self.now;
+        let Some(block) = self.blocks.get_mut(position) else {
+            return Err(StoreError::NoMessageBlock);
+        };
+        self.cache.record_read(block, now);
+        if block.is_loaded() {
+            return Ok(());
+        }
+
+        self.meter.spend_slowly(block.raw_len)?;
+        self.settle_purge()?;
+        let block = &mut self.blocks[position];
+        let load = self.cache.budget().begin_load(block.raw_len);
+        self.cache.record_miss(block, now);
+        let path = self.files.paths().block(block.index);
+        let mut content = match files::read_block(
+            self.files.disk().as_ref(),
+            &path,
+            block.key.as_ref(),
+            &block.hash,
+        ) {
+            Ok(content) => {
+                block.packed = content.compressed;
+                content.data
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
+            Err(error) => {
+                self.unreadable = Some(block.index);
+                return Err(self.read_failed(disk_error("read", &path, &error)));
+            }
+        };
+
+        match &mut block.loaded {
+            Some(loaded) => {
+                // The newest records are already in memory. Only the earlier records come from the
+                // file.
+                content.truncate(loaded.start);
+                loaded.prepend(content);
+            }
+            None => block.loaded = Some(block::LoadedRecords::whole(content)),
+        }
+
+        block.table = None;
+        let damage = block.index_and_find_damage();
+        let index = block.index;
+        // Release the permission to load first, because handling corruption loads further blocks.
+        drop(load);
+        self.cache.arm(now);
+        match damage {
+            None => {}
+            Some(missing) if missing.sequences.is_empty() => {
+                self.maintenance.plan_mending(&mut self.effects, &mut self.index, index)
+            }
+            Some(missing) => {
+                on_loss(self, position, missing);
+                // Counting the subjects of all blocks may have evicted this block, and a search
+                // would then miss its intact messages.
+                if self.blocks.get(position).is_some_and(|block| !block.is_loaded()) {
+                    return self.load_block_with(position, on_loss);
+                }
+            }
+        }
+        self.cache.shrink(&mut self.blocks, position, now);
+        Ok(())
+    }
+
+    /// Loads a block whose subjects are then looked up in its index.
+    pub(super) fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block(position)?;
+        self.blocks.pay_for_index(&self.meter, position)
+    }
+
+    /// Ensures that `Block::outline` works for all live messages of a block. Loads the block
+    /// itself only if the block has no valid table.
+    pub(in crate::file) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
+        let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
+        if block.table.is_none() {
+            if block.is_loaded() || !self.maintenance.summaries.is_available(block.index) {
+                return self.load_block(position);
+            }
+            self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
+            let summary = self.source().summary_unless_loaded(block);
+            let table =
+                summary.as_ref().and_then(|summary| self.source().read_table(summary, block));
+            let Some((summary, table)) = summary.zip(table) else {
+                return self.load_block(position);
+            };
+
+            let block = &mut self.blocks[position];
+            block.table = Some(Box::new(table));
+            block.marks = summary.into_marks();
+            self.cache.arm(self.now);
+            self.cache.shrink(&mut self.blocks, position, self.now);
+        }
+        self.cache.record_read(&mut self.blocks[position], self.now);
+        Ok(())
+    }
+
+    /// Prepares the removal of a message from a compressed block, which cannot be read in pieces.
+    /// If the block has a message table, the table is loaded and serves all removals from the
+    /// block. Otherwise a read window is kept, which serves the next removals even if the block is
+    /// evicted.
+    pub(in crate::file) fn unpack_for_removal(
+        &mut self,
+        position: usize,
+        seq: u64,
+    ) -> StoreResult<()> {
+        let block = &mut self.blocks[position];
+        if !block.packed {
+            return Ok(());
+        }
+        if block.is_loaded() || block.table.is_some() {
+            self.cache.record_read(block, self.now);
+            return Ok(());
+        }
+        // Removing a block's first message also needs the timestamp of the next message.
+        let next = if block.first.seq == seq { block.next_live(seq + 1) } else { None };
+        let mut needed = [Some(seq), next].into_iter().flatten();
+        if needed.all(|seq| self.cache.find(block.index, seq, self.now).is_some()) {
+            return Ok(());
+        }
+
+        self.load_outlines_for_removal(position)?;
+        self.cold().keep_unpacked_window(position, seq);
+        Ok(())
+    }
+
+    pub(in crate::file) fn load_outlines_for_removal(
+        &mut self,
+        position: usize,
+    ) -> StoreResult<()> {
+        let had_table = self.blocks[position].table.is_some();
+        self.load_outlines(position)?;
+
+        // Count the load of the table as a cache miss, so that the cache grows if removals in many
+        // different blocks keep evicting each other's tables.
+        let block = &mut self.blocks[position];
+        if !had_table && block.table.is_some() {
+            self.cache.record_miss(block, self.now);
+        }
+        Ok(())
+    }
+
+    /// Looks up the timestamp of a block's first message, if the timestamp is not known.
+    pub(in crate::file) fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
+        let Some(block) = self.blocks.get(position) else { return Ok(()) };
+        if block.is_empty() || block.first.timestamp != 0 {
+            return Ok(());
+        }
+        let first = block.first.seq;
+        if let Some(record) = self.cold().read_cold(position, first) {
+            self.blocks[position].first.timestamp = record.raw.timestamp;
+            return Ok(());
+        }
+        self.load_block(position)?;
+        if let Some(block) = self.blocks.get_mut(position)
+            && let Some(timestamp) = block.timestamp(block.first.seq)
+        {
+            block.first.timestamp = timestamp;
+        }
+        Ok(())
+    }
+
+    /// Checks every record of a block, after one was found damaged.
+    pub(in crate::file) fn find_damage(&mut self, position: usize) {
+        let missing = self.blocks[position].index_loaded_verifying();
+        if let Some(missing) = missing {
+            self.declare_lost(position, missing);
+        }
+    }
+
+    /// Removes messages with damaged records from the totals, and reports them as lost.
+    pub(in crate::file) fn declare_lost(
+        &mut self,
+        position: usize,
+        missing: block::MissingRecords,
+    ) {
+        self.subtract_lost(position, missing);
+        // The subjects of the lost messages are unknown, so all subjects are recounted.
+        self.rebuild_subjects();
+    }
+
+    /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
+    fn subtract_lost(&mut self, position: usize, missing: block::MissingRecords) {
+        let Some(block) = self.blocks.get_mut(position) else { return };
+        let count = missing.sequences.len() as u64;
+        let bytes = block.bytes.saturating_sub(missing.live_bytes);
+
+        for seq in &missing.sequences {
+            block.deleted.insert(*seq);
+        }
+        block.messages = block.messages.saturating_sub(count);
+        block.bytes = missing.live_bytes;
+        // The block's highest record may be one of the corrupt records.
+        block.highest_seq = 0;
+        let index = block.index;
+        if block.messages == 0 {
+            block.set_empty();
+        } else if let Some(first) = block.deleted.next_absent(block.first.seq) {
+            block.first.seq = first;
+            block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
+            block.deleted.remove_below(first);
+        }
+
+        self.totals.messages = self.totals.messages.saturating_sub(count);
+        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
+        self.lost.add(&missing.sequences, bytes);
+        self.lost.save(&self.files, &mut self.effects);
+        self.totals.select_first(&self.blocks);
+        self.index.mark_stale();
+
+        let (low, high) = (missing.sequences.first(), missing.sequences.last());
+        self.effects.warn(format!(
+            "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
+             sequences {} and {} cannot be read",
+            low.copied().unwrap_or_default(),
+            high.copied().unwrap_or_default()
+        ));
+        self.lost.report_unreadable(&mut self.effects);
+        self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
+
+        if let Err(error) = self.retire_summary(position) {
+            self.effects.warn(format!("The next start may overlook the damage: {error}"));
+        }
+    }
+
+    /// Recounts all subjects from the blocks, after the loss of messages whose subjects are
+    /// unknown.
+    pub(in crate::file) fn rebuild_subjects(&mut self) {
+        // A quick read that has found damage must not give up halfway.
+        let meter = std::mem::take(&mut self.meter);
+        let counted = self.count_subjects();
+        self.meter = meter;
+        let Err(error) = counted else { return };
+
+        // The old entries still cover all blocks of their subjects, so lookups stay correct. Their
+        // totals are too high, and must not be used for the limits or written to the index file.
+        std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
+            self.subjects.insert(
+                subject,
+                SubjectInfo { last: crate::file::contents::subjects::LAST_BLOCK_IS_BOUND, ..*info },
+            );
+            true
+        });
+        self.fail(error);
+    }
+
+    /// Replaces the subject tree, if all blocks can be read.
+    fn count_subjects(&mut self) -> StoreResult<()> {
+        let mut subjects = Subjects::default();
+        for position in 0..self.blocks.len() {
+            let was_loaded = self.blocks[position].is_loaded();
+            if self.blocks[position].is_empty() {
+                continue;
+            }
+
+            let block = &self.blocks[position];
+            if let Some(listed) = self.source().listed_subjects(block) {
+                for it in listed.iter() {
+                    subjects.add_many(it.subject, it.total, block.index);
+                }
+                continue;
+            }
+
+            // Use `subtract_lost`, which does not recount the subjects. A nested recount for each
+            // corrupt block would overflow the stack.
+            let messages = self.totals.messages;
+            self.load_block_with(position, Self::subtract_lost)?;
+            let is_damaged = self.totals.messages != messages;
+            let block = &mut self.blocks[position];
+            let index = block.index;
+            if let Some(loaded) = &mut block.loaded {
+                loaded.visit_subjects(|subject, messages| {
+                    subjects.add_many(subject, messages, index);
+                });
+            }
+            if !was_loaded && !is_damaged && position + 1 < self.blocks.len() {
+                self.blocks[position].unload();
+            }
+        }
+        self.subjects = subjects;
+        Ok(())
+    }
+}

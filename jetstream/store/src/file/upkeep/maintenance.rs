@@ -1,0 +1,204 @@
+//! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the
+//! index file, emptying the trash.
+
+use std::time::Duration;
+
+use super::summary_upkeep::ROOM_TO_WRITE;
+use crate::StoreEffect;
+use crate::error::StoreResult;
+use crate::file::FileStore;
+use crate::file::block::Block;
+use crate::file::format::compression;
+use crate::file::format::files::{disk_error, replace_block};
+use jetstream_util::time::Timestamp;
+
+/// How often the index file is written while the stream changes.
+const INDEX_INTERVAL: Duration = Duration::from_secs(120);
+/// Above this many subjects or deletes, the periodic write of the index file is skipped.
+const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
+/// A periodic write of the index file is skipped if it would first have to write more than this
+/// many tombstones for displaced messages.
+const MAX_BURIED: u64 = 100_000;
+/// An empty last block larger than this is replaced with a new one.
+const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
+
+fn nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+impl FileStore {
+    pub(in crate::file) fn maintenance_deadline(&self) -> Option<i64> {
+        if self.closed || self.failed.is_some() {
+            return None;
+        }
+        if self.maintenance.has_work()
+            || self.wanted_key().is_some()
+            || !self.maintenance.suspects.is_empty()
+        {
+            return Some(self.now);
+        }
+        let index = if self.index.is_stale() {
+            Some(self.maintenance.index_deadline.unwrap_or(self.now))
+        } else {
+            None
+        };
+        let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
+        let summary = self
+            .maintenance
+            .summaries
+            .next_due(&self.blocks, &self.syncs, &self.index, &self.maintenance.compress, self.now)
+            .map(|(due, _)| due);
+        [self.cache.deadline(), index, pass, summary, self.next_room_check()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones the
+    /// maintenance, because the old files are intact.
+    pub(in crate::file) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
+        match self.maintain_files(now) {
+            Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
+            done => done,
+        }
+    }
+
+    fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
+        let now = now.nanos();
+        let is_leaving = |last: &Block| last.loaded.is_some() && self.cache.has_expired(last, now);
+        if self.blocks.back().is_some_and(is_leaving) {
+            self.cold().index_last_block();
+        }
+        self.cache.expire(&mut self.blocks, now);
+        self.scrub_suspect();
+        if self.failed.is_some() {
+            return Ok(());
+        }
+
+        self.yield_summaries()?;
+        if let Some(index) = self.wanted_key() {
+            self.write_key_ahead(index)?;
+        }
+        if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
+            // The stream removes these expired messages next, on a thread that must not wait for
+            // the disk.
+            self.prepare_request()?;
+        }
+
+        if self.maintenance.trash {
+            self.maintenance.empty_trash(&self.files);
+        }
+        match self.retire_empty_last_block() {
+            // If no new block can be created, the old one stays in use.
+            Err(error) if error.is_passing() && self.failed.is_none() => {}
+            retired => retired?,
+        }
+
+        if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
+            // This comes before writing the index file, because a rewrite removes the index file.
+            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+            if self.files.has_free_bytes(ROOM_TO_WRITE) {
+                self.maintenance.summaries.retry();
+            }
+        }
+        self.reclaim(now)?;
+
+        if self.maintenance.has_work() {
+            // A block's file is replaced only when all data appended to the file is durable.
+            self.sync_now()?;
+        }
+        if let Some(index) = self.maintenance.compress.pop_first() {
+            self.compress_block(index)?;
+        }
+        self.write_summaries();
+
+        if self.index.is_stale() {
+            match self.maintenance.index_deadline {
+                None => {
+                    self.maintenance.index_deadline =
+                        Some(now.saturating_add(nanos(INDEX_INTERVAL)))
+                }
+                Some(due) if due <= now => {
+                    self.maintenance.index_deadline =
+                        Some(now.saturating_add(nanos(INDEX_INTERVAL)));
+                    while let Some(index) = self.maintenance.erase.first().copied() {
+                        if let Some(position) = self.blocks.position_of_block(index) {
+                            self.rewrite_live(position)?;
+                        }
+                        self.maintenance.erase.remove(&index);
+                    }
+                    self.write_index_if_small()?;
+                    // The tombstones that were written for the index may make a rewrite worthwhile.
+                    self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn write_index_if_small(&mut self) -> StoreResult<()> {
+        let deletes: u64 = self.blocks.iter().map(|block| block.deleted.len()).sum();
+        let displaced: u64 = self.blocks.iter().map(|block| block.displaced.len()).sum();
+        if self.subjects.len() as u64 > MAX_OPTIONAL_ENTRIES
+            || deletes > MAX_OPTIONAL_ENTRIES
+            || displaced > MAX_BURIED
+        {
+            // Without an index file, recovery after a crash reads the blocks. Recovery is then
+            // slower, but loses no data.
+            return if self.syncs.has_dropped() { self.sync_now().map(drop) } else { Ok(()) };
+        }
+        self.write_index()
+    }
+
+    /// Replaces an empty last block that holds many dead bytes. Otherwise the block would keep
+    /// those bytes until it is full.
+    fn retire_empty_last_block(&mut self) -> StoreResult<()> {
+        let idle = self
+            .blocks
+            .back()
+            .is_some_and(|block| block.is_empty() && block.raw_len > IDLE_EMPTY_BLOCK);
+        if idle {
+            self.shrink_if_empty_and_full()?;
+            self.roll()?;
+            self.index.mark_stale();
+            self.maintenance.emptied = true;
+            self.tidy()?;
+        }
+        Ok(())
+    }
+
+    fn compress_block(&mut self, index: u32) -> StoreResult<()> {
+        self.settle_sync()?;
+        let Some(position) = self.blocks.position_of_block(index) else { return Ok(()) };
+        if position + 1 == self.blocks.len() || self.blocks[position].raw_len < 8 {
+            return Ok(());
+        }
+
+        let was_loaded = self.blocks[position].is_loaded();
+        self.load_block(position)?;
+        let block = &mut self.blocks[position];
+        let content = block.content()?;
+        let Ok(packed) = compression::compress_block(&content) else { return Ok(()) };
+        if packed.len() as u64 >= block.raw_len {
+            return Ok(());
+        }
+
+        self.discard_summaries(&[index])?;
+        let path = self.files.paths().block(index);
+        let block = &mut self.blocks[position];
+        block.file = None;
+        let replaced = replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), packed);
+        if let Err(error) = replaced {
+            let error = disk_error("write", &path, &error);
+            return Err(if error.is_passing() { error } else { self.fail(error) });
+        }
+
+        self.syncs.names_changed();
+        self.blocks[position].packed = true;
+        if !was_loaded {
+            self.blocks[position].unload();
+        }
+        Ok(())
+    }
+}
