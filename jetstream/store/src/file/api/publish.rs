@@ -2,7 +2,8 @@
 
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
-use crate::file::block::{FLUSH_THRESHOLD, Mark};
+use crate::file::block::Mark;
+use crate::file::block::spare_tails::FLUSH_THRESHOLD;
 use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::write::append::{Placement, fits_skips};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};

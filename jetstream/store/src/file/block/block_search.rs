@@ -3,12 +3,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::Block;
 use super::block_index::BlockIndex;
+use super::marks::WINDOW;
 use crate::filter::SubjectFilter;
 use jetstream_util::meter::Charge;
 
 /// The number of filters whose matches a block keeps.
 pub(in crate::file) const MAX_RECENT: usize = 8;
+
+/// A reader reads a whole window instead of single records if the window would hold this many
+/// further matches.
+const MATCHES_PER_WINDOW: usize = 8;
 
 /// An index that is charged to its store and to the server's memory budget until it is dropped.
 #[derive(Debug)]
@@ -69,5 +75,89 @@ impl BlockSearch {
 
     pub(in crate::file) fn index(&self) -> Option<&Arc<BlockIndex>> {
         self.resident.as_ref().map(|resident| &resident.index)
+    }
+}
+
+impl Block {
+    /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
+    pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
+        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
+        lists
+            .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
+            .copied()
+            .filter(|seq| self.is_live(*seq))
+    }
+
+    /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
+    pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
+        let list = &self.search.recent.first()?.sequences;
+        let before = list.range(..list.partition_point(|seq| *seq <= end));
+        before.copied().rfind(|seq| self.is_live(*seq))
+    }
+
+    /// Returns the first listed match from `start` on. Requests a read window if more matches
+    /// follow closely.
+    pub(in crate::file) fn next_listed(&mut self, start: u64) -> Option<u64> {
+        let seq = self.listed_from(start).next()?;
+        if self.is_read_densely(start) {
+            self.marks.window_at = seq;
+            // The window also holds the non-matching records that this reader skips, so add their
+            // size to the cost of searching this block.
+            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
+        }
+        Some(seq)
+    }
+
+    /// Whether searches have already cost more than loading the block would. All readers share a
+    /// loaded block.
+    pub(in crate::file) fn is_better_loaded(&self) -> bool {
+        self.search.spent > self.raw_len
+    }
+
+    /// Whether a reader at `start` has just read a listed match, and many more follow closely.
+    fn is_read_densely(&self, start: u64) -> bool {
+        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
+            return false;
+        };
+        let at = list.partition_point(|seq| *seq < start);
+        let previous = at.checked_sub(1).and_then(|before| list.get(before));
+        let (Some(previous), Some(next), Some(later)) =
+            (previous, list.get(at), list.get(at + MATCHES_PER_WINDOW))
+        else {
+            return false;
+        };
+        let record_len = self.bytes / self.messages.max(1);
+        previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
+    }
+
+    /// Makes the matches of `filter` the most recent matches. Returns whether the block has these
+    /// matches, and has all records that were appended since in memory.
+    pub(in crate::file) fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
+        let recent = &mut self.search.recent;
+        let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
+        recent[..=at].rotate_right(1);
+        let through = recent[0].through;
+        if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
+            self.search.recent.remove(0);
+            return false;
+        }
+
+        // Limits and work queues remove messages at the ends of the list. Drop those entries, so
+        // that no search skips them twice.
+        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
+        while list.front().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_front();
+        }
+        while list.back().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_back();
+        }
+        self.search.recent[0].sequences = list;
+        true
+    }
+
+    /// The first live message that was appended after `index` was built.
+    #[inline]
+    pub(in crate::file) fn first_newer_than(&self, index: &BlockIndex) -> Option<u64> {
+        self.first_after(index.last_seq)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::LoadedRecords;
+use super::records::LoadedRecords;
 use super::subject_index::SubjectHash;
 use crate::filter::SubjectFilter;
 use crate::read_budget::ReadMeter;

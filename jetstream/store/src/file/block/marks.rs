@@ -5,6 +5,9 @@ use jetstream_util::varint::{put_uvarint, take_uvarint};
 /// The minimum distance between two marks, in bytes.
 pub(in crate::file) const SPACING: u32 = 16 << 10;
 
+/// A window's size in bytes, unless the requested record is longer.
+pub(in crate::file) const WINDOW: u64 = 256 << 10;
+
 /// A sparse index of a block's file: the offsets and sequences of some of its records, in ascending
 /// order.
 #[derive(Debug, Default)]

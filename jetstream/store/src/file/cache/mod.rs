@@ -23,8 +23,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use self::readahead::{ColdRecord, Window, Windows};
+use crate::file::block::Block;
 use crate::file::block::marks::Marks;
-use crate::file::block::{Block, SpareTails};
+use crate::file::block::spare_tails::SpareTails;
 use crate::memory_budget::{MemoryBudget, Purpose};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;

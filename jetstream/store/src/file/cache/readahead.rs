@@ -8,8 +8,6 @@ use bytes::Bytes;
 use crate::file::format::record::{NamedHash, RawRecord, RecordKind, RecordRun};
 use jetstream_util::clock::ClockStep;
 
-/// A window's size in bytes, unless the requested record is longer.
-pub(in crate::file) const WINDOW: u64 = 256 << 10;
 /// The maximum number of windows cached at a time.
 const MAX: usize = 64;
 

@@ -28,20 +28,6 @@ use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};
 /// The longest tail that a search reads is the block size divided by this value.
 const TAILS_PER_BLOCK: u64 = 8;
 
-impl Block {
-    /// The first live sequence above `seq`.
-    #[inline]
-    pub(in crate::file) fn first_after(&self, seq: u64) -> Option<u64> {
-        if seq < self.last.seq { self.next_live(seq + 1) } else { None }
-    }
-
-    /// The first live message that was appended after `index` was built.
-    #[inline]
-    pub(in crate::file) fn first_newer_than(&self, index: &BlockIndex) -> Option<u64> {
-        self.first_after(index.last_seq)
-    }
-}
-
 impl ColdReader<'_> {
     /// The index of a block that is not loaded, with all newer messages in the block's tail.
     /// Returns `None` if the block has no index, or its tail is too long to read or damaged.

@@ -22,7 +22,6 @@ use crate::file::block::block_search::{BlockSearch, MAX_RECENT, Matches, Residen
 use crate::file::block::costs::{COST_OF_INDEX_LOOKUP, COST_OF_SEEK};
 use crate::file::block::marks::Marks;
 use crate::file::block::{Block, summary_file};
-use crate::file::cache::readahead::WINDOW;
 use crate::file::contents::subjects::{Candidate, MAX_REQUESTED, Subjects};
 use crate::file::summary::file_ends_with;
 use crate::filter::SubjectFilter;
@@ -32,9 +31,6 @@ use crate::read_budget::ReadMeter;
 /// The cost of decoding about two pages. A search that costs no more than this is not added to
 /// [`BlockSearch::spent`], and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
-/// A reader reads a whole window instead of single records if the window would hold this many
-/// further matches.
-const MATCHES_PER_WINDOW: usize = 8;
 
 /// How to search a block for a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,84 +41,6 @@ pub(in crate::file) enum SearchPlan {
     Listed,
     /// The block is loaded.
     Loaded,
-}
-
-impl Block {
-    /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
-    pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
-        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
-        lists
-            .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
-            .copied()
-            .filter(|seq| self.is_live(*seq))
-    }
-
-    /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
-    pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
-        let list = &self.search.recent.first()?.sequences;
-        let before = list.range(..list.partition_point(|seq| *seq <= end));
-        before.copied().rfind(|seq| self.is_live(*seq))
-    }
-
-    /// Returns the first listed match from `start` on. Requests a read window if more matches
-    /// follow closely.
-    pub(in crate::file) fn next_listed(&mut self, start: u64) -> Option<u64> {
-        let seq = self.listed_from(start).next()?;
-        if self.is_read_densely(start) {
-            self.marks.window_at = seq;
-            // The window also holds the non-matching records that this reader skips, so add their
-            // size to the cost of searching this block.
-            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
-        }
-        Some(seq)
-    }
-
-    /// Whether searches have already cost more than loading the block would. All readers share a
-    /// loaded block.
-    pub(in crate::file) fn is_better_loaded(&self) -> bool {
-        self.search.spent > self.raw_len
-    }
-
-    /// Whether a reader at `start` has just read a listed match, and many more follow closely.
-    fn is_read_densely(&self, start: u64) -> bool {
-        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
-            return false;
-        };
-        let at = list.partition_point(|seq| *seq < start);
-        let previous = at.checked_sub(1).and_then(|before| list.get(before));
-        let (Some(previous), Some(next), Some(later)) =
-            (previous, list.get(at), list.get(at + MATCHES_PER_WINDOW))
-        else {
-            return false;
-        };
-        let record_len = self.bytes / self.messages.max(1);
-        previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
-    }
-
-    /// Makes the matches of `filter` the most recent matches. Returns whether the block has these
-    /// matches, and has all records that were appended since in memory.
-    fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
-        let recent = &mut self.search.recent;
-        let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
-        recent[..=at].rotate_right(1);
-        let through = recent[0].through;
-        if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
-            self.search.recent.remove(0);
-            return false;
-        }
-
-        // Limits and work queues remove messages at the ends of the list. Drop those entries, so
-        // that no search skips them twice.
-        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
-        while list.front().is_some_and(|seq| !self.is_live(*seq)) {
-            list.pop_front();
-        }
-        while list.back().is_some_and(|seq| !self.is_live(*seq)) {
-            list.pop_back();
-        }
-        self.search.recent[0].sequences = list;
-        true
-    }
 }
 
 impl ColdReader<'_> {

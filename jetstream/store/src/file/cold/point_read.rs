@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::ColdReader;
 use crate::file::block::Block;
-use crate::file::block::marks::SPACING;
-use crate::file::cache::readahead::{ColdRecord, WINDOW, Window};
+use crate::file::block::marks::{SPACING, WINDOW};
+use crate::file::cache::readahead::{ColdRecord, Window};
 use crate::file::format::record::{RawRecord, RecordKind};
 
 /// A read at most this many sequences after the previous one counts as sequential.
@@ -26,21 +26,6 @@ const READS_BEFORE_LOADING: u32 = 32;
 /// The maximum number of bytes after a block's last mark that are read to find one record. Only
 /// loading the block adds marks for these bytes.
 const MAX_UNMARKED: u64 = 2 << 20;
-
-impl Block {
-    /// Returns whether the record of a live sequence is only in the file, and may be found there by
-    /// the marks.
-    #[inline]
-    fn is_cold(&self, seq: u64) -> bool {
-        !self.packed && self.loaded.as_ref().is_none_or(|it| it.start > 0 && seq < it.base)
-    }
-
-    /// Whether only the newest records are in memory, and they include all from `seq` on.
-    #[inline]
-    pub(in crate::file) fn has_tail_from(&self, seq: u64) -> bool {
-        self.loaded.as_ref().is_some_and(|loaded| loaded.start > 0 && seq >= loaded.base)
-    }
-}
 
 impl ColdReader<'_> {
     /// Reads a live record without loading its block. Returns `None` if loading the block is

@@ -15,8 +15,9 @@ use std::ops::{Deref, DerefMut};
 use super::totals::Totals;
 use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
+use crate::file::block::Block;
 use crate::file::block::costs::COST_OF_INDEX_LOOKUP;
-use crate::file::block::{Block, LoadedRecords};
+use crate::file::block::records::LoadedRecords;
 use crate::file::format::record::{DEPENDENT_TIME, RawRecord, RecordError, RecordKind};
 use crate::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
 

@@ -4,11 +4,11 @@ use bytes::Bytes;
 
 use crate::StoreEffect;
 use crate::error::{StoreError, StoreResult};
+use crate::file::FileStore;
 use crate::file::block::costs::LOADED_DISCOUNT;
 use crate::file::contents::subjects::{SubjectInfo, Subjects};
 use crate::file::format::files;
 use crate::file::format::files::disk_error;
-use crate::file::{FileStore, block};
 
 impl FileStore {
     /// Loads and indexes a block. Live messages without a valid record are removed and reported as
@@ -21,7 +21,7 @@ impl FileStore {
     fn load_block_with(
         &mut self,
         position: usize,
-        on_loss: fn(&mut Self, usize, block::MissingRecords),
+        on_loss: fn(&mut Self, usize, crate::file::block::records::MissingRecords),
     ) -> StoreResult<()> {
         let now = self.now;
         let Some(block) = self.blocks.get_mut(position) else {
@@ -62,7 +62,7 @@ impl FileStore {
                 content.truncate(loaded.start);
                 loaded.prepend(content);
             }
-            None => block.loaded = Some(block::LoadedRecords::whole(content)),
+            None => block.loaded = Some(crate::file::block::records::LoadedRecords::whole(content)),
         }
 
         block.table = None;
@@ -198,7 +198,7 @@ impl FileStore {
     pub(in crate::file) fn declare_lost(
         &mut self,
         position: usize,
-        missing: block::MissingRecords,
+        missing: crate::file::block::records::MissingRecords,
     ) {
         self.subtract_lost(position, missing);
         // The subjects of the lost messages are unknown, so all subjects are recounted.
@@ -206,7 +206,11 @@ impl FileStore {
     }
 
     /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
-    fn subtract_lost(&mut self, position: usize, missing: block::MissingRecords) {
+    fn subtract_lost(
+        &mut self,
+        position: usize,
+        missing: crate::file::block::records::MissingRecords,
+    ) {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
         let bytes = block.bytes.saturating_sub(missing.live_bytes);

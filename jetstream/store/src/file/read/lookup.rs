@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
+use crate::file::block::Block;
 use crate::file::block::costs::{COST_OF_SEEK, LOADED_DISCOUNT};
+use crate::file::block::records::LoadedRecords;
 use crate::file::block::sketch::SketchPatterns;
 use crate::file::block::subject_index::SubjectHash;
-use crate::file::block::{Block, LoadedRecords};
 use crate::file::cold::index_search::SearchPlan;
 use crate::file::contents::block_list::corrupt_message;
 use crate::file::contents::subjects::{

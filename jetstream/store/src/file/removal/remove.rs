@@ -206,7 +206,7 @@ impl FileStore {
         block.packed = compress;
         block.set_written(&content);
         let content = Bytes::from(content);
-        block.loaded = Some(crate::file::block::LoadedRecords::whole(content));
+        block.loaded = Some(crate::file::block::records::LoadedRecords::whole(content));
         let missing = block.index_loaded();
         if let Some(missing) = missing {
             self.declare_lost(position, missing);

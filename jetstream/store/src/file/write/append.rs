@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
-use crate::file::block::{Block, FLUSH_THRESHOLD};
+use crate::file::block::Block;
+use crate::file::block::spare_tails::FLUSH_THRESHOLD;
 use crate::file::format::encryption::AssetKey;
 use crate::file::format::files::disk_error;
 use crate::file::format::record::{NewRecord, RecordKind};
