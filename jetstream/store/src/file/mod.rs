@@ -360,9 +360,9 @@ impl FileStore {
         self.blocks.check_invariants(&self.totals);
         for block in self.blocks.iter() {
             assert!(
-                block.table.is_none() || self.maintenance.summaries.has(block.index),
+                block.cached().table().is_none() || self.maintenance.summaries.has(block.index()),
                 "the table of block {} has outlived its summary",
-                block.index
+                block.index()
             );
         }
 
@@ -375,7 +375,7 @@ impl FileStore {
         if let Some(last) = self.blocks.back()
             && self.failed.is_none()
         {
-            assert!(!self.maintenance.summaries.has(last.index), "the last block has a summary");
+            assert!(!self.maintenance.summaries.has(last.index()), "the last block has a summary");
         }
         self.block_size.check_invariants();
         self.erasures.check_invariants();

@@ -85,7 +85,7 @@ impl FileStore {
     /// Prepares a removal by a limit. Admitting the new message may need the block too.
     fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
-        if self.blocks[position].packed {
+        if self.blocks[position].file().is_packed() {
             self.unpack_for_removal(position, seq)?;
         } else if !self.cold().removes_cold(position, seq) {
             self.load_block(position)?;
@@ -98,9 +98,10 @@ impl FileStore {
     /// subject.
     fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
-        if self.blocks[position].packed {
+        if self.blocks[position].file().is_packed() {
             self.unpack_for_removal(position, seq)?;
-        } else if self.blocks[position].table.is_some() || !self.cold().removes_cold(position, seq)
+        } else if self.blocks[position].cached().table().is_some()
+            || !self.cold().removes_cold(position, seq)
         {
             self.load_outlines_for_removal(position)?;
         }

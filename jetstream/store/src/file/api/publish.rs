@@ -54,7 +54,7 @@ impl FileStore {
         let block = self.blocks.back_mut().expect("the record was appended to it");
         block.count_message(&record, len, message.ttl);
         self.totals.add_message(Mark { seq, timestamp }, len);
-        let held = self.subjects.add_message(message.subject, seq, block.index);
+        let held = self.subjects.add_message(message.subject, seq, block.index());
         self.sources.positions_mut().record(message.header, Timestamp::from_nanos(timestamp));
         self.effects
             .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes: len });
@@ -81,7 +81,7 @@ impl FileStore {
         }
         self.tidy()?;
 
-        if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
+        if self.blocks.back().is_some_and(|block| block.file().pending() >= FLUSH_THRESHOLD) {
             // The message is stored regardless. A later call reports the write error, at the latest
             // the sync.
             let _ = self.flush_last();

@@ -62,10 +62,10 @@ impl FileStore {
         let mut store = FileStore::unopened(options, config, now)?;
         store.keys.replace_stream_key(key);
         store.totals = totals;
-        store.maintenance.next_block_index = block.index.saturating_add(1);
+        store.maintenance.next_block_index = block.index().saturating_add(1);
         store.reclaimer.mark_unread(&block);
         // The block's usage data refers to the previous store's cache.
-        block.usage = Default::default();
+        *block.cached_mut().usage_mut() = Default::default();
         store.blocks.push_back(block);
         store.index.mark_stale();
 
@@ -81,7 +81,7 @@ impl FileStore {
         let seq = sequence.get();
         let block = self.blocks.get(self.blocks.position_at_or_after(seq));
         match block {
-            Some(block) if !block.is_empty() => StreamSequence::new(block.first.seq.min(seq)),
+            Some(block) if !block.is_empty() => StreamSequence::new(block.first().seq.min(seq)),
             _ => sequence,
         }
     }

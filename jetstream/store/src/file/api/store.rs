@@ -296,7 +296,7 @@ impl Store for FileStore {
     }
 
     fn utilization(&self) -> StoreResult<(u64, u64)> {
-        let raw = self.blocks.iter().map(|block| block.raw_len).sum();
+        let raw = self.blocks.iter().map(|block| block.file().raw_len()).sum();
         Ok((raw, self.totals.bytes))
     }
 
@@ -352,7 +352,7 @@ impl Store for FileStore {
 
     fn unreadable(&self) -> Option<StreamSequence> {
         let block = self.blocks.get(self.blocks.position_of_block(self.unreadable?)?)?;
-        (!block.is_empty()).then_some(StreamSequence::new(block.first.seq))
+        (!block.is_empty()).then_some(StreamSequence::new(block.first().seq))
     }
 
     fn mark_missing(&mut self, state: &ReplicatedState) {
@@ -384,7 +384,7 @@ impl Store for FileStore {
     fn scrub_uncached(&mut self, from: StreamSequence) -> StoreResult<Option<ScrubProgress>> {
         let position = self.blocks.position_at_or_after(from.get());
         if let Some(block) = self.blocks.iter().skip(position).find(|block| !block.is_empty()) {
-            self.files.disk().evict(&self.files.paths().block(block.index));
+            self.files.disk().evict(&self.files.paths().block(block.index()));
         }
         self.scrub_block(from.get())
     }
@@ -621,8 +621,7 @@ impl FileStore {
             self.effects.push_back(StoreEffect::Usage { bytes: -bytes });
         }
         for block in self.blocks.iter_mut() {
-            block.file = None;
-            block.loaded = None;
+            block.close();
         }
         self.cache.count(&self.blocks);
     }

@@ -173,18 +173,18 @@ impl FileStore {
 
         let blocks = self.blocks.iter().filter(|block| !block.is_empty());
         let blocks = blocks.map(|block| FrozenBlock {
-            index: block.index,
+            index: block.index(),
             path: if are_kept {
                 kept_path(place, block)
             } else {
-                self.files.paths().block(block.index)
+                self.files.paths().block(block.index())
             },
-            key: block.key.clone(),
-            hash: block.hash.clone(),
-            first: block.first.seq,
-            last: block.last.seq,
-            deleted: block.deleted.clone(),
-            live_messages: block.messages,
+            key: block.file().key().cloned(),
+            hash: block.file().hash().clone(),
+            first: block.first().seq,
+            last: block.last().seq,
+            deleted: block.deleted().clone(),
+            live_messages: block.messages(),
         });
 
         let disk = self.files.disk().clone();

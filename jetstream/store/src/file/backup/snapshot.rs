@@ -195,13 +195,13 @@ impl FileStore {
             let removed = if position + 1 == self.blocks.len() {
                 RemovedSequences::default()
             } else {
-                RemovedSequences { below: block.first.seq, deleted: block.deleted.clone() }
+                RemovedSequences { below: block.first().seq, deleted: block.deleted().clone() }
             };
             parts.push_back(Part::Block {
-                index: block.index,
-                path: self.files.paths().block(block.index),
-                key: block.key.clone(),
-                hash: block.hash.clone(),
+                index: block.index(),
+                path: self.files.paths().block(block.index()),
+                key: block.file().key().cloned(),
+                hash: block.file().hash().clone(),
                 removed,
             });
         }

@@ -132,7 +132,7 @@ impl EncodedIndex {
             previous = subject;
 
             list.clear();
-            let mut last = block.first.seq;
+            let mut last = block.first().seq;
             for &seq in &by_subject[ends[place] - count as usize..ends[place]] {
                 put_uvarint(&mut list, seq.checked_sub(last)?);
                 last = seq;
@@ -151,13 +151,13 @@ impl EncodedIndex {
 
         let mut directory = vec![VERSION];
         put_uvarint(&mut directory, file_len);
-        directory.extend(block.last_checksum);
-        put_uvarint(&mut directory, block.messages);
-        put_uvarint(&mut directory, block.first.seq);
+        directory.extend(block.file().last_checksum());
+        put_uvarint(&mut directory, block.messages());
+        put_uvarint(&mut directory, block.first().seq);
         list.clear();
         marks.encode(&mut list);
         add_extent(&list)?.encode(&mut directory);
-        put_bytes(&mut directory, &bloom_filter(&groups.counts, block.index));
+        put_bytes(&mut directory, &bloom_filter(&groups.counts, block.index()));
         put_uvarint(&mut directory, fences.len() as u64);
         for (extent, first) in fences {
             extent.encode(&mut directory);
@@ -274,13 +274,14 @@ impl BlockIndex {
             fences.push((Extent::decode(input)?, take_bytes(input)?.into()));
         }
 
-        let covers = block.is_empty() || (messages >= block.messages && first <= block.first.seq);
+        let covers =
+            block.is_empty() || (messages >= block.messages() && first <= block.first().seq);
         (covers && !filter.is_empty()).then(|| BlockIndex {
-            block: block.index,
+            block: block.index(),
             file_end: (file_len, *checksum),
             messages,
-            last_seq: block.last.seq,
-            raw_len: block.raw_len,
+            last_seq: block.last().seq,
+            raw_len: block.file().raw_len(),
             first,
             marks,
             filter: filter.into(),
@@ -423,7 +424,7 @@ impl<'a> IndexReader<'a> {
 
     /// Returns the marks, which say where records begin in the block's file.
     pub(in crate::file) fn marks(&self) -> Option<Marks> {
-        Marks::decode(&mut &self.read(self.index.marks)?[..], self.block.raw_len)
+        Marks::decode(&mut &self.read(self.index.marks)?[..], self.block.file().raw_len())
     }
 
     fn read(&self, extent: Extent) -> Option<Cow<'a, [u8]>> {
@@ -438,7 +439,7 @@ impl<'a> IndexReader<'a> {
                 let seek = if self.file.get().is_some() { COST_OF_SEEK / 16 } else { COST_OF_SEEK };
                 meter.spend(seek).ok()?;
                 let keep = |error| self.error.set(Some(error));
-                let open = || disk.open(&paths.summary(self.block.index), OpenMode::Read);
+                let open = || disk.open(&paths.summary(self.block.index()), OpenMode::Read);
                 let file = self.file.get_or_init(|| open().map_err(keep).ok()).as_deref()?;
                 let packed = summary_file::read_sealed(file, offset + start, len, self.block);
                 Cow::Owned(summary_file::decompress(&packed.map_err(keep).ok()??)?)

@@ -1,5 +1,6 @@
 //! Rebuilds a block's accounting from its bytes.
 
+use super::accounting::{Accounting, CountedHeaders};
 use super::marks::Marks;
 use super::message_table::Outline;
 use super::{Block, MAX_SPAN, Mark};
@@ -106,7 +107,10 @@ impl<'a> BlockScan<'a> {
             data,
             data_start: 0,
             marks: Marks::default(),
-            block: Block { is_without_ids: true, ..Block::new(index, hash, None, before) },
+            block: Block {
+                accounting: Accounting::for_scan(before),
+                ..Block::new(index, hash, None, before)
+            },
             subjects: Vec::new(),
             outlines: None,
             records: 0,
@@ -125,7 +129,7 @@ impl<'a> BlockScan<'a> {
     pub(in crate::file) fn take_all(&mut self, piece: &'a [u8], findings: &mut Findings) {
         self.data_start += self.data.len();
         self.data = piece;
-        let hash = self.block.hash.clone();
+        let hash = self.block.file().hash().clone();
         scan_verified(piece, &hash, &mut |item| self.take(item, findings));
     }
 
@@ -154,9 +158,9 @@ impl<'a> BlockScan<'a> {
     }
 
     fn tombstone(&mut self, record: &Record, findings: &mut Findings) {
-        let (seq, timestamp, block) = (record.seq, record.timestamp, self.block.index);
+        let (seq, timestamp, block) = (record.seq, record.timestamp, self.block.index());
         findings.tombstones.push(Tombstone { seq, timestamp, block });
-        self.block.highest_seq = self.block.highest_seq.max(record.seq);
+        self.block.file.raise_highest_seq(record.seq);
         findings.record_last(Mark { seq: record.seq, timestamp: record.timestamp });
     }
 
@@ -165,13 +169,13 @@ impl<'a> BlockScan<'a> {
         if seq <= self.previous {
             self.depends |= record.kind == RecordKind::Message;
             if record.kind == RecordKind::Message && seq <= self.before {
-                let (timestamp, block) = (record.timestamp, self.block.index);
+                let (timestamp, block) = (record.timestamp, self.block.index());
                 findings.repeated.push(Tombstone { seq, timestamp, block });
             }
             return;
         }
 
-        if !self.block.is_empty() && seq - self.block.first.seq >= MAX_SPAN {
+        if !self.block.is_empty() && seq - self.block.first().seq >= MAX_SPAN {
             // No writer makes a block span so many sequences; accepting it would cost unbounded
             // memory.
             self.damaged_bytes += record.len as u64;
@@ -192,32 +196,17 @@ impl<'a> BlockScan<'a> {
             self.depends |= record.timestamp == 0;
         }
         let timestamp =
-            if record.timestamp == 0 { self.block.last.timestamp } else { record.timestamp };
+            if record.timestamp == 0 { self.block.last().timestamp } else { record.timestamp };
         let mark = Mark { seq, timestamp };
         findings.record_last(mark);
-        self.block.highest_seq = self.block.highest_seq.max(seq);
+        self.block.file.raise_highest_seq(seq);
 
-        let is_message = record.kind == RecordKind::Message;
-        let block = &mut self.block;
-        if block.is_empty() {
-            block.last = mark;
-            block.set_empty();
-            if is_message {
-                block.first = mark;
-            }
-        } else {
-            let gap_end = if is_message { seq - 1 } else { seq };
-            if gap_end > block.last.seq {
-                block.deleted.insert_range(block.last.seq + 1..=gap_end);
-            }
-            block.last = mark;
-        }
-
-        if is_message {
-            block.messages += 1;
-            block.bytes += record.len as u64;
+        if record.kind == RecordKind::Message {
+            self.block.accounting.add_message(mark, record.len as u64);
             self.marks.record((self.data_start + at) as u32, seq);
             self.parts(at, record);
+        } else {
+            self.block.extend_to(mark);
         }
     }
 
@@ -225,15 +214,13 @@ impl<'a> BlockScan<'a> {
         let data = self.data;
         let Some(bytes) = data.get(at..) else { return };
         if let Some(header) = bytes.get(record.header.clone()).filter(|h| !h.is_empty()) {
-            if matches!(MessageTtl::of_header(header), Ok(MessageTtl::Seconds(_))) {
-                self.block.ttls += 1;
-            }
-            if headers::has_value(header, headers::SCHEDULE) {
-                self.block.schedules += 1;
-            }
-            if self.block.is_without_ids && headers::has_value(header, headers::MESSAGE_ID) {
-                self.block.is_without_ids = false;
-            }
+            let may_have_id =
+                !self.block.is_without_ids() || headers::has_value(header, headers::MESSAGE_ID);
+            self.block.accounting.count_headers(CountedHeaders {
+                has_ttl: matches!(MessageTtl::of_header(header), Ok(MessageTtl::Seconds(_))),
+                has_schedule: headers::has_value(header, headers::SCHEDULE),
+                may_have_id,
+            });
         }
         if let Some(subject) = bytes.get(record.subject.clone()).filter(|s| !s.is_empty()) {
             self.subjects.push(subject);
@@ -273,7 +260,7 @@ impl<'a> BlockScan<'a> {
         }
         findings.lost_bytes += self.damaged_bytes;
         if let Some(first) = self.first_in_file {
-            self.block.file_first = first;
+            self.block.file.learn_first_seq(first);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::filter::SubjectFilter;
 use jetstream_util::meter::Charge;
 
 /// The number of filters whose matches a block keeps.
-pub(in crate::file) const MAX_RECENT: usize = 8;
+const MAX_RECENT: usize = 8;
 
 /// A reader reads a whole window instead of single records if the window would hold this many
 /// further matches.
@@ -18,18 +18,18 @@ const MATCHES_PER_WINDOW: usize = 8;
 
 /// An index that is charged to its store and to the server's memory budget until it is dropped.
 #[derive(Debug)]
-pub(in crate::file) struct ResidentIndex {
-    pub(in crate::file) index: Arc<BlockIndex>,
-    pub(in crate::file) _charges: [Charge; 2],
+struct ResidentIndex {
+    index: Arc<BlockIndex>,
+    _charges: [Charge; 2],
 }
 
 /// The sequences of the messages in a block that match a filter. Some may have been removed since.
 #[derive(Debug)]
-pub(in crate::file) struct Matches {
-    pub(in crate::file) filter: SubjectFilter,
-    pub(in crate::file) sequences: VecDeque<u64>,
+struct Matches {
+    filter: SubjectFilter,
+    sequences: VecDeque<u64>,
     /// The last sequence that has been searched.
-    pub(in crate::file) through: u64,
+    through: u64,
 }
 
 /// The state that a block keeps in memory for searches. Any change to the block's records, except
@@ -38,20 +38,83 @@ pub(in crate::file) struct Matches {
 pub(in crate::file) struct BlockSearch {
     /// The index stays in memory when the block is unloaded, because each search checks many
     /// blocks.
-    pub(in crate::file) resident: Option<ResidentIndex>,
+    resident: Option<ResidentIndex>,
     /// The summary file has no valid index.
-    pub(in crate::file) is_rejected: bool,
+    is_rejected: bool,
     /// The matches of the latest filters, most recent first, so that a consumer reads them once.
-    pub(in crate::file) recent: Vec<Matches>,
+    recent: Vec<Matches>,
     /// The accumulated cost of expensive searches and of read windows since the block was unloaded.
     /// The block is loaded once this cost exceeds the cost of loading the block.
-    pub spent: u64,
+    spent: u64,
 }
 
 impl BlockSearch {
     /// Forgets the index and the matches, because the block's records change.
     pub(in crate::file) fn reset(&mut self) {
         *self = BlockSearch::default();
+    }
+
+    /// Forgets the index and the matches, and records that the summary file has no valid index.
+    #[inline]
+    pub(in crate::file) fn reject_index(&mut self) {
+        *self = BlockSearch { is_rejected: true, ..BlockSearch::default() };
+    }
+
+    /// Whether the summary file is known to have no valid index.
+    #[inline]
+    pub(in crate::file) fn is_rejected(&self) -> bool {
+        self.is_rejected
+    }
+
+    /// Keeps `index` in memory, which stays charged to `charges` until it is forgotten.
+    pub(in crate::file) fn keep_index(&mut self, index: Arc<BlockIndex>, mut charges: [Charge; 2]) {
+        charges.iter_mut().for_each(|charge| charge.set(index.memory() as u64));
+        self.resident = Some(ResidentIndex { index, _charges: charges });
+    }
+
+    /// Frees the index.
+    #[inline]
+    pub(in crate::file) fn forget_index(&mut self) {
+        self.resident = None;
+    }
+
+    /// Keeps the matches of `filter` up to the sequence `through` as the most recent matches.
+    #[inline]
+    pub(in crate::file) fn keep_matches(
+        &mut self,
+        filter: &SubjectFilter,
+        found: Vec<u64>,
+        through: u64,
+    ) {
+        self.recent.truncate(MAX_RECENT - 1);
+        self.recent.insert(0, Matches { filter: filter.clone(), sequences: found.into(), through });
+    }
+
+    /// The last sequence that the most recent matches cover.
+    #[inline]
+    pub(in crate::file) fn searched_through(&self) -> Option<u64> {
+        self.recent.first().map(|matches| matches.through)
+    }
+
+    /// Adds the newer matches up to the sequence `through` to the most recent matches.
+    #[inline]
+    pub(in crate::file) fn extend_matches(&mut self, found: Vec<u64>, through: u64) {
+        if let Some(matches) = self.recent.first_mut() {
+            matches.sequences.extend(found);
+            matches.through = through;
+        }
+    }
+
+    /// Whether the matches of another filter would displace those of an earlier filter.
+    #[inline]
+    pub(in crate::file) fn is_full(&self) -> bool {
+        self.recent.len() == MAX_RECENT
+    }
+
+    /// Adds the cost of an expensive search; see [`Block::is_better_loaded`].
+    #[inline]
+    pub(in crate::file) fn spend(&mut self, cost: u64) {
+        self.spent += cost;
     }
 
     /// Frees the matches, which are evicted like the bytes of the block.
@@ -81,7 +144,7 @@ impl BlockSearch {
 impl Block {
     /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
     pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
-        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
+        let lists = self.cached().search().recent.first().into_iter().map(|it| &it.sequences);
         lists
             .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
             .copied()
@@ -90,7 +153,7 @@ impl Block {
 
     /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
     pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
-        let list = &self.search.recent.first()?.sequences;
+        let list = &self.cached().search().recent.first()?.sequences;
         let before = list.range(..list.partition_point(|seq| *seq <= end));
         before.copied().rfind(|seq| self.is_live(*seq))
     }
@@ -100,10 +163,11 @@ impl Block {
     pub(in crate::file) fn next_listed(&mut self, start: u64) -> Option<u64> {
         let seq = self.listed_from(start).next()?;
         if self.is_read_densely(start) {
-            self.marks.window_at = seq;
+            self.cached.marks_mut().request_window_at(seq);
             // The window also holds the non-matching records that this reader skips, so add their
             // size to the cost of searching this block.
-            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
+            let skipped = (seq - start) * (self.bytes() / self.messages().max(1));
+            self.cached.search_mut().spend(skipped);
         }
         Some(seq)
     }
@@ -111,12 +175,12 @@ impl Block {
     /// Whether searches have already cost more than loading the block would. All readers share a
     /// loaded block.
     pub(in crate::file) fn is_better_loaded(&self) -> bool {
-        self.search.spent > self.raw_len
+        self.cached().search().spent > self.file().raw_len()
     }
 
     /// Whether a reader at `start` has just read a listed match, and many more follow closely.
     fn is_read_densely(&self, start: u64) -> bool {
-        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
+        let Some(Matches { sequences: list, .. }) = self.cached().search().recent.first() else {
             return false;
         };
         let at = list.partition_point(|seq| *seq < start);
@@ -126,32 +190,32 @@ impl Block {
         else {
             return false;
         };
-        let record_len = self.bytes / self.messages.max(1);
+        let record_len = self.bytes() / self.messages().max(1);
         previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
     }
 
     /// Makes the matches of `filter` the most recent matches. Returns whether the block has these
     /// matches, and has all records that were appended since in memory.
     pub(in crate::file) fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
-        let recent = &mut self.search.recent;
+        let recent = &mut self.cached.search_mut().recent;
         let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
         recent[..=at].rotate_right(1);
         let through = recent[0].through;
         if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
-            self.search.recent.remove(0);
+            self.cached.search_mut().recent.remove(0);
             return false;
         }
 
         // Limits and work queues remove messages at the ends of the list. Drop those entries, so
         // that no search skips them twice.
-        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
+        let mut list = std::mem::take(&mut self.cached.search_mut().recent[0].sequences);
         while list.front().is_some_and(|seq| !self.is_live(*seq)) {
             list.pop_front();
         }
         while list.back().is_some_and(|seq| !self.is_live(*seq)) {
             list.pop_back();
         }
-        self.search.recent[0].sequences = list;
+        self.cached.search_mut().recent[0].sequences = list;
         true
     }
 

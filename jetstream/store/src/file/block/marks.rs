@@ -12,18 +12,69 @@ pub(in crate::file) const WINDOW: u64 = 256 << 10;
 /// order.
 #[derive(Debug, Default)]
 pub(in crate::file) struct Marks {
-    pub(in crate::file) places: Vec<(u32, u64)>,
+    places: Vec<(u32, u64)>,
     /// The sequence of the last single read, and the number of such reads.
-    pub(in crate::file) last_read: u64,
-    pub(in crate::file) reads: u32,
+    last_read: u64,
+    reads: u32,
     /// The sequence from which a filtered reader should read a whole window, because more matches
     /// follow closely.
-    pub window_at: u64,
+    window_at: u64,
     /// Whether the marks were already requested from the block's index.
-    pub(in crate::file) has_asked_index: bool,
+    has_asked_index: bool,
 }
 
 impl Marks {
+    /// Whether there are no marks.
+    #[inline]
+    pub(in crate::file) fn is_empty(&self) -> bool {
+        self.places.is_empty()
+    }
+
+    /// The sequence of the last single read, or 0.
+    #[inline]
+    pub(in crate::file) fn last_read(&self) -> u64 {
+        self.last_read
+    }
+
+    /// The number of single reads.
+    #[inline]
+    pub(in crate::file) fn reads(&self) -> u32 {
+        self.reads
+    }
+
+    /// Records that the record of `seq` was read alone.
+    #[inline]
+    pub(in crate::file) fn count_single_read(&mut self, seq: u64) {
+        self.last_read = seq;
+        self.reads = self.reads.saturating_add(1);
+    }
+
+    /// Whether a filtered reader should read a whole window from `seq` on.
+    #[inline]
+    pub(in crate::file) fn wants_window_at(&self, seq: u64) -> bool {
+        self.window_at == seq
+    }
+
+    /// Whether the marks were already requested from the block's index.
+    #[inline]
+    pub(in crate::file) fn has_asked_index(&self) -> bool {
+        self.has_asked_index
+    }
+
+    /// Takes the marks of the block's index, unless the index has none.
+    #[inline]
+    pub(in crate::file) fn adopt(&mut self, indexed: Marks) {
+        self.has_asked_index = true;
+        if !indexed.places.is_empty() {
+            self.places = indexed.places;
+        }
+    }
+
+    /// Makes the next read of `seq` read a whole window.
+    pub(super) fn request_window_at(&mut self, seq: u64) {
+        self.window_at = seq;
+    }
+
     /// Adds a mark for a message, unless the last mark is close. Messages must be passed in the
     /// order of their offsets.
     #[inline]

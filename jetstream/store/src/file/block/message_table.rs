@@ -113,7 +113,7 @@ impl MessageTable {
             table.add_text(listed.subject)?;
         }
 
-        let mut rows: Vec<Row> = Vec::with_capacity(usize::try_from(block.messages).ok()?);
+        let mut rows: Vec<Row> = Vec::with_capacity(usize::try_from(block.messages()).ok()?);
         let mut counts = vec![0_u64; table.spans.len()];
         let mut used = 0_u32;
         for seq in std::iter::successors(block.next_live(0), |seq| block.next_live(seq + 1)) {
@@ -143,7 +143,7 @@ impl MessageTable {
         }
 
         let agrees = input.is_empty()
-            && rows.iter().map(|row| u64::from(row.len)).sum::<u64>() == block.bytes
+            && rows.iter().map(|row| u64::from(row.len)).sum::<u64>() == block.bytes()
             && subjects.iter().map(|it| it.total).eq(counts.into_iter().skip(1));
         table.rows = rows;
         agrees.then_some(table)
@@ -151,7 +151,7 @@ impl MessageTable {
 
     /// Returns whether the table lists all live messages of `block`.
     pub(in crate::file) fn covers(&self, block: &Block) -> bool {
-        self.rows.iter().filter(|row| block.is_live(row.seq)).count() as u64 == block.messages
+        self.rows.iter().filter(|row| block.is_live(row.seq)).count() as u64 == block.messages()
     }
 
     /// The outline of one message.

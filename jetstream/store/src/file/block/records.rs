@@ -10,25 +10,30 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::MAX_SPAN;
+use super::accounting::Accounting;
+use super::marks::Marks;
 use super::sketch;
 use super::sketch::{Sketch, SketchPatterns};
 use super::spare_tails::{SpareTails, TAIL_CAPACITY};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
 use crate::file::format::record::{Checksum, NamedHash, NewRecord};
+use crate::file::format::record::{RecordKind, RecordRun};
+use crate::file::format::scan::{ScanItem, scan_verified};
 use jetstream_util::work_counter;
 
 /// Marks a slot that has no live record.
-pub(super) const NO_RECORD: u32 = u32::MAX;
+const NO_RECORD: u32 = u32::MAX;
 
 /// Scanning this many sketches takes as long as checking the subject of one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
 
 /// The part of a block's bytes that is in memory.
 #[derive(Debug)]
-pub(super) struct Content {
-    pub(super) segments: Vec<(usize, Bytes)>,
-    pub(super) tail: BytesMut,
-    pub(super) tail_start: usize,
+struct Content {
+    segments: Vec<(usize, Bytes)>,
+    tail: BytesMut,
+    tail_start: usize,
 }
 
 impl Content {
@@ -70,14 +75,14 @@ fn subject_of_record(bytes: &[u8]) -> Option<&[u8]> {
 #[derive(Debug)]
 pub(in crate::file) struct LoadedRecords {
     /// The file offset of the first loaded byte, which is 0 if the whole block is loaded.
-    pub start: usize,
-    pub(super) content: Content,
+    start: usize,
+    content: Content,
     /// Sequence of slot 0.
-    pub base: u64,
-    pub offsets: Vec<u32>,
-    pub(super) subjects: Option<SubjectIndex>,
+    base: u64,
+    offsets: Vec<u32>,
+    subjects: Option<SubjectIndex>,
     /// The subject sketches by slot. Searches fill them in once they are worth keeping.
-    pub(super) sketches: Option<Vec<Sketch>>,
+    sketches: Option<Vec<Sketch>>,
     /// The number of records that searches have examined individually since the block was loaded. A
     /// high number means that an index is worth building.
     looked_at: usize,
@@ -98,7 +103,7 @@ impl LoadedRecords {
     }
 
     /// Creates a value that holds a block's content from its first byte on, and has no slots yet.
-    pub(in crate::file) fn whole(content: Bytes) -> LoadedRecords {
+    pub(super) fn whole(content: Bytes) -> LoadedRecords {
         let len = content.len();
         let mut loaded = LoadedRecords::partial(0, 0);
         if len > 0 {
@@ -108,9 +113,54 @@ impl LoadedRecords {
         loaded
     }
 
+    /// The file offset of the first loaded byte, which is 0 if the whole block is loaded.
+    #[inline]
+    pub(in crate::file) fn start(&self) -> usize {
+        self.start
+    }
+
+    /// The lowest sequence that may have a loaded record.
+    #[inline]
+    pub(super) fn base(&self) -> u64 {
+        self.base
+    }
+
+    /// Prepends `content`, whose records have the `slots` from the sequence `base` on.
+    pub(super) fn prepend_slots(&mut self, content: Bytes, base: u64, mut slots: Vec<u32>) {
+        debug_assert_eq!(base + slots.len() as u64, self.base, "the slots leave a gap");
+        slots.append(&mut self.offsets);
+        self.start -= content.len();
+        self.content.segments.insert(0, (self.start, content));
+        self.base = base;
+        self.offsets = slots;
+        self.subjects = None;
+        self.sketches = None;
+    }
+
+    /// Gives the buffers to `spare` for reuse.
+    pub(super) fn recycle(self, spare: &mut SpareTails) {
+        let Content { segments, tail, .. } = self.content;
+        drop(tail);
+        segments.into_iter().for_each(|(_, segment)| spare.keep(segment));
+    }
+
+    /// Records that the message `seq` was appended at the file offset `offset`.
+    #[inline]
+    pub(super) fn add_slot(&mut self, seq: u64, subject: &[u8], offset: u32) {
+        self.put_slot(seq, offset);
+        let slot = self.slot_from(seq);
+        if let Some(sketches) = &mut self.sketches {
+            sketches.resize(self.offsets.len(), sketch::UNKNOWN);
+        }
+        if let Some(index) = &mut self.subjects {
+            let places = BlockSlots { content: &self.content, offsets: &self.offsets };
+            index.append(slot, subject, offset, &places);
+        }
+    }
+
     /// Prepends the missing start of the block to the loaded bytes. Bytes that a corrupt file lacks
     /// are filled with zeros, because the loaded records must keep their offsets.
-    pub(in crate::file) fn prepend(&mut self, mut content: Bytes) {
+    pub(super) fn prepend(&mut self, mut content: Bytes) {
         if content.len() < self.start {
             let mut padded = Vec::from(content);
             padded.resize(self.start, 0);
@@ -128,7 +178,7 @@ impl LoadedRecords {
         tail_start.saturating_sub(self.start) + tail.capacity() + list
     }
 
-    /// See [`Block::keep_newest`]. Returns `false` if no record is left.
+    /// See [`Block::keep_newest`](super::Block::keep_newest). Returns `false` if no record is left.
     pub(super) fn keep_newest(&mut self, bytes: usize) -> bool {
         self.seal_tail();
         let end = self.content.tail_start;
@@ -248,11 +298,11 @@ impl LoadedRecords {
     }
 
     /// The slot of the first sequence at or after `seq`.
-    pub(super) fn slot_from(&self, seq: u64) -> u32 {
+    fn slot_from(&self, seq: u64) -> u32 {
         u32::try_from(seq.saturating_sub(self.base)).unwrap_or(NO_RECORD)
     }
 
-    pub(super) fn put_slot(&mut self, seq: u64, offset: u32) {
+    fn put_slot(&mut self, seq: u64, offset: u32) {
         if self.offsets.is_empty() {
             self.base = seq;
         }
@@ -322,6 +372,135 @@ impl LoadedRecords {
         let (start, bytes) = self.content.segment_at(offset)?;
         let at = offset - start;
         (at + len <= bytes.len()).then(|| bytes.slice(at..at + len))
+    }
+
+    /// Locates and verifies the records of the live messages, and renews the `marks`. Returns
+    /// `false` if any record is damaged or missing.
+    pub(super) fn index_sound(
+        &mut self,
+        live: &Accounting,
+        hash: &NamedHash,
+        marks: &mut Marks,
+    ) -> bool {
+        self.reset_slots(live);
+        work_counter::count(self.offsets.len());
+        marks.clear();
+
+        let mut found = 0u64;
+        let mut previous = 0u64;
+        let mut offsets = std::mem::take(&mut self.offsets);
+        let mut expected = self.start;
+        let held = &self.content;
+        let tail = (held.tail_start, &held.tail[..]);
+        let segments = held.segments.iter().map(|(start, bytes)| (*start, &bytes[..]));
+        let mut sound = true;
+        let mut run = RecordRun::default();
+
+        'all: for (start, bytes) in segments.chain(std::iter::once(tail)) {
+            if start != expected {
+                sound = false;
+                break;
+            }
+            let mut at = 0usize;
+            while at < bytes.len() {
+                let run_start = at;
+                for (offset, record) in run.read(bytes, at, hash) {
+                    jetstream_util::cpu_yield::offer_in_round(record.seq);
+                    at = offset + record.len;
+                    if record.kind != RecordKind::Message || record.seq <= previous {
+                        continue;
+                    }
+                    previous = record.seq;
+                    marks.record((start + offset) as u32, record.seq);
+                    if live.is_live(record.seq)
+                        && let Some(slot) =
+                            offsets.get_mut((record.seq - live.first().seq) as usize)
+                    {
+                        found += 1;
+                        *slot = (start + offset) as u32;
+                    }
+                }
+                if at == run_start {
+                    sound = false;
+                    break 'all;
+                }
+            }
+            expected = start + bytes.len();
+        }
+
+        self.offsets = offsets;
+        let sound = sound && found == live.messages();
+        if !sound {
+            marks.clear();
+        }
+        sound
+    }
+
+    /// Like [`LoadedRecords::index_sound`], but searches for the next valid record after a damaged
+    /// one, and leaves no marks.
+    pub(super) fn index_damaged(
+        &mut self,
+        live: &Accounting,
+        hash: &NamedHash,
+        marks: &mut Marks,
+    ) -> MissingRecords {
+        let content = self.contiguous();
+        marks.clear();
+        self.reset_slots(live);
+        let mut missing = MissingRecords::default();
+        let mut previous = 0u64;
+
+        scan_verified(&content, hash, &mut |item| {
+            if let ScanItem::Record(at, record) = item
+                && record.kind == RecordKind::Message
+                && record.seq > previous
+            {
+                previous = record.seq;
+                if live.is_live(record.seq)
+                    && let Some(slot) =
+                        self.offsets.get_mut((record.seq - live.first().seq) as usize)
+                {
+                    *slot = at as u32;
+                    missing.live_bytes += record.len as u64;
+                }
+            }
+        });
+
+        let mut seq = live.first().seq;
+        while let Some(next) = live.next_live(seq) {
+            if !self.has_record(next) {
+                missing.sequences.push(next);
+                if missing.sequences.len() as u64 >= MAX_SPAN {
+                    break;
+                }
+            }
+            seq = next + 1;
+        }
+        missing
+    }
+
+    fn reset_slots(&mut self, live: &Accounting) {
+        self.subjects = None;
+        self.sketches = None;
+        self.base = live.first().seq;
+        self.offsets.clear();
+        if !live.is_empty() {
+            let span = (live.last().seq - live.first().seq + 1).min(MAX_SPAN);
+            self.offsets.resize(span as usize, NO_RECORD);
+        }
+    }
+
+    /// Panics unless the invariants in the module documentation hold for the block `index`.
+    pub(super) fn check_invariants(&self, index: u32) {
+        let mut end = self.start;
+        for (start, bytes) in &self.content.segments {
+            assert_eq!(*start, end, "the loaded bytes of block {index} have a gap");
+            end += bytes.len();
+        }
+        assert_eq!(self.content.tail_start, end, "the tail of block {index} is misplaced");
+        if let Some(sketches) = &self.sketches {
+            assert_eq!(sketches.len(), self.offsets.len(), "sketches of block {index}");
+        }
     }
 
     /// Returns the block's subject index and the slots to which the index refers. Builds the index
@@ -512,9 +691,9 @@ impl<'a> SlotSubjects<'a> {
 }
 
 /// The view of a loaded block that the subject index needs.
-pub(super) struct BlockSlots<'a> {
-    pub(super) content: &'a Content,
-    pub(super) offsets: &'a [u32],
+struct BlockSlots<'a> {
+    content: &'a Content,
+    offsets: &'a [u32],
 }
 
 impl Slots for BlockSlots<'_> {
@@ -534,4 +713,14 @@ pub(in crate::file) struct MissingRecords {
     pub sequences: Vec<u64>,
     /// The total size of the records that were found.
     pub live_bytes: u64,
+}
+
+/// Returns `span` slots from the sequence `base` on, filled with `offsets`. Returns `None` if a
+/// sequence lies outside the span.
+pub(super) fn slots_of(base: u64, span: u64, offsets: &[(u64, u32)]) -> Option<Vec<u32>> {
+    let mut slots = vec![NO_RECORD; span as usize];
+    for &(seq, offset) in offsets {
+        *slots.get_mut(usize::try_from(seq.checked_sub(base)?).ok()?)? = offset;
+    }
+    Some(slots)
 }

@@ -167,7 +167,7 @@ pub(super) fn read_sealed(
 }
 
 fn allowed_bytes(block: &Block) -> u64 {
-    block.raw_len.clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES)
+    block.file().raw_len().clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES)
 }
 
 /// The stored form of a part or an extent; `None` if it is too long.
@@ -177,10 +177,10 @@ pub(in crate::file) fn seal(
     random: &mut dyn RandomSource,
 ) -> Option<Vec<u8>> {
     let mut stored = s2::encode_block(content);
-    if let Some(key) = &block.key {
+    if let Some(key) = block.file().key() {
         stored = key.seal(&stored, &mut |bytes| random.fill(bytes));
     }
-    let sum = block.hash.sum(&stored);
+    let sum = block.file().hash().sum(&stored);
     stored.extend_from_slice(&sum);
     let fits = content.len() <= MAX_CONTENT_BYTES && stored.len() as u64 <= allowed_bytes(block);
     fits.then_some(stored)
@@ -188,10 +188,10 @@ pub(in crate::file) fn seal(
 
 fn open(stored: &[u8], block: &Block) -> Option<Vec<u8>> {
     let (sealed, sum) = stored.split_last_chunk::<CHECKSUM_LEN>()?;
-    if block.hash.sum(sealed) != *sum {
+    if block.file().hash().sum(sealed) != *sum {
         return None;
     }
-    match &block.key {
+    match block.file().key() {
         None => Some(sealed.to_vec()),
         Some(key) => key.open(sealed).ok(),
     }

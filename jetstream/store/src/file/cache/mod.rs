@@ -171,15 +171,17 @@ impl BlockCache {
     /// Whether all blocks together could stay loaded if the budget had room.
     pub(super) fn is_small(&self, blocks: &VecDeque<Block>) -> bool {
         let room = self.configured_bytes as u64;
-        blocks.iter().try_fold(room, |left, block| left.checked_sub(block.raw_len)).is_some()
+        blocks
+            .iter()
+            .try_fold(room, |left, block| left.checked_sub(block.file().raw_len()))
+            .is_some()
     }
 
     /// Records that a block is read.
     pub(super) fn record_read(&mut self, block: &mut Block, now: i64) {
         self.accesses += 1;
         self.activity.is_used = true;
-        block.usage.access = self.accesses;
-        block.usage.at = now;
+        block.cached_mut().usage_mut().record_read(self.accesses, now);
     }
 
     /// Records that a record was appended to the last block.
@@ -193,20 +195,19 @@ impl BlockCache {
 
     /// Records that the last block is written.
     pub(super) fn record_write(&mut self, block: &mut Block, now: i64) {
-        block.usage.at = now;
+        block.cached_mut().usage_mut().record_write(now);
         self.count_last(Some(block));
         self.arm(now);
     }
 
     /// Records that a reader has to load a block.
     pub(super) fn record_miss(&mut self, block: &mut Block, now: i64) {
-        block.usage.has_reader = true;
         self.activity.missed_in_round = self.budget.rounds();
-        self.activity.missed_block = Some(block.index);
-        let evicted_at = block.usage.evicted_at.take();
+        self.activity.missed_block = Some(block.index());
+        let evicted_at = block.cached_mut().usage_mut().record_miss();
         if evicted_at.is_some_and(|at| now.saturating_sub(at).max(0) < self.idle_nanos) {
             // The block was evicted recently, so the cache is too small for its readers.
-            let wanted = self.wanted_bytes.saturating_add(block.raw_len as usize);
+            let wanted = self.wanted_bytes.saturating_add(block.file().raw_len() as usize);
             self.wanted_bytes = wanted.min(self.max_bytes());
         }
     }
@@ -272,13 +273,16 @@ impl BlockCache {
                 .range_mut(..last)
                 .enumerate()
                 .filter(|(position, block)| Some(*position) != keep && block.is_cached())
-                .min_by_key(|(_, block)| block.usage.access);
+                .min_by_key(|(_, block)| block.cached().usage().access());
             let Some((_, block)) = oldest else { break };
 
             excess = excess.saturating_sub(block.loaded_bytes());
-            block.usage.evicted_at = (block.usage.has_reader || fits).then_some(now);
+            block.cached_mut().usage_mut().record_eviction(fits, now);
             block.recycle(&mut self.spare);
-            debug_assert!(block.loaded.is_none(), "only the last block has unwritten bytes");
+            debug_assert!(
+                block.cached().loaded().is_none(),
+                "only the last block has unwritten bytes"
+            );
         }
         excess
     }
@@ -368,7 +372,7 @@ impl BlockCache {
 
     /// Whether a block has not been used for so long that [`BlockCache::expire`] unloads it.
     pub(super) fn has_expired(&self, block: &Block, now: i64) -> bool {
-        block.usage.at.saturating_add(self.idle_nanos) <= now
+        block.cached().usage().used_at().saturating_add(self.idle_nanos) <= now
     }
 
     /// When [`BlockCache::expire`] has work next.
@@ -387,12 +391,12 @@ impl BlockCache {
         let oldest = self.windows.expire(now.saturating_sub(self.idle_nanos));
         let mut next = oldest.map(|used| used.saturating_add(self.idle_nanos));
         for block in &mut *blocks {
-            let due = block.usage.at.saturating_add(self.idle_nanos);
+            let due = block.cached().usage().used_at().saturating_add(self.idle_nanos);
             if due <= now {
                 release(block);
             }
-            let closes_later = block.file.is_some() && !block.is_unsynced();
-            if (block.is_cached() || closes_later) && block.pending() == 0 {
+            let closes_later = block.file().handle().is_some() && !block.file().is_unsynced();
+            if (block.is_cached() || closes_later) && block.file().pending() == 0 {
                 next = Some(next.map_or(due, |next| next.min(due)));
             }
         }
@@ -409,7 +413,7 @@ impl BlockCache {
     pub(super) fn clear(&mut self, blocks: &mut VecDeque<Block>) {
         for block in &mut *blocks {
             if release(block) {
-                block.marks = Marks::default();
+                *block.cached_mut().marks_mut() = Marks::default();
             }
         }
         self.forget_windows();
@@ -470,8 +474,8 @@ impl BlockCache {
     pub(super) fn clock_stepped(&mut self, blocks: &mut VecDeque<Block>, step: ClockStep) {
         step.shift_nanos(&mut self.deadline);
         self.windows.clock_stepped(step);
-        for Block { usage, .. } in blocks {
-            step.shift_nanos([&mut usage.at].into_iter().chain(&mut usage.evicted_at));
+        for block in blocks {
+            block.cached_mut().usage_mut().clock_stepped(step);
         }
     }
 
@@ -479,9 +483,8 @@ impl BlockCache {
     pub(super) fn check_invariants(&self, blocks: &VecDeque<Block>) {
         let limits = self.configured_bytes / FIRST_SHARE..=self.max_bytes();
         assert!(limits.contains(&self.wanted_bytes), "{} bytes are wanted", self.wanted_bytes);
-        for block in blocks.iter().filter(|block| block.pending() > 0) {
-            let is_held = block.loaded.as_ref().is_some_and(|it| it.start as u64 <= block.written);
-            assert!(is_held, "block {} has lost unwritten bytes", block.index);
+        for block in blocks {
+            assert!(block.holds_pending(), "block {} has lost unwritten bytes", block.index());
         }
     }
 
@@ -498,10 +501,10 @@ fn to_usize(bytes: u64) -> usize {
 /// durable.
 fn release(block: &mut Block) -> bool {
     block.unload();
-    let is_durable = !block.is_unsynced() && block.pending() == 0;
+    let is_durable = !block.file().is_unsynced() && block.file().pending() == 0;
     if is_durable {
         // A server may have more streams than it may have open files.
-        block.file = None;
+        block.file_mut().close();
     }
     is_durable
 }

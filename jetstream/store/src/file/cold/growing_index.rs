@@ -52,7 +52,8 @@ impl ColdReader<'_> {
     /// Loads the records from file offset `start` on, of which `first` is the first live message.
     fn load_tail(&mut self, position: usize, start: u64, first: u64) -> Option<()> {
         let block = &self.blocks[position];
-        let end = block.loaded.as_ref().map_or(block.raw_len, |loaded| loaded.start as u64);
+        let end =
+            block.cached().loaded().map_or(block.file().raw_len(), |loaded| loaded.start() as u64);
         if end.checked_sub(start)? > self.block_size / TAILS_PER_BLOCK {
             return None;
         }
@@ -83,14 +84,15 @@ impl ColdReader<'_> {
         start: u64,
     ) -> StoreResult<Vec<u64>> {
         let is_indexed =
-            self.blocks[position].loaded.as_ref().is_some_and(|it| it.deserves_index());
+            self.blocks[position].cached().loaded().is_some_and(|it| it.deserves_index());
         if is_indexed && matches!(filter, SubjectFilter::Literal(_)) {
             self.blocks.pay_for_index(self.meter, position)?;
         } else {
             self.pay_for_tail(position, start)?;
         }
 
-        let loaded = self.blocks[position].loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
+        let loaded =
+            self.blocks[position].cached_mut().loaded_mut().ok_or(StoreError::NoMessageBlock)?;
         let mut found = Vec::new();
         visit_matches(loaded, filter, start..u64::MAX, self.meter, |seq| {
             found.push(seq);
@@ -108,15 +110,15 @@ impl ColdReader<'_> {
             return self.meter.spend(records * COST_OF_VISIT);
         }
         self.meter.spend_slowly(records * COST_OF_VISIT)?;
-        block.search.spent += records * COST_OF_VISIT / LOADED_DISCOUNT;
+        block.cached_mut().search_mut().spend(records * COST_OF_VISIT / LOADED_DISCOUNT);
         Ok(())
     }
 
     /// Indexes the last block if its tail is too long for a search to read.
     pub(in crate::file) fn index_last_block(&mut self) {
         let Some(block) = self.blocks.back().filter(|block| !block.is_empty()) else { return };
-        let indexed = block.search.index().map_or(0, |index| index.raw_len);
-        if block.raw_len.saturating_sub(indexed) <= self.block_size / TAILS_PER_BLOCK
+        let indexed = block.cached().search().index().map_or(0, |index| index.raw_len);
+        if block.file().raw_len().saturating_sub(indexed) <= self.block_size / TAILS_PER_BLOCK
             || !self.wants_index_in_memory()
             // Skip a small stream whose last block is not loaded. Otherwise, under memory pressure,
             // thousands of such streams would reread the blocks that eviction has just trimmed.
@@ -139,11 +141,12 @@ impl ColdReader<'_> {
     /// After a crash, recovery has just scanned this file, so the page cache has it. Recovery does
     /// not keep the bytes, because it learns only at its end whether the stream exceeds its cache.
     fn index_file(&mut self, position: usize) -> Option<BlockIndex> {
-        let block = self.blocks.get(position).filter(|block| block.pending() == 0)?;
-        let path = self.files.paths().block(block.index);
+        let block = self.blocks.get(position).filter(|block| block.file().pending() == 0)?;
+        let path = self.files.paths().block(block.index());
         let content =
-            read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash).ok()?;
-        if content.compressed || content.data.len() as u64 != block.raw_len {
+            read_block(self.files.disk().as_ref(), &path, block.file().key(), block.file().hash())
+                .ok()?;
+        if content.compressed || content.data.len() as u64 != block.file().raw_len() {
             return None;
         }
 
@@ -156,7 +159,7 @@ impl ColdReader<'_> {
             }
         })?;
         let index = index_of_messages(block, messages)?;
-        self.blocks[position].marks = marks;
+        *self.blocks[position].cached_mut().marks_mut() = marks;
         Some(index)
     }
 }
@@ -169,7 +172,7 @@ fn visit_messages(
     mut visit: impl FnMut(usize, &RawRecord),
 ) -> Option<()> {
     let (mut previous, mut is_sound) = (0, true);
-    scan_verified(piece, &block.hash, &mut |item| match item {
+    scan_verified(piece, block.file().hash(), &mut |item| match item {
         ScanItem::Record(at, record) => {
             if record.kind == RecordKind::Message && record.seq > previous {
                 previous = record.seq;
@@ -190,7 +193,7 @@ pub(in crate::file) fn index_in_memory(block: &Block) -> Option<BlockIndex> {
 
 /// Indexes these sequences with their subjects. Returns `None` unless they are all live messages.
 fn index_of_messages(block: &Block, messages: Vec<(u64, &[u8])>) -> Option<BlockIndex> {
-    if messages.len() as u64 != block.messages {
+    if messages.len() as u64 != block.messages() {
         return None;
     }
     let (sequences, subjects): (Vec<u64>, Vec<&[u8]>) =

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use super::ColdReader;
 use crate::error::{StoreError, StoreResult};
 use crate::file::block::block_index::{BlockIndex, IndexReader, Pages};
-use crate::file::block::block_search::{BlockSearch, MAX_RECENT, Matches, ResidentIndex};
 use crate::file::block::costs::{COST_OF_INDEX_LOOKUP, COST_OF_SEEK};
 use crate::file::block::marks::Marks;
 use crate::file::block::{Block, summary_file};
@@ -90,9 +89,7 @@ impl ColdReader<'_> {
         found.dedup();
         let is_long = found.len() * 8 > COST_OF_INDEX_LOOKUP as usize;
         let block = &mut self.blocks[position];
-        block.search.recent.truncate(MAX_RECENT - 1);
-        let (sequences, through) = (found.into(), index.last_seq);
-        block.search.recent.insert(0, Matches { filter: filter.clone(), sequences, through });
+        block.cached_mut().search_mut().keep_matches(filter, found, index.last_seq);
         self.cache.record_read(block, self.now);
         self.cache.arm(self.now);
         // Shrinking the cache visits all blocks, which is too expensive for only a few matches.
@@ -108,15 +105,14 @@ impl ColdReader<'_> {
     #[inline]
     fn complete_matches(&mut self, position: usize, filter: &SubjectFilter) -> StoreResult<()> {
         let block = &self.blocks[position];
-        let newer = block.search.recent.first().and_then(|it| block.first_after(it.through));
+        let newer =
+            block.cached().search().searched_through().and_then(|seq| block.first_after(seq));
         let Some(start) = newer else { return Ok(()) };
 
         let found = self.matches_in_tail(position, filter, start)?;
         let block = &mut self.blocks[position];
-        if let Some(matches) = block.search.recent.first_mut() {
-            matches.sequences.extend(found);
-            matches.through = block.last.seq;
-        }
+        let through = block.last().seq;
+        block.cached_mut().search_mut().extend_matches(found, through);
         Ok(())
     }
 
@@ -139,11 +135,11 @@ impl ColdReader<'_> {
         self.read_index(position, index, |reader| {
             let block = reader.block;
             let counts_all =
-                newer.is_none() && start <= block.first.seq && block.messages == index.messages;
+                newer.is_none() && start <= block.first().seq && block.messages() == index.messages;
             let mut count = 0_u64;
             let first = newer.and_then(|first| block.next_live(first.max(start)));
             for seq in std::iter::successors(first, |seq| block.first_after(*seq)) {
-                let subject = block.loaded.as_ref()?.subject_of(seq)?;
+                let subject = block.cached().loaded()?.subject_of(seq)?;
                 count += u64::from(is_counted(meter, subjects, subject));
             }
             reader.visit(pages, |entry| {
@@ -154,7 +150,7 @@ impl ColdReader<'_> {
                 }
                 Some(())
             })?;
-            (count <= block.messages).then_some(count)
+            (count <= block.messages()).then_some(count)
         })
     }
 
@@ -168,7 +164,7 @@ impl ColdReader<'_> {
     ) -> StoreResult<Vec<Range<usize>>> {
         if let Some(candidates) = candidates.filter(|all| all.len() <= MAX_REQUESTED) {
             self.meter.spend(candidates.len() as u64 * COST_OF_INDEX_LOOKUP)?;
-            let number = self.blocks[position].index;
+            let number = self.blocks[position].index();
             let here = candidates.iter().filter(|one| one.may_be_in(number));
             return Ok(here.filter_map(|one| index.page_of(&one.subject)).collect());
         }
@@ -199,12 +195,12 @@ impl ColdReader<'_> {
             return Err(StoreError::WouldBlock);
         }
 
-        let search = &mut self.blocks[position].search;
+        let search = self.blocks[position].cached_mut().search_mut();
         if let Err(error) = &result {
             self.reject_index(position, Some(error));
             self.summaries.want_backlog();
-        } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
-            search.spent += cost;
+        } else if cost > MAX_NARROW_COST && search.is_full() {
+            search.spend(cost);
         }
         Ok(result.ok())
     }
@@ -220,10 +216,13 @@ impl ColdReader<'_> {
         position: usize,
     ) -> StoreResult<Option<Arc<BlockIndex>>> {
         let block = &self.blocks[position];
-        if let Some(index) = block.search.index() {
+        if let Some(index) = block.cached().search().index() {
             return Ok(Some(index.clone()));
         }
-        if self.is_log || block.search.is_rejected || !self.summaries.has(block.index) {
+        if self.is_log
+            || block.cached().search().is_rejected()
+            || !self.summaries.has(block.index())
+        {
             return Ok(None);
         }
 
@@ -243,13 +242,11 @@ impl ColdReader<'_> {
         index: BlockIndex,
     ) -> Arc<BlockIndex> {
         let index = Arc::new(index);
-        self.blocks[position].search.resident = None;
+        self.blocks[position].cached_mut().search_mut().forget_index();
         if self.has_room_for_index() {
             let in_budget = self.cache.budget().charge(Purpose::IndexDirectories);
-            let mut charges = [self.index_bytes.charge(0), in_budget];
-            charges.iter_mut().for_each(|charge| charge.set(index.memory() as u64));
-            let resident = ResidentIndex { index: index.clone(), _charges: charges };
-            self.blocks[position].search.resident = Some(resident);
+            let charges = [self.index_bytes.charge(0), in_budget];
+            self.blocks[position].cached_mut().search_mut().keep_index(index.clone(), charges);
         }
         index
     }
@@ -267,7 +264,7 @@ impl ColdReader<'_> {
             if budget.used_for(Purpose::IndexDirectories) <= budget.directory_limit() {
                 break;
             }
-            block.search.resident = None;
+            block.cached_mut().search_mut().forget_index();
         }
     }
 
@@ -275,8 +272,8 @@ impl ColdReader<'_> {
     /// `None` if the summary is incomplete or was written by version 0.2.
     fn reject_index(&mut self, position: usize, error: Option<&io::Error>) {
         let block = &mut self.blocks[position];
-        block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
-        let number = block.index;
+        block.cached_mut().search_mut().reject_index();
+        let number = block.index();
         self.summaries.plan_again(number);
         if let Some(error) = error {
             self.effects
@@ -295,7 +292,7 @@ impl ColdReader<'_> {
     pub(in crate::file) fn read_directories(&mut self) {
         let is_large = !self.cache.fits(self.blocks);
         for position in 0..self.blocks.len() {
-            self.blocks[position].search.reset();
+            self.blocks[position].cached_mut().search_mut().reset();
             if is_large && self.has_room_for_index() {
                 // This call can fail only during a quick read. A block without a valid index gets a
                 // new summary.
@@ -310,17 +307,17 @@ impl ColdReader<'_> {
     fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
         let found = summary_file::read_directory(
             self.files.disk().as_ref(),
-            &self.files.paths().summary(block.index),
+            &self.files.paths().summary(block.index()),
             block,
         )?;
         let Some((directory, pages)) = found else { return Ok(None) };
-        let path = self.files.paths().block(block.index);
+        let path = self.files.paths().block(block.index());
         match BlockIndex::decode(&directory, Pages::File(pages), block) {
             Some(index)
                 if file_ends_with(
                     self.files.disk().as_ref(),
                     &path,
-                    block.key.as_ref(),
+                    block.file().key(),
                     index.file_end,
                 )? =>
             {

@@ -32,24 +32,24 @@ impl ColdReader<'_> {
     /// cheaper, or on any problem.
     pub(in crate::file) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
-        if block.packed && block.loaded.is_none() {
-            return self.cache.find(block.index, seq, self.now);
+        if block.file().is_packed() && block.cached().loaded().is_none() {
+            return self.cache.find(block.index(), seq, self.now);
         }
         if !block.is_cold(seq) {
             return None;
         }
-        if let Some(record) = self.cache.find(block.index, seq, self.now) {
+        if let Some(record) = self.cache.find(block.index(), seq, self.now) {
             return Some(record);
         }
 
         // Blocks that were recovered from an index file have no marks until they are read.
-        let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
-        if begins || self.cache.windows().ends_before(block.index, seq, NEAR) {
+        let begins = block.cached().marks().is_empty() && block.next_live(0) == Some(seq);
+        if begins || self.cache.windows().ends_before(block.index(), seq, NEAR) {
             return self.open_window(position, seq, WINDOW);
         }
         self.complete_marks(position, seq);
         let block = &self.blocks[position];
-        if block.marks.window_at == seq {
+        if block.cached().marks().wants_window_at(seq) {
             return self.open_window(position, seq, WINDOW);
         }
         if self.is_sequential(block, seq) {
@@ -59,10 +59,8 @@ impl ColdReader<'_> {
         let (start, end) = self.span_of(block, seq)?;
         let piece = self.files.read_piece(self.meter, block, start, end)?;
         let (raw, at) = find(&piece, block, seq)?;
-        let index = block.index;
-        let marks = &mut self.blocks.get_mut(position)?.marks;
-        marks.last_read = seq;
-        marks.reads = marks.reads.saturating_add(1);
+        let index = block.index();
+        self.blocks.get_mut(position)?.cached_mut().marks_mut().count_single_read(seq);
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
         let record = ColdRecord { raw, bytes };
         if self.is_bucket {
@@ -75,19 +73,17 @@ impl ColdReader<'_> {
     fn complete_marks(&mut self, position: usize, seq: u64) {
         let block = &self.blocks[position];
         let is_close = |(start, end): (u32, Option<u32>)| {
-            let span = end.map_or(block.raw_len, u64::from).saturating_sub(start.into());
+            let span = end.map_or(block.file().raw_len(), u64::from).saturating_sub(start.into());
             span <= 2 * u64::from(SPACING)
         };
-        if block.marks.has_asked_index || block.marks.around(seq).is_some_and(is_close) {
+        if block.cached().marks().has_asked_index()
+            || block.cached().marks().around(seq).is_some_and(is_close)
+        {
             return;
         }
 
         let Some(indexed) = self.indexed_marks(position) else { return };
-        let marks = &mut self.blocks[position].marks;
-        marks.has_asked_index = true;
-        if !indexed.places.is_empty() {
-            marks.places = indexed.places;
-        }
+        self.blocks[position].cached_mut().marks_mut().adopt(indexed);
     }
 
     /// Whether [`ColdReader::read_cold`] can locate the record. This check may read the block's
@@ -100,38 +96,43 @@ impl ColdReader<'_> {
         let block = &self.blocks[position];
         self.span_of(block, seq).is_some()
             || self.is_sequential(block, seq)
-            || self.cache.find(block.index, seq, self.now).is_some()
+            || self.cache.find(block.index(), seq, self.now).is_some()
     }
 
     /// Returns whether a reader that moves backwards should load the block for `seq`. Windows
     /// extend only forwards, and single-record reads never cause a block to be loaded if the stream
     /// exceeds the cache.
     pub(in crate::file) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
-        let follows = |it: &Block| (1..=NEAR).contains(&it.marks.last_read.saturating_sub(seq));
+        let follows =
+            |it: &Block| (1..=NEAR).contains(&it.cached().marks().last_read().saturating_sub(seq));
         self.blocks.get(position).is_some_and(|it| it.is_cold(seq) && follows(it))
             && !self.cache.fits(self.blocks)
     }
 
     /// Whether reading `seq` continues an earlier read.
     fn is_sequential(&self, block: &Block, seq: u64) -> bool {
-        let last_read = block.marks.last_read;
-        self.cache.windows().ends_before(block.index, seq, NEAR)
+        let last_read = block.cached().marks().last_read();
+        self.cache.windows().ends_before(block.index(), seq, NEAR)
             || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
     }
 
     /// Returns the offsets between which a record lies, or `None` if loading its block is cheaper.
     fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
-        if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(self.blocks) {
+        if block.cached().marks().reads() >= READS_BEFORE_LOADING && self.cache.fits(self.blocks) {
             return None;
         }
-        match block.marks.around(seq)? {
+        match block.cached().marks().around(seq)? {
             // A block that was appended to after startup has no marks for its earlier records, so
             // two marks can be far apart. Loading the block is then cheaper.
-            (start, Some(end)) if block.loaded.is_some() && u64::from(end - start) > WINDOW => None,
+            (start, Some(end))
+                if block.cached().loaded().is_some() && u64::from(end - start) > WINDOW =>
+            {
+                None
+            }
             (start, Some(end)) => Some((start, end.into())),
             (start, None) => {
-                let is_near = block.raw_len.saturating_sub(start.into()) <= MAX_UNMARKED;
-                is_near.then_some((start, block.raw_len))
+                let is_near = block.file().raw_len().saturating_sub(start.into()) <= MAX_UNMARKED;
+                is_near.then_some((start, block.file().raw_len()))
             }
         }
     }
@@ -139,17 +140,15 @@ impl ColdReader<'_> {
     /// Reads a window of at least `len` bytes, for a reader that continues at `seq`.
     fn open_window(&mut self, position: usize, seq: u64, len: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
-        let (start, end) = match block.marks.places.as_slice() {
-            [] => (0, None),
-            _ => block.marks.around(seq)?,
-        };
+        let marks = block.cached().marks();
+        let (start, end) = if marks.is_empty() { (0, None) } else { marks.around(seq)? };
         // After the last mark, the record may be anywhere.
         let (end, len) = end.map_or((0, WINDOW), |end| (u64::from(end), len));
-        let end = end.max(u64::from(start) + len).min(block.raw_len);
+        let end = end.max(u64::from(start) + len).min(block.file().raw_len());
         let piece = self.files.read_piece(self.meter, block, start, end)?;
-        let window = Window::new(block.index, piece, &block.hash, self.now);
-        let index = block.index;
-        let marks = &mut self.blocks.get_mut(position)?.marks;
+        let window = Window::new(block.index(), piece, block.file().hash(), self.now);
+        let index = block.index();
+        let marks = self.blocks.get_mut(position)?.cached_mut().marks_mut();
         for (seq, at) in window.records() {
             marks.record_read(start + at, *seq);
         }
@@ -161,13 +160,17 @@ impl ColdReader<'_> {
     /// the next round of the budget may evict the block. The file cannot be read in pieces.
     pub(in crate::file) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
         if self.cache.is_under_pressure()
-            && let Some(block) = self.blocks.get_mut(position).filter(|block| block.packed)
-            && let Some(loaded) = &mut block.loaded
+            && let Some(block) =
+                self.blocks.get_mut(position).filter(|block| block.file().is_packed())
+            && let Some(loaded) = block.cached_mut().loaded_mut()
             && let Some(start) = loaded.record_offset(seq)
             && let Some(rest) = loaded.contiguous().get(start..)
         {
             let piece = rest.get(..WINDOW as usize).unwrap_or(rest).to_vec();
-            self.cache.add_window(Window::new(block.index, piece, &block.hash, self.now), self.now);
+            self.cache.add_window(
+                Window::new(block.index(), piece, block.file().hash(), self.now),
+                self.now,
+            );
         }
     }
 
@@ -185,7 +188,7 @@ impl ColdReader<'_> {
     /// however, an eviction round would evict the block before then.
     pub(in crate::file) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
         let block = &self.blocks[position];
-        block.first.seq == seq && !block.packed && !self.cache.is_under_pressure()
+        block.first().seq == seq && !block.file().is_packed() && !self.cache.is_under_pressure()
     }
 
     /// Returns whether a message has `subject`, according to its outline in memory or a read of its
@@ -211,7 +214,7 @@ fn find(piece: &[u8], block: &Block, seq: u64) -> Option<(RawRecord, usize)> {
         let rest = piece.get(at..)?;
         let raw = RawRecord::parse(rest).ok()?;
         if raw.kind == RecordKind::Message && raw.seq == seq {
-            raw.clone().verify(rest, &block.hash).ok()?;
+            raw.clone().verify(rest, block.file().hash()).ok()?;
             return Some((raw, at));
         }
         at += raw.len;

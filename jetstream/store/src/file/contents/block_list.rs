@@ -34,7 +34,8 @@ impl BlockList {
     /// Returns the position of the block whose range contains `seq`, or else of the first block
     /// after `seq`.
     pub(in crate::file) fn position_at_or_after(&self, seq: u64) -> usize {
-        let below = |position: usize| self.get(position).is_some_and(|block| block.last.seq < seq);
+        let below =
+            |position: usize| self.get(position).is_some_and(|block| block.last().seq < seq);
         let is_it = |position: &usize| {
             position.checked_sub(1).is_none_or(below) && *position < self.len() && !below(*position)
         };
@@ -46,7 +47,7 @@ impl BlockList {
         // a binary search.
         let guess = self.interpolated_position(seq);
         let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
-        let found = near.unwrap_or_else(|| self.partition_point(|block| block.last.seq < seq));
+        let found = near.unwrap_or_else(|| self.partition_point(|block| block.last().seq < seq));
         self.last_position.set(found);
         found
     }
@@ -55,8 +56,8 @@ impl BlockList {
     /// sequences.
     fn interpolated_position(&self, seq: u64) -> usize {
         let (Some(front), Some(back)) = (self.front(), self.back()) else { return 0 };
-        let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
-        let share = seq.saturating_sub(front.first.seq).checked_mul(self.len() as u64);
+        let span = back.last().seq.saturating_sub(front.first().seq).saturating_add(1);
+        let share = seq.saturating_sub(front.first().seq).checked_mul(self.len() as u64);
         share.map_or(0, |share| usize::try_from(share / span).unwrap_or(0))
     }
 
@@ -68,22 +69,22 @@ impl BlockList {
 
     /// Returns the position of the block with this index.
     pub(in crate::file) fn position_of_block(&self, index: u32) -> Option<usize> {
-        self.binary_search_by_key(&index, |block| block.index).ok()
+        self.binary_search_by_key(&index, |block| block.index()).ok()
     }
 
     /// The block before `position` whose file may have a record of `seq`.
     pub(in crate::file) fn earlier_block_of(&self, seq: u64, position: usize) -> Option<&Block> {
         let found = self.position_at_or_after(seq);
-        self.get(found).filter(|block| found < position && block.file_first <= seq)
+        self.get(found).filter(|block| found < position && block.file().first_seq() <= seq)
     }
 
     /// The sequence of the message that has `count` messages before it.
     pub(in crate::file) fn nth_live(&self, mut count: u64) -> Option<u64> {
         for block in self.iter() {
-            if count < block.messages {
-                return (0..count).try_fold(block.first.seq, |seq, _| block.next_live(seq + 1));
+            if count < block.messages() {
+                return (0..count).try_fold(block.first().seq, |seq, _| block.next_live(seq + 1));
             }
-            count -= block.messages;
+            count -= block.messages();
         }
         None
     }
@@ -91,7 +92,7 @@ impl BlockList {
     /// Returns the position of the block that is cut when the store is truncated after `seq`.
     pub(in crate::file) fn position_of_cut(&self, seq: u64) -> usize {
         let position = self.position_at_or_after(seq);
-        if self.get(position).is_some_and(|block| !block.is_empty() && block.first.seq <= seq) {
+        if self.get(position).is_some_and(|block| !block.is_empty() && block.first().seq <= seq) {
             return position;
         }
         // Cut at the last earlier block that has messages. A crash may have lost the messages
@@ -103,13 +104,17 @@ impl BlockList {
     /// Returns the position of the block whose file may hold the record of the last sequence.
     pub(in crate::file) fn position_of_last_file(&self, totals: &Totals) -> Option<usize> {
         let last = totals.last.seq;
-        self.iter().rposition(|block| block.file_first <= last && block.last.seq >= last)
+        self.iter().rposition(|block| block.file().first_seq() <= last && block.last().seq >= last)
     }
 
     /// Whether a record in some block has the stream's last sequence.
     pub(in crate::file) fn last_is_recorded(&self, totals: &Totals) -> bool {
         let last = totals.last.seq;
-        last == 0 || self.iter().rev().any(|block| block.highest_seq >= last || block.is_live(last))
+        last == 0
+            || self
+                .iter()
+                .rev()
+                .any(|block| block.file().highest_seq() >= last || block.is_live(last))
     }
 
     /// Returns the deleted sequences between the first and the last sequence. Gaps between blocks
@@ -118,16 +123,16 @@ impl BlockList {
         let mut found = Vec::new();
         let mut previous = totals.first.seq.saturating_sub(1);
         for block in self.iter().filter(|block| !block.is_empty()) {
-            if block.first.seq > previous + 1 {
+            if block.first().seq > previous + 1 {
                 found.push(DeleteBlock::Range {
                     first: previous + 1,
-                    count: block.first.seq - previous - 1,
+                    count: block.first().seq - previous - 1,
                 });
             }
-            if !block.deleted.is_empty() {
-                found.push(DeleteBlock::Set(block.deleted.clone()));
+            if !block.deleted().is_empty() {
+                found.push(DeleteBlock::Set(block.deleted().clone()));
             }
-            previous = block.last.seq;
+            previous = block.last().seq;
         }
         if previous < totals.last.seq && totals.messages > 0 {
             found.push(DeleteBlock::Range {
@@ -141,8 +146,8 @@ impl BlockList {
     /// Returns the sequences of the buffered tombstones, and whether no other records are buffered.
     pub(in crate::file) fn waiting_tombstones(&mut self) -> Option<(BTreeSet<u64>, bool)> {
         let block = self.back_mut()?;
-        let written = usize::try_from(block.written).ok()?;
-        let loaded = block.loaded.as_mut()?;
+        let written = usize::try_from(block.file().written()).ok()?;
+        let loaded = block.cached_mut().loaded_mut()?;
         loaded.seal_tail();
         let mut sequences = BTreeSet::new();
         let mut waits_alone = true;
@@ -167,7 +172,7 @@ impl BlockList {
         meter: &ReadMeter,
         position: usize,
     ) -> StoreResult<()> {
-        let loaded = self.get(position).and_then(|block| block.loaded.as_ref());
+        let loaded = self.get(position).and_then(|block| block.cached().loaded());
         let records = loaded.map_or(0, LoadedRecords::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
         if records > MAX_VISITED { meter.spend_slowly(cost) } else { meter.spend(cost) }
@@ -176,7 +181,7 @@ impl BlockList {
     /// Returns the error that a reader gets for the lost message `seq`.
     pub(in crate::file) fn lost_message(&self, seq: u64) -> StoreError {
         let position = self.position_at_or_after(seq);
-        let block = self.get(position).map_or(0, |block| block.index);
+        let block = self.get(position).map_or(0, |block| block.index());
         corrupt_message(block, RecordError::Checksum)
     }
 
@@ -186,24 +191,24 @@ impl BlockList {
         let mut bytes = 0;
         let mut last = 0;
         for block in self.blocks.iter() {
-            messages += block.messages;
-            bytes += block.bytes;
-            if block.is_empty() {
-                assert_eq!(block.first.seq, block.last.seq + 1, "empty block {}", block.index);
-                assert!(block.deleted.is_empty(), "empty block {} has deletes", block.index);
-            } else {
-                assert!(block.first.seq > last, "blocks overlap at {}", block.index);
-                let span = block.last.seq - block.first.seq + 1;
-                assert_eq!(span - block.deleted.len(), block.messages, "block {}", block.index);
-                assert!(!block.deleted.contains(block.first.seq), "block {}", block.index);
-            }
+            messages += block.messages();
+            bytes += block.bytes();
+            block.check_invariants();
             assert!(
-                block.last.seq >= last,
-                "blocks out of order at {}: {:?}",
-                block.index,
-                self.blocks.iter().map(|b| (b.index, b.first.seq, b.last.seq)).collect::<Vec<_>>()
+                block.is_empty() || block.first().seq > last,
+                "blocks overlap at {}",
+                block.index()
             );
-            last = block.last.seq;
+            assert!(
+                block.last().seq >= last,
+                "blocks out of order at {}: {:?}",
+                block.index(),
+                self.blocks
+                    .iter()
+                    .map(|b| (b.index(), b.first().seq, b.last().seq))
+                    .collect::<Vec<_>>()
+            );
+            last = block.last().seq;
         }
 
         assert_eq!(messages, totals.messages);
@@ -211,7 +216,7 @@ impl BlockList {
         assert!(last <= totals.last.seq);
         if messages > 0 {
             let first = self.blocks.iter().find(|block| !block.is_empty());
-            assert_eq!(first.map(|block| block.first.seq), Some(totals.first.seq));
+            assert_eq!(first.map(|block| block.first().seq), Some(totals.first.seq));
         }
     }
 }

@@ -38,7 +38,7 @@ impl BlockSize {
     pub(in crate::file) fn adapt(&mut self, blocks: &BlockList, now: i64) {
         let Some(filled_at) = &mut self.filled_at else { return };
         let is_busy = now.abs_diff(std::mem::replace(filled_at, now)) < BUSY_FILL_NANOS;
-        let has_dropped = blocks.front().is_some_and(|first| first.index > 1);
+        let has_dropped = blocks.front().is_some_and(|first| first.index() > 1);
         let size = if is_busy && has_dropped { self.bytes * 2 } else { self.bytes / 2 };
         self.bytes = size.clamp(MIN_BLOCK_SIZE, MAX_ADAPTED_BLOCK_SIZE);
     }
@@ -48,7 +48,7 @@ impl BlockSize {
     pub(in crate::file) fn has_oversized_block(&self, blocks: &BlockList, now: i64) -> bool {
         let Some((last, filled_at)) = blocks.back().zip(self.filled_at) else { return false };
         let is_quiet = now.abs_diff(filled_at) >= QUIET_NANOS;
-        last.raw_len > MIN_BLOCK_SIZE && (is_quiet || self.bytes == MIN_BLOCK_SIZE)
+        last.file().raw_len() > MIN_BLOCK_SIZE && (is_quiet || self.bytes == MIN_BLOCK_SIZE)
     }
 
     /// Panics if a size that adapts has left its range.

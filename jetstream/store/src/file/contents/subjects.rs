@@ -189,8 +189,8 @@ impl Subjects {
     /// Records the last sequences of all subjects whose last message is in this block, so that the
     /// block need not be loaded again for each subject.
     pub(in crate::file) fn learn_last(&mut self, block: &mut Block) {
-        let index = block.index;
-        let Some(loaded) = &mut block.loaded else { return };
+        let index = block.index();
+        let Some(loaded) = block.cached_mut().loaded_mut() else { return };
 
         loaded.visit_lasts(|subject, last| {
             if let Some(info) = self.find_mut(subject)

@@ -21,7 +21,7 @@ impl Totals {
     /// Sets the stream's first message from the blocks.
     pub(in crate::file) fn select_first(&mut self, blocks: &BlockList) {
         self.first = match blocks.iter().find(|block| !block.is_empty()) {
-            Some(block) => block.first,
+            Some(block) => block.first(),
             None => Mark { seq: self.last.seq + 1, timestamp: Timestamp::ZERO.nanos() },
         };
     }

@@ -75,7 +75,7 @@ impl IndexState {
             return false;
         }
         let Some(block) = blocks.back() else { return false };
-        let encoded = record.encode(&mut Vec::new(), &block.hash);
+        let encoded = record.encode(&mut Vec::new(), block.file().hash());
         encoded.is_some_and(|checksum| self.tails.contains(&checksum))
     }
 }

@@ -120,9 +120,9 @@ impl StoreFiles {
         after: u64,
     ) -> std::io::Result<()> {
         self.disk.create_dir_all(place)?;
-        let mut blocks = blocks.iter().filter(|it| !it.is_empty() && it.last.seq > after);
+        let mut blocks = blocks.iter().filter(|it| !it.is_empty() && it.last().seq > after);
         blocks.try_for_each(|block| {
-            self.disk.hard_link(&self.paths.block(block.index), &kept_path(place, block))
+            self.disk.hard_link(&self.paths.block(block.index()), &kept_path(place, block))
         })
     }
 
@@ -135,20 +135,20 @@ impl StoreFiles {
         end: u64,
     ) -> Option<Vec<u8>> {
         let start = u64::from(start);
-        let len = end.min(block.written).checked_sub(start)?;
+        let len = end.min(block.file().written()).checked_sub(start)?;
         meter.spend(len.max(COST_OF_SEEK)).ok()?;
         let mut piece = vec![0; usize::try_from(len).ok()?];
-        let read = match &block.file {
+        let read = match block.file().handle() {
             Some(file) => read_full_at(file.as_ref(), &mut piece, start),
             None => {
-                let file = self.disk.open(&self.paths.block(block.index), OpenMode::Read).ok()?;
+                let file = self.disk.open(&self.paths.block(block.index()), OpenMode::Read).ok()?;
                 read_full_at(file.as_ref(), &mut piece, start)
             }
         };
         if read.ok()? != piece.len() {
             return None;
         }
-        if let Some(key) = &block.key {
+        if let Some(key) = block.file().key() {
             key.apply_keystream(&mut piece, start);
         }
         Some(piece)
@@ -156,10 +156,10 @@ impl StoreFiles {
 
     /// Returns whether a block's file proves that the last durable sequence was assigned.
     pub(in crate::file) fn records_durable(&self, syncs: &SyncOrder, block: &Block) -> bool {
-        let path = self.paths.block(block.index);
+        let path = self.paths.block(block.index());
         syncs.durable() == 0
-            || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
-                .is_ok_and(|content| highest(&content.data, &block.hash) >= syncs.durable())
+            || read_block(self.disk.as_ref(), &path, block.file().key(), block.file().hash())
+                .is_ok_and(|content| highest(&content.data, block.file().hash()) >= syncs.durable())
     }
 
     /// Returns the key of a block, or `Ok(None)` if the key file cannot be decrypted.
@@ -376,7 +376,7 @@ impl StoreFiles {
 
 /// Returns the path of the hard link to a block in the backup directory `place`.
 pub(in crate::file) fn kept_path(place: &Path, block: &Block) -> PathBuf {
-    place.join(format!("{}.blk", block.index))
+    place.join(format!("{}.blk", block.index()))
 }
 
 /// Whether a block's file starts like a compressed one.
@@ -384,13 +384,13 @@ pub(in crate::file) fn file_is_compressed(
     files: &StoreFiles,
     block: &Block,
 ) -> std::io::Result<bool> {
-    let path = files.paths().block(block.index);
+    let path = files.paths().block(block.index());
     let file = files.disk().open(&path, OpenMode::Read)?;
     let mut start = [0u8; 5];
     if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
         return Ok(false);
     }
-    if let Some(key) = &block.key {
+    if let Some(key) = block.file().key() {
         key.apply_keystream(&mut start, 0);
     }
     Ok(compression::is_compressed(&start))

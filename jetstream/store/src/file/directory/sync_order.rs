@@ -142,9 +142,9 @@ impl SyncOrder {
 
     /// Whether all records of a block are durable.
     pub(in crate::file) fn is_durable(&self, block: &Block) -> bool {
-        block.pending() == 0
-            && !block.is_unsynced()
-            && self.under_way.as_ref().is_none_or(|sync| block.index < sync.first_block)
+        block.file().pending() == 0
+            && !block.file().is_unsynced()
+            && self.under_way.as_ref().is_none_or(|sync| block.index() < sync.first_block)
     }
 
     /// Returns whether a sync is in progress, or the next sync has more to do than syncing the last
@@ -185,10 +185,10 @@ impl SyncOrder {
 
     /// Records that a block is no longer the last one. Its file closes once it is durable.
     pub(in crate::file) fn close_block(&mut self, block: &mut Block) {
-        if block.is_unsynced() {
-            self.unsynced.push(block.index);
+        if block.file().is_unsynced() {
+            self.unsynced.push(block.index());
         } else {
-            block.file = None;
+            block.file_mut().close();
         }
     }
 
@@ -220,10 +220,10 @@ impl SyncOrder {
 
     /// Makes the next sync unlink the files of an empty block.
     pub(in crate::file) fn drop_block(&mut self, block: Block, paths: &Paths) {
-        assert!(block.is_empty(), "block {} has messages", block.index);
-        self.dropped.has_displaced |= !block.displaced.is_empty();
-        self.dropped.has_unsynced |= block.is_unsynced();
-        self.drop_files_of(block.index, paths);
+        assert!(block.is_empty(), "block {} has messages", block.index());
+        self.dropped.has_displaced |= !block.displaced().is_empty();
+        self.dropped.has_unsynced |= block.file().is_unsynced();
+        self.drop_files_of(block.index(), paths);
     }
 
     /// Makes the next sync unlink the files of a block that the store does not list.
@@ -313,26 +313,34 @@ impl SyncOrder {
         disk: &SharedDisk,
         paths: &Paths,
     ) -> Syncs {
-        assert!(blocks.back().is_none_or(|last| last.pending() == 0), "records are not written");
+        assert!(
+            blocks.back().is_none_or(|last| last.file().pending() == 0),
+            "records are not written"
+        );
         let mut job = std::mem::take(&mut self.first);
 
         let mut first_block = u32::MAX;
         let mut sync = |block: &mut Block| {
-            first_block = first_block.min(block.index);
-            let written = block.unsynced_from.take().unwrap_or(0)..block.written;
-            job.sync_written(disk.clone(), paths.block(block.index), block.file.clone(), written);
+            first_block = first_block.min(block.index());
+            let written = block.file_mut().take_unsynced();
+            job.sync_written(
+                disk.clone(),
+                paths.block(block.index()),
+                block.file().handle().cloned(),
+                written,
+            );
         };
         for index in std::mem::take(&mut self.unsynced) {
-            if let Ok(position) = blocks.binary_search_by_key(&index, |block| block.index) {
+            if let Ok(position) = blocks.binary_search_by_key(&index, |block| block.index()) {
                 sync(&mut blocks[position]);
-                blocks[position].file = None;
+                blocks[position].file_mut().close();
             }
         }
-        if let Some(last) = blocks.back_mut().filter(|last| last.is_unsynced()) {
+        if let Some(last) = blocks.back_mut().filter(|last| last.file().is_unsynced()) {
             sync(last);
         }
         debug_assert!(
-            !self.has_dropped() || !blocks.iter().any(Block::is_unsynced),
+            !self.has_dropped() || !blocks.iter().any(|block| block.file().is_unsynced()),
             "an unlink would overtake the sync of a block"
         );
         // `has_refill` may be set before the records of the catch-up are appended, so the flag
@@ -472,7 +480,8 @@ impl SyncOrder {
     pub(in crate::file) fn record_new_file(&mut self, files: &StoreFiles, blocks: &BlockList) {
         // If the check fails, the directory is synced again to be safe.
         let is_new = |block: &Block| {
-            block.written == 0 && files.has_file(&files.paths().block(block.index)) != Ok(true)
+            block.file().written() == 0
+                && files.has_file(&files.paths().block(block.index())) != Ok(true)
         };
         if blocks.back().is_some_and(is_new) {
             self.names_changed();

@@ -22,7 +22,6 @@ use crate::file::format::record::{NamedHash, NewRecord, RecordKind, find_next};
 use crate::file::format::scan::{
     each_record, find_unwritten, is_never_written, last_before_damage, scan_verified,
 };
-use crate::file::summary::block_source::describe;
 use crate::file::summary::summaries::Summaries;
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_disk::{
@@ -118,9 +117,9 @@ impl BlockRepair<'_> {
 
         totals.add(&scan.subjects, number);
         let BlockScan { mut block, damaged_bytes, end, .. } = scan;
-        describe(&mut block, &content, key);
+        block.describe(&content, key);
         let damaged = damaged_bytes > 0 || content.damage.is_some();
-        let converts = convert || (self.keys.is_encrypted() && block.key.is_none());
+        let converts = convert || (self.keys.is_encrypted() && block.file().key().is_none());
         if damaged {
             self.effects.warn(format!(
                 "Message block {number}.blk is damaged: {damaged_bytes} bytes hold no provable \
@@ -135,8 +134,11 @@ impl BlockRepair<'_> {
         if only_end && !converts && !drops_repeats {
             self.cut_end(&mut block, &content.data, end);
         } else if damaged || converts || drops_repeats {
-            let sound =
-                sound_records(&content.data, &block.hash, drops_repeats.then_some(before.seq));
+            let sound = sound_records(
+                &content.data,
+                block.file().hash(),
+                drops_repeats.then_some(before.seq),
+            );
             self.replace_recovered(&mut block, sound, converts)?;
         }
 
@@ -219,11 +221,11 @@ impl BlockRepair<'_> {
 
     /// Truncates a block after its last record. Truncating needs no disk space.
     fn cut_end(&mut self, block: &mut Block, content: &Bytes, end: usize) {
-        let path = self.files.paths().block(block.index);
+        let path = self.files.paths().block(block.index());
         if let Err(error) = truncate(self.files.disk().as_ref(), &path, end) {
             // The trailing bytes are skipped whenever the block is read. Nothing can be appended
             // after them.
-            block.sealed = true;
+            block.file_mut().seal();
             self.effects.warn(format!("Could not cut {}: {error}", path.display()));
             return;
         }
@@ -263,36 +265,35 @@ impl BlockRepair<'_> {
         content: Vec<u8>,
         convert: bool,
     ) -> StoreResult<()> {
-        let path = self.files.paths().block(block.index);
-        let context = format!("{}:{}", self.stream, block.index);
+        let path = self.files.paths().block(block.index());
+        let context = format!("{}:{}", self.stream, block.index());
         let staged_key =
-            if convert { self.keys.renew_key(&context, block.key.as_ref()) } else { None };
+            if convert { self.keys.renew_key(&context, block.file().key()) } else { None };
 
         let result = match &staged_key {
             None => replace_block(
                 self.files.disk().as_ref(),
                 &path,
-                block.key.as_ref(),
+                block.file().key(),
                 content.clone(),
             ),
-            Some((key, file)) => self.convert_files(block.index, key, file, content.clone()),
+            Some((key, file)) => self.convert_files(block.index(), key, file, content.clone()),
         };
         self.syncs.names_changed();
 
         match result {
             Ok(()) => {
                 if let Some((key, _)) = staged_key {
-                    block.key = Some(key);
+                    block.file_mut().learn_key(Some(key));
                 }
-                block.sealed = false;
-                block.set_written(&content);
+                block.set_repaired(&content);
                 Ok(())
             }
             Err(error) if staged_key.is_some() => Err(disk_error("convert", &path, &error)),
             Err(error) => {
                 // The corrupt bytes stay in place and are skipped whenever the block is read.
                 // Nothing can be appended after them.
-                block.sealed = true;
+                block.file_mut().seal();
                 self.effects.warn(format!("Could not rewrite {}: {error}", path.display()));
                 Ok(())
             }

@@ -50,40 +50,28 @@ impl IndexCheck<'_> {
                 return Err("Stream state outdated, encryption changed, will rebuild".into());
             };
             let hash = self.source.hash_for_block(listed.index);
-            let last = Mark { seq: listed.last_seq, timestamp: listed.last_time };
-            let mut block = Block::new(listed.index, hash, key, last);
-            block.first = Mark { seq: listed.first_seq, timestamp: listed.first_time };
-            block.messages = listed.messages();
-            block.bytes = listed.bytes;
-            block.deleted = listed.deleted.clone();
-            block.ttls = listed.ttls;
-            block.schedules = listed.schedules;
-            block.file_first = 1;
-            if block.messages == 0 {
-                block.set_empty();
-            }
+            let mut block = Block::from_index(listed, hash, key);
             let path = self.source.files().paths().block(listed.index);
             let len =
                 self.source.files().disk().metadata(&path).map_err(|error| error.to_string())?.len;
-            block.raw_len = len;
-            block.written = len;
+            block.file_mut().learn_length(len, false);
             self.blocks.push_back(block);
         }
 
         let mut previous = 0;
         for block in self.blocks.iter_mut() {
             // A block's file holds no message below the end of the previous block.
-            block.file_first = previous + 1;
-            if block.last.seq < previous {
-                block.last.seq = previous;
-                block.set_empty();
+            block.file_mut().learn_first_seq(previous + 1);
+            if block.last().seq < previous {
+                block.empty_at(Mark { seq: previous, ..block.last() });
             }
-            previous = block.last.seq;
+            previous = block.last().seq;
         }
 
         self.check_last_block(index)?;
-        if let Some(short) = self.blocks.iter().find(|block| block.raw_len < block.bytes) {
-            let index = short.index;
+        if let Some(short) = self.blocks.iter().find(|block| block.file().raw_len() < block.bytes())
+        {
+            let index = short.index();
             return Err(format!("Stream state lists more than block {index} holds, will rebuild"));
         }
         Ok(())
@@ -95,7 +83,7 @@ impl IndexCheck<'_> {
         let outdated =
             || "Stream state outdated, last block has additional entries, will rebuild".to_owned();
         let Some(block) = self.blocks.back_mut() else { return Err(outdated()) };
-        let path = self.source.files().paths().block(block.index);
+        let path = self.source.files().paths().block(block.index());
         let file = self
             .source
             .files()
@@ -104,31 +92,31 @@ impl IndexCheck<'_> {
             .map_err(|error| error.to_string())?;
 
         let mut checksum = [0u8; 8];
-        if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
+        if block.file().raw_len() > 0 && block.file().raw_len() < checksum.len() as u64 {
             // The file is too short for a checksum: the block was empty when the index was written,
             // and now holds the start of a torn record.
             return Err(outdated());
         }
-        if let Some(at) = block.raw_len.checked_sub(8) {
+        if let Some(at) = block.file().raw_len().checked_sub(8) {
             let got = read_full_at(file.as_ref(), &mut checksum, at);
             if got.map_err(|error| error.to_string())? != checksum.len() {
                 return Err(outdated());
             }
-            if let Some(key) = &block.key {
+            if let Some(key) = block.file().key() {
                 key.apply_keystream(&mut checksum, at);
             }
         }
         if checksum != index.last_checksum {
             return Err(outdated());
         }
-        block.last_checksum = checksum;
+        block.file_mut().learn_last_checksum(checksum);
 
         let mut start = [0u8; compression::MAX_HEADER_LEN];
         for block in self.blocks.iter_mut() {
-            if block.raw_len == 0 {
+            if block.file().raw_len() == 0 {
                 continue;
             }
-            let path = self.source.files().paths().block(block.index);
+            let path = self.source.files().paths().block(block.index());
             let file = self
                 .source
                 .files()
@@ -136,14 +124,13 @@ impl IndexCheck<'_> {
                 .open(&path, OpenMode::Read)
                 .map_err(|e| e.to_string())?;
             let got = read_full_at(file.as_ref(), &mut start, 0).map_err(|e| e.to_string())?;
-            if let Some(key) = &block.key {
+            if let Some(key) = block.file().key() {
                 key.apply_keystream(&mut start, 0);
             }
-            block.sealed = compression::is_compressed(&start[..got]);
-            if let Some(len) = compression::stated_len(&start[..got]) {
-                block.raw_len = len.min(MAX_BLOCK_CONTENT);
-                block.written = block.raw_len;
-            }
+            let start = &start[..got];
+            let stated = compression::stated_len(start).map(|len| len.min(MAX_BLOCK_CONTENT));
+            let raw_len = stated.unwrap_or(block.file().raw_len());
+            block.file_mut().learn_length(raw_len, compression::is_compressed(start));
         }
         Ok(())
     }

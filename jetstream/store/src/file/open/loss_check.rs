@@ -57,9 +57,11 @@ impl LossCheck<'_> {
     ) {
         let mut missing_bytes = 0;
         for (listed, of_block) in summaries.into_iter().map(Summary::into_parts) {
-            let found =
-                self.blocks.position_of_block(listed.index).map_or(0, |at| self.blocks[at].bytes);
-            missing_bytes += listed.bytes.saturating_sub(found);
+            let found = self
+                .blocks
+                .position_of_block(listed.index())
+                .map_or(0, |at| self.blocks[at].bytes());
+            missing_bytes += listed.bytes().saturating_sub(found);
 
             let live = std::iter::successors(listed.next_live(0), |seq| listed.next_live(seq + 1));
             for seq in live.filter(|seq| *seq <= last && self.blocks.position_of(*seq).is_none()) {
@@ -127,7 +129,7 @@ impl LossCheck<'_> {
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
     /// index is ignored, because the Go server compacts blocks without removing the index.
     fn find_shortened(&self, prior: &IndexFile, findings: &mut Findings) {
-        let end = self.blocks.back().map(|block| (block.index, block.last_checksum));
+        let end = self.blocks.back().map(|block| (block.index(), block.file().last_checksum()));
         if end != Some((prior.last_block, prior.last_checksum)) {
             return;
         }
@@ -135,7 +137,8 @@ impl LossCheck<'_> {
         let mut missing_bytes = 0;
         for listed in &prior.blocks {
             let found = self.blocks.position_of_block(listed.index).map(|at| &self.blocks[at]);
-            let (len, last) = found.map_or((0, 0), |block| (block.raw_len, block.last.seq));
+            let (len, last) =
+                found.map_or((0, 0), |block| (block.file().raw_len(), block.last().seq));
             let first_missing = listed.first_seq.max(last + 1);
             if len < listed.bytes && first_missing <= listed.last_seq {
                 findings.lost_ranges.push((first_missing, listed.last_seq));

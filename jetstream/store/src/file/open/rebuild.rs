@@ -65,9 +65,7 @@ impl FileStore {
                     }
                     let first = read.first();
                     if first.is_none() {
-                        read.block.last = before;
-                        read.block.file_first = before.seq + 1;
-                        read.block.set_empty();
+                        read.block.restart_after(before);
                     }
                     findings.append(read.findings, first);
                     self.blocks.push_back(read.block);
@@ -89,9 +87,9 @@ impl FileStore {
                 }
             }
             if let Some(block) = self.blocks.back()
-                && block.last.seq >= before.seq
+                && block.last().seq >= before.seq
             {
-                before = block.last;
+                before = block.last();
             }
         }
         let unused = Vec::from_iter(unused);
@@ -101,8 +99,8 @@ impl FileStore {
         self.maintenance.next_block_index = numbers.last().map_or(1, |last| last.saturating_add(1));
         self.block_repair().remove_orphan_keys(entries, &numbers);
         let mut last = findings.last;
-        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
-        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.totals.messages = self.blocks.iter().map(|block| block.messages()).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes()).sum();
 
         let mut restore_last = false;
         let rolls_back =
@@ -115,8 +113,8 @@ impl FileStore {
             self.loss_check().compare_with_index(prior, &numbers, restore_last, &mut findings);
         }
         for block in former.iter().map(Summary::block) {
-            if block.last.seq > last.seq && !rolls_back {
-                last = block.last;
+            if block.last().seq > last.seq && !rolls_back {
+                last = block.last();
                 restore_last = true;
             }
         }
@@ -166,9 +164,10 @@ impl FileStore {
         let mut found = Vec::new();
         for &number in unused {
             let Some(BlockKey { key, .. }) = self.source().block_key(number)? else { continue };
-            let len = self.blocks.position_of_block(number).map(|at| self.blocks[at].raw_len);
+            let len =
+                self.blocks.position_of_block(number).map(|at| self.blocks[at].file().raw_len());
             match self.source().read_summary(number, key) {
-                Ok(read) => found.extend(read.filter(|it| len < Some(it.block().raw_len))),
+                Ok(read) => found.extend(read.filter(|it| len < Some(it.block().file().raw_len()))),
                 Err(error) if len.is_some() => {
                     self.effects
                         .warn(format!("Could not read the summary of block {number}: {error}"));
@@ -186,22 +185,21 @@ impl FileStore {
         let mut previous = Mark::default();
         for block in self.blocks.iter_mut() {
             if block.is_empty() {
-                block.last = if block.last.seq > previous.seq { block.last } else { previous };
-                block.set_empty();
+                block.empty_at(if block.last().seq > previous.seq {
+                    block.last()
+                } else {
+                    previous
+                });
             }
-            previous = block.last;
+            previous = block.last();
         }
 
         let Some(block) = self.blocks.back_mut() else { return Ok(()) };
-        if block.last.seq >= last.seq {
+        if block.last().seq >= last.seq {
             return Ok(());
         }
-        if block.is_empty() {
-            block.last = last;
-            block.set_empty();
-        } else if last.seq - block.last.seq <= MAX_TRAILING_GAP {
-            block.deleted.insert_range(block.last.seq + 1..=last.seq);
-            block.last = last;
+        if block.is_empty() || last.seq - block.last().seq <= MAX_TRAILING_GAP {
+            block.extend_to(last);
         } else {
             self.roll()?;
         }
@@ -216,8 +214,9 @@ impl FileStore {
         for tombstone in tombstones.iter() {
             let position = self.blocks.position_of(tombstone.seq);
             let block = position.and_then(|at| self.blocks.get(at));
-            let precedes = block.is_some_and(|block| block.index > tombstone.block);
-            if let Some(target) = block.map(|block| block.index).filter(|it| *it < tombstone.block)
+            let precedes = block.is_some_and(|block| block.index() > tombstone.block);
+            if let Some(target) =
+                block.map(|block| block.index()).filter(|it| *it < tombstone.block)
             {
                 self.reclaimer.pin(tombstone.block, target, 1);
             }

@@ -402,7 +402,7 @@ impl FileStore {
                 block.unload();
             }
             // A server may have more streams than it may have open files.
-            block.file = None;
+            block.file_mut().close();
         }
         self.cache.forget_windows();
         self.maintenance.summaries.stop_caching(&mut self.blocks);

@@ -27,7 +27,7 @@ impl FileStore {
         let mut buried = SequenceSet::new();
         // Visit the blocks in reverse order, so that each tombstone is seen before its message.
         for position in (0..self.blocks.len()).rev() {
-            if self.blocks[position].raw_len == self.blocks[position].bytes {
+            if self.blocks[position].file().raw_len() == self.blocks[position].bytes() {
                 continue;
             }
             // Marking the index as stale makes the store write its own index file, so the next
@@ -44,8 +44,8 @@ impl FileStore {
                 let is_dead = seq <= self.totals.last.seq && self.blocks.position_of(seq).is_none();
                 if is_dead && !buried.remove(seq) {
                     let block = &mut self.blocks[position];
-                    block.displaced.insert(seq);
-                    self.maintenance.displaced.insert(block.index);
+                    block.mark_displaced(seq);
+                    self.maintenance.displaced.insert(block.index());
                 }
             }
 
@@ -89,7 +89,7 @@ impl FileStore {
         let Some(position) = self.blocks.position_of_block(index.last_block) else {
             return Ok(false);
         };
-        let mut is_found = self.blocks[position].last_checksum == index.last_checksum;
+        let mut is_found = self.blocks[position].file().last_checksum() == index.last_checksum;
         if !is_found {
             self.visit_records(position, |_, bytes| {
                 is_found |= bytes.ends_with(&index.last_checksum);
@@ -110,8 +110,8 @@ impl FileStore {
             self.load_block(position)?;
         }
         let block = &mut self.blocks[position];
-        let loaded = block.loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
-        each_record(&loaded.contiguous(), &block.hash, visit);
+        let loaded = block.cached_mut().loaded_mut().ok_or(StoreError::NoMessageBlock)?;
+        each_record(&loaded.contiguous(), block.file().hash(), visit);
         Ok(())
     }
 }

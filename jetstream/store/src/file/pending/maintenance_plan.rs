@@ -119,7 +119,7 @@ impl Maintenance {
     /// The next block, if it needs a key that is not written yet.
     pub(in crate::file) fn missing_key(&self, keys: &StoreKeys, blocks: &BlockList) -> Option<u32> {
         keys.encryption()?;
-        let index = blocks.back()?.index.checked_add(1)?;
+        let index = blocks.back()?.index().checked_add(1)?;
         self.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
     }
 

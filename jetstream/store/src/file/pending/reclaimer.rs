@@ -73,7 +73,7 @@ pub(in crate::file) struct Reclaimer {
 
 /// The bytes of a block's records that are not live messages.
 fn overhead(block: &Block) -> u64 {
-    block.raw_len.saturating_sub(block.bytes)
+    block.file().raw_len().saturating_sub(block.bytes())
 }
 
 impl Reclaimer {
@@ -88,11 +88,11 @@ impl Reclaimer {
 
     /// Records that the tombstones and dead records in a block's file are not known.
     pub(in crate::file) fn mark_unread(&mut self, block: &Block) {
-        self.clear_tombstones(block.index);
-        let ledger = self.ledgers.entry(block.index).or_default();
+        self.clear_tombstones(block.index());
+        let ledger = self.ledgers.entry(block.index()).or_default();
         // If the file's length equals the size of its live messages, the file contains nothing
         // else.
-        ledger.is_unread = block.raw_len != block.bytes;
+        ledger.is_unread = block.file().raw_len() != block.bytes();
         ledger.clean_overhead = 0;
         ledger.marker_bytes = 0;
     }
@@ -108,22 +108,22 @@ impl Reclaimer {
 
     /// Records that a block's file has only what a rewrite keeps.
     pub(in crate::file) fn record_clean(&mut self, block: &Block) {
-        self.unpin(block.index);
-        let ledger = self.ledgers.entry(block.index).or_default();
-        assert!(!ledger.is_unread, "block {} was rewritten unread", block.index);
+        self.unpin(block.index());
+        let ledger = self.ledgers.entry(block.index()).or_default();
+        assert!(!ledger.is_unread, "block {} was rewritten unread", block.index());
         ledger.clean_overhead = overhead(block);
         ledger.marker_bytes = overhead(block).saturating_sub(ledger.held_bytes);
     }
 
     /// Records that the next sync unlinks a block, before any block that is dropped later.
     pub(in crate::file) fn record_dropped(&mut self, block: &Block) {
-        let held_bytes = self.ledgers.get(&block.index).map_or(0, |ledger| ledger.held_bytes);
-        assert!(block.is_empty() && held_bytes == 0, "block {} is still needed", block.index);
-        self.forget(block.index);
+        let held_bytes = self.ledgers.get(&block.index()).map_or(0, |ledger| ledger.held_bytes);
+        assert!(block.is_empty() && held_bytes == 0, "block {} is still needed", block.index());
+        self.forget(block.index());
 
         // Dropped blocks are unlinked only by a sync, and a replica may not sync for minutes. A
         // pass includes a sync.
-        self.dropped_bytes += block.raw_len;
+        self.dropped_bytes += block.file().raw_len();
         if self.dropped_bytes >= URGENT_BYTES {
             self.request(Scope::Urgent);
         }
@@ -140,10 +140,10 @@ impl Reclaimer {
     pub(in crate::file) fn is_pinned_by(&self, holder: u32, target: &Block) -> bool {
         let Some(ledger) = self.ledgers.get(&holder) else { return false };
         if !ledger.is_unread {
-            return ledger.tombstones.contains_key(&target.index);
+            return ledger.tombstones.contains_key(&target.index());
         }
-        let clean = self.ledgers.get(&target.index).map_or(0, |ledger| ledger.clean_overhead);
-        target.raw_len != target.bytes + clean
+        let clean = self.ledgers.get(&target.index()).map_or(0, |ledger| ledger.clean_overhead);
+        target.file().raw_len() != target.bytes() + clean
     }
 
     /// Whether block `holder` may have tombstones that the `earlier` blocks pin.
@@ -159,23 +159,23 @@ impl Reclaimer {
 
     /// Whether a pass of this scope rewrites a block. Reading the block may change the answer.
     pub(in crate::file) fn is_worth_rewriting(&self, block: &Block, scope: Scope) -> bool {
-        let is_urgent = block.is_empty() || overhead(block) >= block.bytes.max(URGENT_BYTES);
+        let is_urgent = block.is_empty() || overhead(block) >= block.bytes().max(URGENT_BYTES);
         if scope == Scope::Urgent && !is_urgent {
             return false;
         }
 
         let unlisted = Ledger::default();
-        let ledger = self.ledgers.get(&block.index).unwrap_or(&unlisted);
+        let ledger = self.ledgers.get(&block.index()).unwrap_or(&unlisted);
         let garbage = overhead(block).saturating_sub(ledger.held_bytes + ledger.marker_bytes);
         // The tombstones that the block must keep count only by half. Otherwise a chain of blocks,
         // each of which holds as many tombstones as it pins, would never be rewritten.
-        garbage + ledger.pinned_bytes > block.bytes + ledger.held_bytes / 2
+        garbage + ledger.pinned_bytes > block.bytes() + ledger.held_bytes / 2
     }
 
     /// Whether the last block is worth closing early, so that it can be rewritten. Less than
     /// `tolerated` bytes of garbage are never worth it.
     pub(super) fn is_worth_closing(&self, last: &Block, tolerated: u64) -> bool {
-        overhead(last) >= tolerated.max(last.bytes) && self.is_worth_rewriting(last, Scope::All)
+        overhead(last) >= tolerated.max(last.bytes()) && self.is_worth_rewriting(last, Scope::All)
     }
 
     /// Requests a pass if `block` urgently needs a rewrite. `block` must not be the last block.
@@ -300,7 +300,7 @@ impl Reclaimer {
         lowest: u32,
         scope: Scope,
     ) -> Option<usize> {
-        let start = blocks.partition_point(|block| block.index < lowest);
+        let start = blocks.partition_point(|block| block.index() < lowest);
         (start..blocks.len().saturating_sub(1))
             .find(|position| self.is_worth_rewriting(&blocks[*position], scope))
     }
@@ -311,6 +311,6 @@ impl Reclaimer {
         blocks: &BlockList,
         position: usize,
     ) -> bool {
-        self.is_pinned(blocks[position].index, blocks.range(..position))
+        self.is_pinned(blocks[position].index(), blocks.range(..position))
     }
 }

@@ -74,7 +74,7 @@ impl FileStore {
         }
 
         let middle = self.blocks.position_at_or_after(start);
-        let Some(middle_block) = self.blocks.get(middle).map(|block| block.index) else {
+        let Some(middle_block) = self.blocks.get(middle).map(|block| block.index()) else {
             return Ok(0);
         };
 
@@ -91,8 +91,8 @@ impl FileStore {
         let lowest = candidates.iter().map(|one| one.first_block).min();
         let highest = candidates.iter().map(|one| one.last_block).max();
         let (Some(lowest), Some(highest)) = (lowest, highest) else { return Ok(count) };
-        let low = self.blocks.partition_point(|block| block.index < lowest);
-        let high = self.blocks.partition_point(|block| block.index <= highest);
+        let low = self.blocks.partition_point(|block| block.index() < lowest);
+        let high = self.blocks.partition_point(|block| block.index() <= highest);
 
         let here = self.count_in_block(middle, filter, &candidates, middle_block, start)?;
         if middle - low < high - middle {
@@ -134,7 +134,8 @@ impl FileStore {
                 SearchPlan::Listed => count += block.listed_from(start).count() as u64,
                 SearchPlan::Loaded => {
                     self.meter.spend(messages * COST_OF_VISIT)?;
-                    let loaded = block.loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
+                    let loaded =
+                        block.cached_mut().loaded_mut().ok_or(StoreError::NoMessageBlock)?;
                     visit_matches(loaded, filter, start..u64::MAX, &self.meter, |_| {
                         count += 1;
                         true
@@ -158,7 +159,7 @@ impl FileStore {
         let Some(block) = self.blocks.get(position).filter(|block| !block.is_empty()) else {
             return Ok(0);
         };
-        let index = block.index;
+        let index = block.index();
         if !candidates.iter().any(|one| one.may_be_in(index)) {
             return Ok(0);
         }
@@ -173,7 +174,7 @@ impl FileStore {
                 && meter.matches(filter, subject)
                 && (index == middle || subjects.find(subject).is_some_and(spans_middle))
         };
-        let (len, was_loaded) = (block.raw_len, block.is_loaded());
+        let (len, was_loaded) = (block.file().raw_len(), block.is_loaded());
         if !was_loaded && let Some(block_index) = self.index_for_search(position)? {
             let search = (filter, candidates);
             let counted =
@@ -187,9 +188,9 @@ impl FileStore {
         self.load_for_index(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(0) };
         if !was_loaded {
-            block.usage.forget_reader();
+            block.cached_mut().usage_mut().forget_reader();
         }
-        let Some(loaded) = &mut block.loaded else { return Ok(0) };
+        let Some(loaded) = block.cached_mut().loaded_mut() else { return Ok(0) };
 
         let mut count = 0;
         if candidates.len() > loaded.count_subjects() {
@@ -240,8 +241,10 @@ impl FileStore {
             return Ok(PendingCount { total: self.count_from(start, filter)?, valid_through });
         }
 
-        let start_block =
-            self.blocks.get(self.blocks.position_at_or_after(start)).map_or(0, |block| block.index);
+        let start_block = self
+            .blocks
+            .get(self.blocks.position_at_or_after(start))
+            .map_or(0, |block| block.index());
         let mut total = 0;
         let mut undecided: Vec<SubjectEntry> = Vec::new();
         filter.visit(&self.subjects, |subject, info| {

@@ -93,9 +93,9 @@ impl FileStore {
         let end = (self.blocks.position_at_or_after(max) + 1).min(self.blocks.len());
         for position in (0..end).rev() {
             let block = &self.blocks[position];
-            let (index, is_whole) = (block.index, block.last.seq <= max);
+            let (index, is_whole) = (block.index(), block.last().seq <= max);
             unresolved.reach(index);
-            if block.is_empty() || block.first.seq > max || !unresolved.may_be_in(index) {
+            if block.is_empty() || block.first().seq > max || !unresolved.may_be_in(index) {
                 continue;
             }
 
@@ -137,14 +137,14 @@ impl FileStore {
 
         let block = &self.blocks[position];
         let subjects = unresolved.reached.len() as u64;
-        if block.is_loaded() && subjects < block.messages {
+        if block.is_loaded() && subjects < block.messages() {
             self.meter.spend(subjects * COST_OF_INDEX_LOOKUP)?;
             self.load_for_index(position)?;
             return Ok(unresolved.look_up(&mut self.blocks[position], max));
         }
 
-        let cost = block.messages * COST_OF_VISIT;
-        if block.messages > MAX_VISITED as u64 {
+        let cost = block.messages() * COST_OF_VISIT;
+        if block.messages() > MAX_VISITED as u64 {
             self.meter.spend_slowly(cost)?;
         } else {
             self.meter.spend(cost)?;

@@ -32,42 +32,31 @@ impl FileStore {
             return Ok(());
         }
 
-        self.meter.spend_slowly(block.raw_len)?;
+        self.meter.spend_slowly(block.file().raw_len())?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
-        let load = self.cache.budget().begin_load(block.raw_len);
+        let load = self.cache.budget().begin_load(block.file().raw_len());
         self.cache.record_miss(block, now);
-        let path = self.files.paths().block(block.index);
-        let mut content = match files::read_block(
+        let path = self.files.paths().block(block.index());
+        let content = match files::read_block(
             self.files.disk().as_ref(),
             &path,
-            block.key.as_ref(),
-            &block.hash,
+            block.file().key(),
+            block.file().hash(),
         ) {
             Ok(content) => {
-                block.packed = content.compressed;
+                block.file_mut().learn_packed(content.compressed);
                 content.data
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
             Err(error) => {
-                self.unreadable = Some(block.index);
+                self.unreadable = Some(block.index());
                 return Err(self.read_failed(disk_error("read", &path, &error)));
             }
         };
 
-        match &mut block.loaded {
-            Some(loaded) => {
-                // The newest records are already in memory. Only the earlier records come from the
-                // file.
-                content.truncate(loaded.start);
-                loaded.prepend(content);
-            }
-            None => block.loaded = Some(crate::file::block::records::LoadedRecords::whole(content)),
-        }
-
-        block.table = None;
-        let damage = block.index_and_find_damage();
-        let index = block.index;
+        let damage = block.load(content);
+        let index = block.index();
         // Release the permission to load first, because handling corruption loads further blocks.
         drop(load);
         self.cache.arm(now);
@@ -99,11 +88,11 @@ impl FileStore {
     /// itself only if the block has no valid table.
     pub(in crate::file) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
         let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
-        if block.table.is_none() {
-            if block.is_loaded() || !self.maintenance.summaries.is_available(block.index) {
+        if block.cached().table().is_none() {
+            if block.is_loaded() || !self.maintenance.summaries.is_available(block.index()) {
                 return self.load_block(position);
             }
-            self.meter.spend_slowly(block.raw_len / LOADED_DISCOUNT)?;
+            self.meter.spend_slowly(block.file().raw_len() / LOADED_DISCOUNT)?;
             let summary = self.source().summary_unless_loaded(block);
             let table =
                 summary.as_ref().and_then(|summary| self.source().read_table(summary, block));
@@ -112,8 +101,7 @@ impl FileStore {
             };
 
             let block = &mut self.blocks[position];
-            block.table = Some(Box::new(table));
-            block.marks = summary.into_marks();
+            block.cached_mut().keep_table(table, summary.into_marks());
             self.cache.arm(self.now);
             self.cache.shrink(&mut self.blocks, position, self.now);
         }
@@ -131,17 +119,17 @@ impl FileStore {
         seq: u64,
     ) -> StoreResult<()> {
         let block = &mut self.blocks[position];
-        if !block.packed {
+        if !block.file().is_packed() {
             return Ok(());
         }
-        if block.is_loaded() || block.table.is_some() {
+        if block.is_loaded() || block.cached().table().is_some() {
             self.cache.record_read(block, self.now);
             return Ok(());
         }
         // Removing a block's first message also needs the timestamp of the next message.
-        let next = if block.first.seq == seq { block.next_live(seq + 1) } else { None };
+        let next = if block.first().seq == seq { block.next_live(seq + 1) } else { None };
         let mut needed = [Some(seq), next].into_iter().flatten();
-        if needed.all(|seq| self.cache.find(block.index, seq, self.now).is_some()) {
+        if needed.all(|seq| self.cache.find(block.index(), seq, self.now).is_some()) {
             return Ok(());
         }
 
@@ -154,13 +142,13 @@ impl FileStore {
         &mut self,
         position: usize,
     ) -> StoreResult<()> {
-        let had_table = self.blocks[position].table.is_some();
+        let had_table = self.blocks[position].cached().table().is_some();
         self.load_outlines(position)?;
 
         // Count the load of the table as a cache miss, so that the cache grows if removals in many
         // different blocks keep evicting each other's tables.
         let block = &mut self.blocks[position];
-        if !had_table && block.table.is_some() {
+        if !had_table && block.cached().table().is_some() {
             self.cache.record_miss(block, self.now);
         }
         Ok(())
@@ -169,19 +157,19 @@ impl FileStore {
     /// Looks up the timestamp of a block's first message, if the timestamp is not known.
     pub(in crate::file) fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
         let Some(block) = self.blocks.get(position) else { return Ok(()) };
-        if block.is_empty() || block.first.timestamp != 0 {
+        if block.is_empty() || block.first().timestamp != 0 {
             return Ok(());
         }
-        let first = block.first.seq;
+        let first = block.first().seq;
         if let Some(record) = self.cold().read_cold(position, first) {
-            self.blocks[position].first.timestamp = record.raw.timestamp;
+            self.blocks[position].learn_first_time(record.raw.timestamp);
             return Ok(());
         }
         self.load_block(position)?;
         if let Some(block) = self.blocks.get_mut(position)
-            && let Some(timestamp) = block.timestamp(block.first.seq)
+            && let Some(timestamp) = block.timestamp(block.first().seq)
         {
-            block.first.timestamp = timestamp;
+            block.learn_first_time(timestamp);
         }
         Ok(())
     }
@@ -213,23 +201,10 @@ impl FileStore {
     ) {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
-        let bytes = block.bytes.saturating_sub(missing.live_bytes);
+        let bytes = block.bytes().saturating_sub(missing.live_bytes);
 
-        for seq in &missing.sequences {
-            block.deleted.insert(*seq);
-        }
-        block.messages = block.messages.saturating_sub(count);
-        block.bytes = missing.live_bytes;
-        // The block's highest record may be one of the corrupt records.
-        block.highest_seq = 0;
-        let index = block.index;
-        if block.messages == 0 {
-            block.set_empty();
-        } else if let Some(first) = block.deleted.next_absent(block.first.seq) {
-            block.first.seq = first;
-            block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
-            block.deleted.remove_below(first);
-        }
+        block.remove_lost(&missing);
+        let index = block.index();
 
         self.totals.messages = self.totals.messages.saturating_sub(count);
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
@@ -286,7 +261,7 @@ impl FileStore {
             let block = &self.blocks[position];
             if let Some(listed) = self.source().listed_subjects(block) {
                 for it in listed.iter() {
-                    subjects.add_many(it.subject, it.total, block.index);
+                    subjects.add_many(it.subject, it.total, block.index());
                 }
                 continue;
             }
@@ -297,8 +272,8 @@ impl FileStore {
             self.load_block_with(position, Self::subtract_lost)?;
             let is_damaged = self.totals.messages != messages;
             let block = &mut self.blocks[position];
-            let index = block.index;
-            if let Some(loaded) = &mut block.loaded {
+            let index = block.index();
+            if let Some(loaded) = block.cached_mut().loaded_mut() {
                 loaded.visit_subjects(|subject, messages| {
                     subjects.add_many(subject, messages, index);
                 });

@@ -80,7 +80,7 @@ impl FileStore {
             let Some(block) = self.blocks.get_mut(position).filter(|b| b.is_live(seq)) else {
                 break;
             };
-            let index = block.index;
+            let index = block.index();
             match read_live(block, seq) {
                 Ok(message) => return Ok(message),
                 Err(error) if last_try => return Err(corrupt_message(index, error)),
@@ -137,7 +137,7 @@ impl FileStore {
     ) -> StoreResult<Option<MessageMetadata>> {
         self.check_open()?;
         if let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
-            && self.maintenance.summaries.has(self.blocks[position].index)
+            && self.maintenance.summaries.has(self.blocks[position].index())
         {
             self.lost.check_not_lost(&self.blocks, start, seq)?;
             self.load_outlines(position)?;
@@ -275,7 +275,7 @@ impl FileStore {
 
         while position < self.blocks.len() {
             let block = &self.blocks[position];
-            if block.is_empty() || block.last.seq < start {
+            if block.is_empty() || block.last().seq < start {
                 position += 1;
                 continue;
             }
@@ -291,21 +291,21 @@ impl FileStore {
 
             // Skip the blocks that can hold none of the matching subjects.
             if let Some(candidates) = &candidates
-                && !candidates.iter().any(|one| one.may_be_in(block.index))
+                && !candidates.iter().any(|one| one.may_be_in(block.index()))
             {
                 let firsts = candidates.iter().map(|one| one.first_block);
-                let next = firsts.filter(|first| *first > block.index).min();
+                let next = firsts.filter(|first| *first > block.index()).min();
                 let Some(next) = next else { return Ok(Stop::End) };
-                position = self.blocks.partition_point(|block| block.index < next);
+                position = self.blocks.partition_point(|block| block.index() < next);
                 continue;
             }
 
             if *allowance == 0 {
-                return Ok(Stop::Pause(start.max(block.first.seq)));
+                return Ok(Stop::Pause(start.max(block.first().seq)));
             }
-            let (len, is_in_tail) = (block.raw_len, block.has_tail_from(start));
+            let (len, is_in_tail) = (block.file().raw_len(), block.has_tail_from(start));
             let was_loaded = is_in_tail || block.is_loaded();
-            let is_whole_block = start <= block.first.seq;
+            let is_whole_block = start <= block.first().seq;
             if !was_loaded && candidates.is_none() && !unindexed && self.is_costly_to_search(block)
             {
                 candidates = Some(self.subjects.candidates(&self.meter, filter)?);
@@ -336,7 +336,7 @@ impl FileStore {
                 SearchPlan::Loaded => len / LOADED_DISCOUNT,
             };
             *allowance = allowance.saturating_sub(cost);
-            start = start.max(self.blocks[position].last.seq.saturating_add(1));
+            start = start.max(self.blocks[position].last().seq.saturating_add(1));
             position += 1;
             if position < self.blocks.len() {
                 self.meter.spend(cost)?;
@@ -369,7 +369,7 @@ impl FileStore {
     ) -> StoreResult<Option<u64>> {
         let Some(block) = self.blocks.get(position) else { return Ok(None) };
         let requested = candidates.filter(|all| prefers_index(block, filter, all.len()));
-        if block.loaded.as_ref().is_some_and(LoadedRecords::deserves_index)
+        if block.cached().loaded().is_some_and(LoadedRecords::deserves_index)
             || requested.is_some_and(|all| all.len() > 1)
         {
             self.blocks.pay_for_index(&self.meter, position)?;
@@ -405,7 +405,7 @@ impl FileStore {
         while position > 0 {
             position -= 1;
             let block = &self.blocks[position];
-            if block.is_empty() || block.first.seq > start {
+            if block.is_empty() || block.first().seq > start {
                 continue;
             }
             if filter.is_all() {
@@ -418,7 +418,7 @@ impl FileStore {
             if candidates.is_none() && !unindexed && self.is_costly_to_search(block) {
                 candidates = Some(self.subjects.candidates(&self.meter, filter)?);
             }
-            let (index, is_whole_block) = (block.index, start >= block.last.seq);
+            let (index, is_whole_block) = (block.index(), start >= block.last().seq);
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
                 continue;
             }
@@ -428,7 +428,7 @@ impl FileStore {
                 SearchPlan::RuledOut => None,
                 SearchPlan::Listed => self.blocks[position].last_listed(start),
                 SearchPlan::Loaded => {
-                    self.meter.spend(self.blocks[position].raw_len / LOADED_DISCOUNT)?;
+                    self.meter.spend(self.blocks[position].file().raw_len() / LOADED_DISCOUNT)?;
                     if let Some(candidates) = requested {
                         self.load_for_index(position)?;
                         last_of_candidates(&mut self.blocks[position], candidates, start)
@@ -455,9 +455,9 @@ impl FileStore {
             return Ok(Some(info.last));
         }
 
-        let mut position = self.blocks.partition_point(|block| block.index < info.first_block);
+        let mut position = self.blocks.partition_point(|block| block.index() < info.first_block);
         while let Some(block) = self.blocks.get(position) {
-            let index = block.index;
+            let index = block.index();
             if index > info.last_block {
                 break;
             }
@@ -491,7 +491,7 @@ impl FileStore {
             }
             SearchPlan::Loaded => {}
         }
-        let loaded = self.blocks[position].loaded.as_mut();
+        let loaded = self.blocks[position].cached_mut().loaded_mut();
         Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
     }
 
@@ -503,10 +503,10 @@ impl FileStore {
         }
 
         // Usually the message is in the subject's last known block, and that block is indexed.
-        let position = self.blocks.binary_search_by_key(&info.last_block, |block| block.index);
+        let position = self.blocks.binary_search_by_key(&info.last_block, |block| block.index());
         if let Some(block) = position.ok().and_then(|position| self.blocks.get_mut(position))
             && block.is_loaded()
-            && block.loaded.as_ref().is_some_and(|loaded| loaded.unindexed() == 0)
+            && block.cached().loaded().is_some_and(|loaded| loaded.unindexed() == 0)
             && let Some(seq) = last_in_block(block, subject, u64::MAX)
         {
             info.last = seq;
@@ -514,18 +514,18 @@ impl FileStore {
         }
 
         let info = *info;
-        let mut position = self.blocks.partition_point(|block| block.index <= info.last_block);
+        let mut position = self.blocks.partition_point(|block| block.index() <= info.last_block);
         while position > 0 {
             position -= 1;
             let block = &self.blocks[position];
-            if block.index < info.first_block {
+            if block.index() < info.first_block {
                 break;
             }
             if block.is_empty() {
                 continue;
             }
 
-            let (index, was_loaded) = (block.index, block.is_loaded());
+            let (index, was_loaded) = (block.index(), block.is_loaded());
             let found = match self.prepare_subject_search(position, subject)? {
                 SearchPlan::RuledOut => None,
                 SearchPlan::Listed => self.blocks[position].last_listed(u64::MAX),
@@ -564,7 +564,7 @@ impl FileStore {
         let last = self.totals.last.seq;
         let mut position = 0;
         while let Some(block) = self.blocks.get(position) {
-            if block.is_empty() || block.last.timestamp < nanos {
+            if block.is_empty() || block.last().timestamp < nanos {
                 position += 1;
                 continue;
             }
@@ -572,7 +572,7 @@ impl FileStore {
             self.load_outlines(position)?;
             let block = &self.blocks[position];
             // Timestamps increase with sequences, except after a step of the clock.
-            let (mut low, mut high) = (block.first.seq, block.last.seq + 1);
+            let (mut low, mut high) = (block.first().seq, block.last().seq + 1);
             let mut found = None;
             while low < high {
                 let middle = low + (high - low) / 2;
@@ -598,7 +598,7 @@ impl FileStore {
 /// A live message as a slice of its block.
 fn read_live(block: &mut Block, seq: u64) -> Result<StoredMessage, RecordError> {
     let raw = block.verified(seq)?;
-    let loaded = block.loaded.as_mut().ok_or(RecordError::TooShort)?;
+    let loaded = block.cached_mut().loaded_mut().ok_or(RecordError::TooShort)?;
     let buffer = loaded.shared(seq, raw.payload.end).ok_or(RecordError::Overrun)?;
     message_of(&raw, buffer, seq).ok_or(RecordError::Overrun)
 }
@@ -625,14 +625,14 @@ fn is_unindexed(filter: &SubjectFilter) -> bool {
 }
 
 pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Option<u64> {
-    block.loaded.as_mut()?.last_of(subject, SubjectHash::of(subject), to)
+    block.cached_mut().loaded_mut()?.last_of(subject, SubjectHash::of(subject), to)
 }
 
 /// Returns whether to look up the matching subjects individually in the block's index. Building an
 /// index costs more than many sketch searches, and an existing index is faster only for a few
 /// subjects.
 fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
-    let indexed = block.loaded.as_ref().is_some_and(LoadedRecords::deserves_index);
+    let indexed = block.cached().loaded().is_some_and(LoadedRecords::deserves_index);
     match filter {
         SubjectFilter::Literal(_) => true,
         _ if indexed && subjects <= FEW_ASKED => true,
@@ -643,8 +643,8 @@ fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool
 /// Returns the first message of any of these subjects at or after `start`. Building an index costs
 /// more than scanning all records a few times.
 fn first_of_candidates(block: &mut Block, candidates: &[Candidate], start: u64) -> Option<u64> {
-    let index = block.index;
-    let loaded = block.loaded.as_mut()?;
+    let index = block.index();
+    let loaded = block.cached_mut().loaded_mut()?;
     if let [only] = candidates
         && !loaded.deserves_index()
     {
@@ -663,8 +663,8 @@ fn first_of_candidates(block: &mut Block, candidates: &[Candidate], start: u64) 
 }
 
 fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> Option<u64> {
-    let index = block.index;
-    let loaded = block.loaded.as_mut()?;
+    let index = block.index();
+    let loaded = block.cached_mut().loaded_mut()?;
     candidates
         .iter()
         .filter(|one| one.may_be_in(index))
@@ -681,21 +681,22 @@ fn next_in_block(
     start: u64,
     meter: &ReadMeter,
 ) -> Option<u64> {
-    let loaded = block.loaded.as_mut()?;
+    let (first_seq, last_seq, messages) = (block.first().seq, block.last().seq, block.messages());
+    let loaded = block.cached_mut().loaded_mut()?;
     if loaded.deserves_index() {
         let distinct = loaded.count_subjects() as u64;
         // Use the index only if the block has few subjects. A reader would visit all subjects of
         // the index again for each message, whereas a scan continues where it stopped.
         let cost = filter.cost_of(distinct);
-        if distinct * 4 < block.messages && cost <= MAX_REQUESTED as u64 {
-            let start = start.max(block.first.seq);
-            let end = start.saturating_add(distinct).min(block.last.seq.saturating_add(1));
+        if distinct * 4 < messages && cost <= MAX_REQUESTED as u64 {
+            let start = start.max(first_seq);
+            let end = start.saturating_add(distinct).min(last_seq.saturating_add(1));
             let is_match = |seq: &u64| {
                 work_counter::count(1);
                 loaded.subject_of(*seq).is_some_and(|subject| meter.matches(filter, subject))
             };
             let near = (start..end).find(is_match);
-            if near.is_some() || end > block.last.seq {
+            if near.is_some() || end > last_seq {
                 return near;
             }
 
@@ -711,7 +712,7 @@ fn next_in_block(
         }
     }
 
-    let loaded = block.loaded.as_mut()?;
+    let loaded = block.cached_mut().loaded_mut()?;
     if loaded.deserves_sketches()
         && let Some(wanted) = SketchPatterns::of(filter)
     {
@@ -739,7 +740,7 @@ fn previous_in_block(
     let prefix = filter.literal_prefix();
     let mut seq = block.previous_live(start)?;
     loop {
-        let subject = block.loaded.as_ref()?.subject_of(seq);
+        let subject = block.cached().loaded()?.subject_of(seq);
         if subject
             .is_some_and(|subject| subject.starts_with(prefix) && meter.matches(filter, subject))
         {

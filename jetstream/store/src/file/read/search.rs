@@ -23,7 +23,7 @@ impl FileStore {
         let rules_out = |index: &Arc<BlockIndex>| {
             !index.may_have(subject) && block.first_newer_than(index).is_none()
         };
-        if block.search.index().is_some_and(rules_out) {
+        if block.cached().search().index().is_some_and(rules_out) {
             self.meter.spend(COST_OF_INDEX_LOOKUP)?;
             return Ok(SearchPlan::RuledOut);
         }
@@ -86,7 +86,7 @@ impl FileStore {
         if !self.cold().wants_index_in_memory() {
             return Ok(None);
         }
-        self.meter.spend_slowly(self.blocks[position].messages * COST_OF_VISIT)?;
+        self.meter.spend_slowly(self.blocks[position].messages() * COST_OF_VISIT)?;
         self.load_outlines(position)?;
         let block = &self.blocks[position];
         let is_loaded = block.is_loaded();

@@ -8,7 +8,6 @@
 use super::kept_records::KeptRecords;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
-use crate::file::block::{Block, Mark};
 use crate::file::pending::reclaimer::Scope;
 
 /// The maximum number of block bytes that one tick reads before the store is returned to the
@@ -69,7 +68,8 @@ impl FileStore {
                 return Ok(false);
             }
 
-            let Block { index, raw_len, bytes, .. } = self.blocks[position];
+            let block = &self.blocks[position];
+            let (index, raw_len, bytes) = (block.index(), block.file().raw_len(), block.bytes());
             let compacted = self.files.check_room_for(bytes).and_then(|()| {
                 spent += raw_len.max(MIN_BYTES_PER_BLOCK);
                 self.compact_block(position, scope)
@@ -130,7 +130,7 @@ impl FileStore {
         // A sync may append to the last block, so sync before reading.
         self.sync_now()?;
         self.load_block(position)?;
-        if self.maintenance.erase.contains(&self.blocks[position].index) {
+        if self.maintenance.erase.contains(&self.blocks[position].index()) {
             // Corruption in this block may have destroyed tombstones, so write them again from the
             // block's summary. That write may evict the block, so load the block again.
             self.repeat_tombstones(position)?;
@@ -145,7 +145,7 @@ impl FileStore {
             &content,
             self.totals.last,
         );
-        self.reclaimer.record_read(self.blocks[position].index, kept.tombstones());
+        self.reclaimer.record_read(self.blocks[position].index(), kept.tombstones());
         Ok(kept)
     }
 
@@ -160,27 +160,17 @@ impl FileStore {
 
         let block = &mut self.blocks[position];
         if !is_last && !ends_in_skip {
-            pull_back_last(block);
+            block.pull_back_last();
         }
-        block.file_first = block.first.seq;
-        block.displaced.clear();
+        block.set_compacted();
         self.reclaimer.record_clean(block);
-        self.maintenance.compress.remove(&block.index);
+        self.maintenance.compress.remove(&block.index());
         if !is_last {
             // Queue the block's summary with those of newly closed blocks. The backlog of summaries
             // is processed too slowly for a busy bucket.
-            self.maintenance.summaries.close_block(block.index);
+            self.maintenance.summaries.close_block(block.index());
         }
         self.maintenance.emptied = true;
         self.sync_names()
     }
-}
-
-/// Moves a loaded block's end back to its last live message. The deleted sequences after it become
-/// a gap between blocks.
-fn pull_back_last(block: &mut Block) {
-    let Some(seq) = block.previous_live(block.last.seq) else { return };
-    let timestamp = block.timestamp(seq).unwrap_or(block.last.timestamp);
-    block.deleted.remove_above(seq);
-    block.last = Mark { seq, timestamp };
 }

@@ -70,7 +70,7 @@ impl FileStore {
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
         {
             start = seq + 1;
-            let first = self.blocks[position].first;
+            let first = self.blocks[position].first();
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
                 return Ok((Some(first.timestamp.saturating_sub(cutoff)), waiting));
             }
@@ -150,7 +150,7 @@ impl FileStore {
 
     /// The timestamp and TTL of a live message, from the summary if its block has one.
     fn time_and_ttl(&mut self, seq: u64, position: usize) -> StoreResult<(i64, MessageTtl)> {
-        if self.maintenance.summaries.is_available(self.blocks[position].index) {
+        if self.maintenance.summaries.is_available(self.blocks[position].index()) {
             self.load_outlines(position)?;
         }
         if let Some(outline) = self.blocks[position].listed(seq) {
@@ -315,7 +315,7 @@ impl FileStore {
         let mut found = Vec::new();
         self.scan_headers(
             from,
-            |block| block.ttls > 0,
+            |block| block.ttls() > 0,
             |seq, time, _, header| {
                 if let Ok(ttl) = MessageTtl::of_header(header)
                     && let Some(expiry) = ttl.expiry(time)
@@ -340,7 +340,7 @@ impl FileStore {
     ) -> StoreResult<()> {
         for position in 0..self.blocks.len() {
             let Some(block) = self.blocks.get(position) else { break };
-            if block.is_empty() || block.last.seq < from || !wanted(block) {
+            if block.is_empty() || block.last().seq < from || !wanted(block) {
                 continue;
             }
 

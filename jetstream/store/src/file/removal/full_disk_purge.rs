@@ -32,10 +32,10 @@ impl FileStore {
         self.effects.report_many(messages, bytes);
 
         for block in self.blocks.drain(..reporting) {
-            self.reclaimer.forget(block.index);
+            self.reclaimer.forget(block.index());
         }
         // Include the files of blocks that were dropped earlier and are not unlinked yet.
-        let first = self.blocks[0].index;
+        let first = self.blocks[0].index();
         let gone = self.files.block_numbers()?.into_iter().filter(|index| *index < first);
         let files: Vec<PathBuf> =
             gone.flat_map(|index| self.files.paths().files_of(index)).collect();
@@ -66,7 +66,7 @@ impl FileStore {
 
         self.drop_index_file()?;
         self.sync_names()?;
-        self.cache.forget_windows_of(self.blocks[0].index);
+        self.cache.forget_windows_of(self.blocks[0].index());
         self.cut_first_block()?;
 
         // The removed messages held the source positions, and there may have been no space to save
@@ -83,21 +83,17 @@ impl FileStore {
     /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
-        self.discard_summaries(&[self.blocks[0].index])?;
+        self.discard_summaries(&[self.blocks[0].index()])?;
         let block = &mut self.blocks[0];
-        if block.key.is_some() {
+        if block.file().key().is_some() {
             // Reusing the keystream for different bytes would reveal both plaintexts.
             return Ok(());
         }
-        let path = self.files.paths().block(block.index);
-        match cut_to_tombstone(self.files.disk().as_ref(), &path, &block.hash, last) {
+        let path = self.files.paths().block(block.index());
+        match cut_to_tombstone(self.files.disk().as_ref(), &path, block.file().hash(), last) {
             Ok(None) => Ok(()),
             Ok(Some(len)) => {
-                block.file = None;
-                block.loaded = None;
-                block.marks.clear();
-                block.raw_len = len;
-                block.written = len;
+                block.set_cut_to_tombstone(len);
                 Ok(())
             }
             Err(error) => Err(self.fail(disk_error("truncate", &path, &error))),

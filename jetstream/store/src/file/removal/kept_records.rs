@@ -34,7 +34,7 @@ impl KeptRecords {
         let mut previous = 0;
         let mut had_last = false;
         let mut keeps_last = false;
-        each_record(content, &block.hash, |raw, bytes| {
+        each_record(content, block.file().hash(), |raw, bytes| {
             work_counter::count(1);
             had_last |= raw.seq == last.seq;
             // Tombstones and skips are re-encoded, because a record that has overwritten a message
@@ -51,20 +51,21 @@ impl KeptRecords {
                 }
                 RecordKind::Tombstone => {
                     let Some(target) = blocks.earlier_block_of(raw.seq, position) else { return };
-                    if !reclaimer.is_pinned_by(block.index, target) {
+                    if !reclaimer.is_pinned_by(block.index(), target) {
                         return;
                     }
-                    *kept.tombstones.entry(target.index).or_default() += 1;
+                    *kept.tombstones.entry(target.index()).or_default() += 1;
                     // The message on which the tombstone depended is durable now. Corruption of the
                     // record that precedes the tombstone in the new file must not void it.
                     let is_dependent = raw.timestamp == DEPENDENT_TIME;
-                    let time = if is_dependent { target.last.timestamp } else { raw.timestamp };
+                    let time = if is_dependent { target.last().timestamp } else { raw.timestamp };
                     let tombstone = NewRecord::tombstone(raw.seq, time);
-                    tombstone.encode(&mut kept.content, &block.hash);
+                    tombstone.encode(&mut kept.content, block.file().hash());
                     keeps_last |= raw.seq == last.seq;
                 }
-                RecordKind::Erased if raw.seq == block.last.seq && !block.is_live(raw.seq) => {
-                    NewRecord::skip(raw.seq, raw.timestamp).encode(&mut kept.content, &block.hash);
+                RecordKind::Erased if raw.seq == block.last().seq && !block.is_live(raw.seq) => {
+                    NewRecord::skip(raw.seq, raw.timestamp)
+                        .encode(&mut kept.content, block.file().hash());
                     kept.ends_in_skip = true;
                     keeps_last |= raw.seq == last.seq && raw.timestamp == last.timestamp;
                 }
@@ -74,7 +75,8 @@ impl KeptRecords {
 
         if had_last && !keeps_last {
             // Otherwise the stream might reuse its last sequence after a restart.
-            NewRecord::tombstone(last.seq, last.timestamp).encode(&mut kept.content, &block.hash);
+            NewRecord::tombstone(last.seq, last.timestamp)
+                .encode(&mut kept.content, block.file().hash());
         }
         kept.is_everything = kept.content == content;
         kept

@@ -82,7 +82,7 @@ impl FileStore {
     fn takes_spare_tombstones(&mut self) -> bool {
         let blocks =
             self.maintenance.displaced.iter().filter_map(|it| self.blocks.position_of_block(*it));
-        let count = blocks.map(|position| self.blocks[position].displaced.len()).sum();
+        let count = blocks.map(|position| self.blocks[position].displaced().len()).sum();
         self.room.is_ample() && self.displacements.take_spare(count)
     }
 
@@ -186,12 +186,12 @@ impl FileStore {
             return Ok(false);
         };
         let block = &self.blocks[position];
-        if position + 1 < self.blocks.len() && whole(block.messages, block.bytes) {
+        if position + 1 < self.blocks.len() && whole(block.messages(), block.bytes()) {
             let (messages, bytes) = self.empty_block(position, Removal::Limit)?;
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
             return Ok(true);
         }
-        let seq = block.first.seq;
+        let seq = block.first().seq;
         let before = self.totals.messages;
         // A message that turned out to be corrupt has left the totals, so it counts as removed too.
         Ok(self.remove_one(seq, Removal::Limit)? || self.totals.messages < before)
@@ -277,8 +277,8 @@ impl FileStore {
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, next)?
         {
             let block = &self.blocks[position];
-            if block.index < first_block {
-                next = block.last.seq + 1;
+            if block.index() < first_block {
+                next = block.last().seq + 1;
                 continue;
             }
 

@@ -10,7 +10,6 @@ use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::costs::COST_OF_SEEK;
 use crate::file::block::loaded_search::visit_matches;
-use crate::file::block::records::LoadedRecords;
 use crate::file::block::{Block, Mark};
 use crate::file::cold::index_search::SearchPlan;
 use crate::file::contents::subjects::{Candidate, MAX_REQUESTED, MatchCount};
@@ -19,14 +18,14 @@ use crate::file::directory::store_files::StoreFiles;
 use crate::file::format::files::{disk_error, read_block, replace_block};
 use crate::file::format::index_db::{IndexedSubject, IndexedSubjects};
 use crate::file::format::record::{EMPTY_RECORD_LEN, RecordKind};
-use crate::file::format::scan::{each_record, highest};
+use crate::file::format::scan::each_record;
 use crate::file::pending::reclaimer::{Reclaimer, URGENT_BYTES};
 use crate::filter::SubjectFilter;
 use crate::limits::MAX_PURGED_QUICKLY;
 use crate::{PurgeRequest, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
-use jetstream_disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
+use jetstream_disk::{DiskJob, remove_dir_if_exists, write_new};
 use jetstream_util::time::Timestamp;
 
 /// A purge of more than this many messages from the start of a stream drops whole blocks. Dropping
@@ -70,7 +69,7 @@ impl FileStore {
         }
         let index = match self.blocks.back() {
             None => self.maintenance.next_block_index,
-            Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
+            Some(block) => block.index().checked_add(1).ok_or(StoreError::NoMessageBlock)?,
         };
         let before = std::mem::replace(&mut self.totals.last, last);
 
@@ -163,18 +162,17 @@ impl FileStore {
             block.append(&record, self.cache.spare_tails()).ok_or(StoreError::MessageTooLarge)?;
         }
         let path = staging.join(format!("{index}.blk.tmp"));
-        crate::file::write::append::write_pending(disk.as_ref(), &path, &mut block)
-            .map_err(failed("write", &path))?;
+        block.write_pending(disk.as_ref(), &path).map_err(failed("write", &path))?;
 
         if let Some(content) = self.sources.content(&self.totals) {
             // Save the source positions, because the messages that record them are about to be
             // purged.
             swap.replace_if_room(disk.clone(), self.files.paths().sources_db(), content);
         }
-        if let Some(file) = &block.file {
+        if let Some(file) = block.file().handle() {
             swap.sync_file(file.clone(), path.clone());
         }
-        block.unsynced_from = None;
+        block.file_mut().take_unsynced();
         swap.rename(disk.clone(), path, staging.join(format!("{index}.blk")));
         swap.sync_dir(disk.clone(), staging.clone());
         swap.remove_dir(disk.clone(), old.clone());
@@ -245,15 +243,15 @@ impl FileStore {
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
         let mut listed = Vec::new();
-        let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
+        let mut position = self.blocks.partition_point(|block| block.index() < *blocks.start());
         let Totals { messages: mut held, first, .. } = self.totals;
         // The matches that turn out to be corrupt, each recorded at the lowest sequence that it can
         // have. They count towards `wanted`. Otherwise, messages that must be kept would be removed
         // in their place.
         let mut lost: Vec<u64> = Vec::new();
         'blocks: while messages < wanted
-            && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
-            && (below == 0 || block.first.seq < below)
+            && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index()))
+            && (below == 0 || block.first().seq < below)
         {
             let found = self.matches_in_block(position, search, below, wanted - messages);
             for seq in found.inspect_err(|_| self.effects.report_many(messages, bytes))? {
@@ -349,11 +347,11 @@ impl FileStore {
         }
         self.prepare_key(left * EMPTY_RECORD_LEN as u64)?;
 
-        let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
-        while left > 0 && self.blocks.get(position).is_some_and(|it| blocks.contains(&it.index)) {
+        let mut position = self.blocks.partition_point(|block| block.index() < *blocks.start());
+        while left > 0 && self.blocks.get(position).is_some_and(|it| blocks.contains(&it.index())) {
             self.blocks.pay_for_index(&self.meter, position)?;
             let found = self.matches_in_block(position, (filter, None), 0, left)?.len() as u64;
-            if self.blocks[position].loaded.is_none() {
+            if self.blocks[position].cached().loaded().is_none() {
                 self.meter.spend(found * COST_OF_SEEK)?;
             }
             left -= found;
@@ -373,10 +371,10 @@ impl FileStore {
     /// or replaces files, and needs syncs even to survive a crash of the process.
     fn purges_singly(&self, seq: u64) -> bool {
         let (mut messages, mut bytes) = (0, 0);
-        for block in self.blocks.iter().take_while(|block| block.first.seq < seq) {
-            messages += block.messages - block.live_from(seq);
-            if block.last.seq < seq {
-                bytes += block.bytes;
+        for block in self.blocks.iter().take_while(|block| block.first().seq < seq) {
+            messages += block.messages() - block.live_from(seq);
+            if block.last().seq < seq {
+                bytes += block.bytes();
             }
         }
         messages < self.displacements.max_spare.min(MAX_PURGED_SINGLY)
@@ -456,8 +454,8 @@ impl FileStore {
         }
 
         let block = &mut self.blocks[position];
-        let sequences = block.first.seq..if below == 0 { u64::MAX } else { below };
-        let Some(loaded) = &mut block.loaded else { return Ok(found) };
+        let sequences = block.first().seq..if below == 0 { u64::MAX } else { below };
+        let Some(loaded) = block.cached_mut().loaded_mut() else { return Ok(found) };
         visit_matches(loaded, filter, sequences, &self.meter, |seq| {
             found.push(seq);
             (found.len() as u64) < max
@@ -471,7 +469,7 @@ impl FileStore {
         let listed = block.listed_from(0).take_while(|seq| below == 0 || *seq < below);
         let found = Vec::from_iter(listed.take(usize::try_from(max).unwrap_or(usize::MAX)));
 
-        let has_table = self.maintenance.summaries.has(block.index);
+        let has_table = self.maintenance.summaries.has(block.index());
         let most = if has_table { MAX_READ_SINGLY } else { MAX_READ_WITHOUT_TABLE };
         let Some(&first) = found.first() else { return Ok(found) };
         // Without the table, removing a compressed message loads the block.
@@ -514,7 +512,7 @@ impl FileStore {
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
         while let Some(block) = self.blocks.get(position)
-            && block.last.seq < seq
+            && block.last().seq < seq
         {
             if !block.is_empty() {
                 let emptied = self.empty_block(position, Removal::Request);
@@ -528,7 +526,7 @@ impl FileStore {
         }
 
         if let Some(block) = self.blocks.get(position)
-            && block.first.seq < seq
+            && block.first().seq < seq
             && !block.is_empty()
         {
             let removed = self.remove_head(position, seq);
@@ -556,15 +554,16 @@ impl FileStore {
     fn remove_head(&mut self, position: usize, seq: u64) -> StoreResult<(u64, u64)> {
         self.load_block(position)?;
         let block = &self.blocks[position];
-        let index = block.index;
-        let goes = block.messages - block.live_from(seq);
-        let rewrite =
-            block.raw_len > 2 << 20 && goes * 2 > block.messages && self.files.has_ample_room();
+        let index = block.index();
+        let goes = block.messages() - block.live_from(seq);
+        let rewrite = block.file().raw_len() > 2 << 20
+            && goes * 2 > block.messages()
+            && self.files.has_ample_room();
 
         let (mut messages, mut bytes) = (0, 0);
         let mut unburied = Vec::new();
         while let Some(block) = self.blocks.get(position)
-            && let Some(first) = block.next_live(block.first.seq)
+            && let Some(first) = block.next_live(block.first().seq)
             && first < seq
         {
             let removal = if rewrite { Removal::Replay } else { Removal::Request };
@@ -628,7 +627,7 @@ impl FileStore {
         self.sync_names()?;
 
         let position = self.blocks.position_of_cut(seq);
-        let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
+        let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index()));
         let before = (self.totals.messages, self.lost.count());
         let truncated = self.subjects_above(position, seq)?;
         self.discard_summaries(&changing)?;
@@ -698,7 +697,7 @@ impl FileStore {
             if block.live_from(seq + 1) == 0 {
                 continue;
             }
-            if block.first.seq > seq
+            if block.first().seq > seq
                 && let Some(listed) = self.source().listed_subjects(block)
             {
                 listed.iter().for_each(|it| add(it.subject, it.total));
@@ -710,7 +709,9 @@ impl FileStore {
                 self.load_block(at)?;
             }
             let block = &mut self.blocks[at];
-            if let Some(loaded) = block.loaded.as_mut().filter(|loaded| loaded.start == 0) {
+            if let Some(loaded) =
+                block.cached_mut().loaded_mut().filter(|loaded| loaded.start() == 0)
+            {
                 loaded.visit_from(seq + 1, |_, subject| {
                     add(subject, 1);
                     true
@@ -720,14 +721,17 @@ impl FileStore {
 
             // Loading the block would report corrupt messages as lost, although they are about to
             // be removed.
-            let path = self.files.paths().block(block.index);
-            let Ok(content) =
-                read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash)
-            else {
+            let path = self.files.paths().block(block.index());
+            let Ok(content) = read_block(
+                self.files.disk().as_ref(),
+                &path,
+                block.file().key(),
+                block.file().hash(),
+            ) else {
                 return Ok(None);
             };
             let mut previous = seq;
-            each_record(&content.data, &block.hash, |raw, bytes| {
+            each_record(&content.data, block.file().hash(), |raw, bytes| {
                 if raw.kind == RecordKind::Message
                     && raw.seq > previous
                     && block.is_live(raw.seq)
@@ -746,8 +750,8 @@ impl FileStore {
     /// still serves reads.
     fn recount_after_truncation(&mut self) {
         let before = self.totals;
-        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
-        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.totals.messages = self.blocks.iter().map(|block| block.messages()).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes()).sum();
         self.totals.select_first(&self.blocks);
         let messages = before.messages.saturating_sub(self.totals.messages);
         let bytes = before.bytes.saturating_sub(self.totals.bytes);
@@ -775,15 +779,13 @@ impl FileStore {
             if !spared.is_empty() && self.compression == StoreCompression::S2 {
                 // The cut block is followed by the blocks of tombstones, so it is closed and can be
                 // compressed.
-                self.maintenance.compress.insert(block.index);
+                self.maintenance.compress.insert(block.index());
             }
         }
         self.unlink_blocks(above)?;
 
         for mut block in spared {
-            block.last = last;
-            block.set_empty();
-            block.file_first = seq + 1;
+            block.restart_after(last);
             self.blocks.push_back(block);
         }
         self.totals.last = last;
@@ -807,11 +809,11 @@ impl FileStore {
             return Ok(());
         }
         for block in blocks.into_iter().rev() {
-            for path in self.files.paths().files_of(block.index) {
+            for path in self.files.paths().files_of(block.index()) {
                 self.remove_file(&path)?;
             }
-            self.maintenance.forget_block(block.index);
-            self.reclaimer.forget(block.index);
+            self.maintenance.forget_block(block.index());
+            self.reclaimer.forget(block.index());
         }
         self.syncs.names_changed();
         self.sync_names()
@@ -822,11 +824,11 @@ impl FileStore {
             return Ok(self.totals.last.timestamp);
         };
         if !block.is_live(seq) {
-            return Ok(block.last.timestamp);
+            return Ok(block.last().timestamp);
         }
         self.load_block(position)?;
         let block = &self.blocks[position];
-        Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
+        Ok(block.timestamp(seq).unwrap_or(block.last().timestamp))
     }
 
     /// Returns the tombstones of the blocks from `position` on that earlier blocks may still need.
@@ -838,7 +840,7 @@ impl FileStore {
             if !self.reclaimer.has_needed_tombstones(&self.blocks, at) {
                 continue;
             }
-            if at == position && block.file_first <= seq {
+            if at == position && block.file().first_seq() <= seq {
                 // This block is truncated, and its own tombstones are handled at that point.
                 continue;
             }
@@ -847,7 +849,7 @@ impl FileStore {
             self.load_block(at)?;
             let block = &mut self.blocks[at];
             let content = block.content()?;
-            each_record(&content, &block.hash, |raw, _| {
+            each_record(&content, block.file().hash(), |raw, _| {
                 if raw.kind == RecordKind::Tombstone && raw.seq != seq {
                     kept.push((raw.seq, raw.timestamp));
                 }
@@ -868,21 +870,22 @@ impl FileStore {
         let content = block.content()?;
         // Tombstones of sequences that will be reused must be removed too.
         let mut kept = Vec::with_capacity(content.len());
-        each_record(&content, &block.hash, |raw, bytes| {
+        each_record(&content, block.file().hash(), |raw, bytes| {
             if raw.seq <= seq {
                 kept.extend_from_slice(bytes);
             }
         });
 
-        let path = self.files.paths().block(block.index);
-        let in_place =
-            content.starts_with(&kept) && !block.sealed && is_raw_file(&self.files, block);
+        let path = self.files.paths().block(block.index());
+        let in_place = content.starts_with(&kept)
+            && !block.file().is_sealed()
+            && is_raw_file(&self.files, block);
         let block = &mut self.blocks[position];
         let result = if in_place {
-            cut_file(self.files.disk().as_ref(), &path, block, kept.len() as u64)
+            block.file_mut().cut(self.files.disk().as_ref(), &path, kept.len() as u64)
         } else {
-            block.file = None;
-            replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), kept.clone())
+            block.file_mut().close();
+            replace_block(self.files.disk().as_ref(), &path, block.file().key(), kept.clone())
                 .and_then(|()| self.files.disk().sync_dir(&self.files.paths().msgs))
         };
         if let Err(error) = result {
@@ -890,26 +893,7 @@ impl FileStore {
         }
 
         let block = &mut self.blocks[position];
-        block.sealed = false;
-        block.packed = false;
-        block.unsynced_from = None;
-        block.set_written(&kept);
-        let kept = Bytes::from(kept);
-        block.highest_seq = highest(&kept, &block.hash);
-
-        let gone = block.live_from(seq + 1);
-        block.messages = block.messages.saturating_sub(gone);
-        block.deleted.remove_above(seq);
-        if block.last.seq > seq {
-            block.last = Mark { seq, timestamp };
-        }
-        block.file_first = block.file_first.min(seq + 1);
-        if block.messages == 0 {
-            block.set_empty();
-        }
-
-        block.loaded = Some(LoadedRecords::whole(kept));
-        block.bytes = block.live_bytes_loaded();
+        block.truncate(Mark { seq, timestamp }, Bytes::from(kept));
         self.reclaimer.mark_unread(block);
         if let Some(missing) = block.index_loaded() {
             self.declare_lost(position, missing);
@@ -933,7 +917,7 @@ impl FileStore {
         self.drop_index_file()?;
         let mut files = Vec::new();
         while let Some(block) = self.blocks.pop_back() {
-            files.extend(self.files.paths().files_of(block.index));
+            files.extend(self.files.paths().files_of(block.index()));
         }
         self.recount_after_truncation();
         self.subjects.clear();
@@ -965,7 +949,7 @@ impl FileStore {
         self.totals.last.timestamp = now.nanos();
         self.totals.first = Mark::default();
         if let Some(block) = self.blocks.back_mut() {
-            block.last.timestamp = now.nanos();
+            block.empty_at(Mark { timestamp: now.nanos(), ..block.last() });
         }
 
         self.sync_now()?;
@@ -1009,8 +993,9 @@ impl FileStore {
     /// so the blocks' files must be removed. Therefore this skips the last block, and blocks with
     /// tombstones that earlier blocks need.
     fn empty_blocks_within(&mut self, first: u64, last: u64) -> StoreResult<()> {
-        let inside =
-            |block: &Block| !block.is_empty() && block.first.seq >= first && block.last.seq <= last;
+        let inside = |block: &Block| {
+            !block.is_empty() && block.first().seq >= first && block.last().seq <= last
+        };
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
         while position + 1 < self.blocks.len() {
@@ -1037,25 +1022,9 @@ fn below(seq: u64) -> impl FnMut(&(u64, i64)) -> bool {
     move |(target, _)| *target < seq
 }
 
-fn cut_file(
-    disk: &dyn jetstream_disk::Disk,
-    path: &std::path::Path,
-    block: &mut Block,
-    len: u64,
-) -> std::io::Result<()> {
-    if block.file.is_none() {
-        block.file = Some(std::sync::Arc::from(disk.open(path, OpenMode::ReadWrite)?));
-    }
-    if let Some(file) = &block.file {
-        file.set_len(len)?;
-        file.sync_data()?;
-    }
-    Ok(())
-}
-
 fn is_raw_file(files: &StoreFiles, block: &Block) -> bool {
-    let path = files.paths().block(block.index);
-    files.disk().metadata(&path).is_ok_and(|found| found.len == block.raw_len)
+    let path = files.paths().block(block.index());
+    files.disk().metadata(&path).is_ok_and(|found| found.len == block.file().raw_len())
         && matches!(
             crate::file::directory::store_files::file_is_compressed(files, block),
             Ok(false)

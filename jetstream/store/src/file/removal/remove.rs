@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
-use crate::file::block::{Block, Mark};
 use crate::file::format::compression;
 use crate::file::format::files::{disk_error, replace_block};
 use crate::file::format::record::{RawRecord, erase_in_place};
@@ -88,7 +87,7 @@ impl FileStore {
 
         self.settle_sync()?;
         let Some(position) = self.blocks.position_of(seq) else { return Ok(false) };
-        if self.keys.is_encrypted() || self.blocks[position].key.is_some() {
+        if self.keys.is_encrypted() || self.blocks[position].file().key().is_some() {
             return self.remove_message(seq);
         }
 
@@ -101,11 +100,11 @@ impl FileStore {
         self.load_block(position)?;
         let Some(position) = self.blocks.position_of(seq) else { return Ok(false) };
         let block = &mut self.blocks[position];
-        let index = block.index;
+        let index = block.index();
         let place = block
             .verified(seq)
             .ok()
-            .and_then(|raw| Some((block.loaded.as_ref()?.record_offset(seq)?, raw.len)));
+            .and_then(|raw| Some((block.cached().loaded()?.record_offset(seq)?, raw.len)));
 
         if !self.remove_one(seq, Removal::Request)? {
             return Ok(false);
@@ -144,10 +143,10 @@ impl FileStore {
         self.load_block(position)?;
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
-        let Some(loaded) = &mut block.loaded else { return Ok(()) };
+        let Some(loaded) = block.cached_mut().loaded_mut() else { return Ok(()) };
         let mut content = loaded.contiguous().to_vec();
         let Some(record) = content.get_mut(offset..) else { return Ok(()) };
-        if !erase_in_place(record, len, seq, &block.hash, &mut |bytes| random.fill(bytes)) {
+        if !erase_in_place(record, len, seq, block.file().hash(), &mut |bytes| random.fill(bytes)) {
             return Ok(());
         }
         // The erased record keeps its sequence, so the block's highest sequence is unchanged.
@@ -162,9 +161,9 @@ impl FileStore {
         content: Vec<u8>,
         may_compress: bool,
     ) -> StoreResult<()> {
-        let highest_seq = highest(&content, &self.blocks[position].hash);
+        let highest_seq = highest(&content, self.blocks[position].file().hash());
         self.replace_content(position, content, may_compress)?;
-        self.blocks[position].highest_seq = highest_seq;
+        self.blocks[position].file_mut().learn_highest_seq(highest_seq);
         Ok(())
     }
 
@@ -175,15 +174,15 @@ impl FileStore {
         content: Vec<u8>,
         may_compress: bool,
     ) -> StoreResult<()> {
-        self.cache.forget_windows_of(self.blocks[position].index);
+        self.cache.forget_windows_of(self.blocks[position].index());
         self.settle_sync()?;
-        self.discard_summaries(&[self.blocks[position].index])?;
+        self.discard_summaries(&[self.blocks[position].index()])?;
 
         let compress =
             may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
-        let path = self.files.paths().block(self.blocks[position].index);
+        let path = self.files.paths().block(self.blocks[position].index());
         let block = &self.blocks[position];
-        debug_assert_eq!(block.pending(), 0);
+        debug_assert_eq!(block.file().pending(), 0);
         let stored = if compress {
             let packed = compression::compress_block(&content);
             Cow::Owned(packed.map_err(|error| StoreError::Other(error.to_string()))?)
@@ -191,7 +190,7 @@ impl FileStore {
             Cow::Borrowed(content.as_slice())
         };
 
-        let replaced = replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), stored);
+        let replaced = replace_block(self.files.disk().as_ref(), &path, block.file().key(), stored);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
             // The block is unchanged.
@@ -199,15 +198,7 @@ impl FileStore {
         }
         self.syncs.names_changed();
 
-        let block = &mut self.blocks[position];
-        // The open handle refers to the replaced file.
-        block.file = None;
-        block.unsynced_from = None;
-        block.packed = compress;
-        block.set_written(&content);
-        let content = Bytes::from(content);
-        block.loaded = Some(crate::file::block::records::LoadedRecords::whole(content));
-        let missing = block.index_loaded();
+        let missing = self.blocks[position].set_replaced(Bytes::from(content), compress);
         if let Some(missing) = missing {
             self.declare_lost(position, missing);
         }
@@ -265,32 +256,21 @@ impl FileStore {
 
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
-        block.forget_slot(seq);
+
         self.displacements.has_unrecorded |= why == Removal::Limit;
         if matches!(why, Removal::Limit | Removal::Age) {
-            if block.displaced.is_empty() {
-                self.maintenance.displaced.insert(block.index);
+            if block.displaced().is_empty() {
+                self.maintenance.displaced.insert(block.index());
             }
-            block.displaced.insert(seq);
+            block.mark_displaced(seq);
         }
-        block.messages -= 1;
-        block.bytes = block.bytes.saturating_sub(len);
-        if block.messages == 0 {
-            block.set_empty();
-            self.maintenance.emptied = true;
-        } else if seq == block.first.seq {
-            let next = block.deleted.next_absent(seq + 1).unwrap_or(block.last.seq);
-            let timestamp = block.timestamp(next).unwrap_or(0);
-            block.first = Mark { seq: next, timestamp };
-            block.deleted.remove_below(next);
-        } else {
-            block.deleted.insert(seq);
-        }
+        block.remove(seq, len);
+        self.maintenance.emptied |= block.is_empty();
         if !is_last && !block.is_empty() {
             self.reclaimer.consider(block);
         }
 
-        let index = block.index;
+        let index = block.index();
         self.totals.messages -= 1;
         self.totals.bytes = self.totals.bytes.saturating_sub(len);
         self.subjects.forget_message(&removed.subject, seq, index);
@@ -372,9 +352,9 @@ impl FileStore {
         self.forget_subjects_and_ttls(position)?;
 
         let block = &mut self.blocks[position];
-        let Block { index, messages, bytes, .. } = *block;
-        if messages > 0 && block.schedules > 0 {
-            let mut seq = block.first.seq;
+        let (index, messages, bytes) = (block.index(), block.messages(), block.bytes());
+        if messages > 0 && block.schedules() > 0 {
+            let mut seq = block.first().seq;
             while let Some(live) = block.next_live(seq) {
                 self.expiry.unschedule(live);
                 seq = live + 1;
@@ -383,21 +363,14 @@ impl FileStore {
         if messages > 0 && why == Removal::Limit {
             let mut next = block.next_live(0);
             while let Some(seq) = next {
-                block.displaced.insert(seq);
+                block.mark_displaced(seq);
                 next = block.next_live(seq + 1);
             }
             self.maintenance.displaced.insert(index);
             self.displacements.has_unrecorded = true;
         }
 
-        block.set_empty();
-        if block.pending() == 0 {
-            block.unload();
-        } else {
-            // Keep the unwritten bytes loaded, and reindex so that none of their records counts as
-            // live.
-            block.index_loaded();
-        }
+        block.remove_all();
 
         self.maintenance.emptied = true;
         self.totals.messages -= messages;
@@ -411,8 +384,8 @@ impl FileStore {
     /// its summary lacks the necessary information.
     fn forget_subjects_and_ttls(&mut self, position: usize) -> StoreResult<()> {
         let block = &self.blocks[position];
-        let index = block.index;
-        if block.is_empty() || (self.subjects.is_empty() && block.ttls == 0) {
+        let index = block.index();
+        if block.is_empty() || (self.subjects.is_empty() && block.ttls() == 0) {
             return Ok(());
         }
 
@@ -425,7 +398,7 @@ impl FileStore {
         }
 
         self.load_block(position)?;
-        if let Some(loaded) = &mut self.blocks[position].loaded {
+        if let Some(loaded) = self.blocks[position].cached_mut().loaded_mut() {
             let subjects = &mut self.subjects;
             loaded.visit_subjects(|subject, count| subjects.forget_many(subject, count, index));
         }
@@ -434,13 +407,13 @@ impl FileStore {
 
     /// Removes a block's messages from the TTL wheel.
     fn forget_ttls(&mut self, position: usize) -> StoreResult<()> {
-        if self.blocks[position].ttls == 0 || !self.expiry.has_ttls() {
+        if self.blocks[position].ttls() == 0 || !self.expiry.has_ttls() {
             return Ok(());
         }
 
         self.load_outlines(position)?;
         let block = &self.blocks[position];
-        let mut next = block.next_live(block.first.seq);
+        let mut next = block.next_live(block.first().seq);
         while let Some(seq) = next {
             if let Some(outline) = block.outline(seq) {
                 self.expiry.on_removed(seq, outline.timestamp, outline.ttl());
@@ -508,8 +481,8 @@ impl FileStore {
             work_counter::count(1);
             let Some(position) = self.blocks.position_of_block(index) else { continue };
             let block = &mut self.blocks[position];
-            let displaced = std::mem::take(&mut block.displaced);
-            let timestamp = time.unwrap_or(block.last.timestamp);
+            let displaced = block.take_displaced();
+            let timestamp = time.unwrap_or(block.last().timestamp);
             for seq in displaced.iter() {
                 // Recovery takes the stream's last timestamp from any record with the last
                 // sequence, so a tombstone for that sequence must have the exact timestamp.
@@ -547,7 +520,7 @@ impl FileStore {
         let Some(mut block) = self.blocks.remove(position) else { return };
         block.recycle(self.cache.spare_tails());
         self.reclaimer.record_dropped(&block);
-        self.maintenance.forget_block(block.index);
+        self.maintenance.forget_block(block.index());
         self.syncs.drop_block(block, self.files.paths());
     }
 }

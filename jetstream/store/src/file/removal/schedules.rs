@@ -56,7 +56,7 @@ impl FileStore {
         let mut ended = Vec::new();
         for position in 0..self.blocks.len() {
             let Some(block) = self.blocks.get(position) else { break };
-            if block.last.seq < from || (schedules.is_empty() && block.schedules == 0) {
+            if block.last().seq < from || (schedules.is_empty() && block.schedules() == 0) {
                 continue;
             }
 
@@ -95,7 +95,7 @@ impl FileStore {
     ) -> StoreResult<()> {
         self.load_outlines(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(()) };
-        if let Some(table) = &block.table {
+        if let Some(table) = block.cached().table() {
             for (seq, outline) in table.entries().filter(|(seq, _)| *seq >= from) {
                 visit(seq, block.is_live(seq), outline);
             }
@@ -104,7 +104,7 @@ impl FileStore {
 
         let content = block.content()?;
         let mut next = from;
-        each_record(&content, &block.hash, |raw, bytes| {
+        each_record(&content, block.file().hash(), |raw, bytes| {
             if raw.kind == RecordKind::Message
                 && raw.seq >= next
                 && let Some(subject) = bytes.get(raw.subject.clone())

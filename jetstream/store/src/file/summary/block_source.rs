@@ -17,7 +17,7 @@ use crate::file::directory::lost::LostMessages;
 use crate::file::directory::store_files::{BlockKey, StoreFiles};
 use crate::file::directory::store_keys::StoreKeys;
 use crate::file::format::encryption::{AssetKey, EncryptionConfig};
-use crate::file::format::files::{BlockContent, disk_error, read_block};
+use crate::file::format::files::{disk_error, read_block};
 use crate::file::format::index_db::IndexedSubjects;
 use crate::file::format::record::NamedHash;
 use crate::file::format::scan::scan_verified;
@@ -34,7 +34,7 @@ impl ScannedBlock {
     /// Returns the first sequence that the block's file assigns, or `None` if the file has only
     /// tombstones.
     pub(in crate::file) fn first(&self) -> Option<u64> {
-        (self.block.last.seq > 0).then_some(self.block.file_first)
+        (self.block.last().seq > 0).then_some(self.block.file().first_seq())
     }
 }
 
@@ -103,7 +103,7 @@ impl<'a> BlockSource<'a> {
         }
 
         totals.add(&scan.subjects, number);
-        describe(&mut scan.block, &content, key);
+        scan.block.describe(&content, key);
         let (block, findings) = match cache {
             Some(cache) => {
                 let summary = Summary::new(scan, findings, content.file_len);
@@ -129,17 +129,17 @@ impl<'a> BlockSource<'a> {
 
     /// The content of a part of a block's summary. Returns `None` if it is not valid.
     fn read_part(&self, part: Part, block: &Block) -> io::Result<Option<Vec<u8>>> {
-        if let Some(packed) = self.summaries.cached(block.index, part) {
+        if let Some(packed) = self.summaries.cached(block.index(), part) {
             return Ok(summary_file::decompress(&packed));
         }
 
-        let path = self.files.paths().summary(block.index);
+        let path = self.files.paths().summary(block.index());
         let Some(packed) = summary_file::read(self.files.disk().as_ref(), &path, part, block)?
         else {
             return Ok(None);
         };
         if let Some(cache) = self.summaries.cache() {
-            cache.insert(block.index, part, &packed);
+            cache.insert(block.index(), part, &packed);
         }
         Ok(summary_file::decompress(&packed))
     }
@@ -160,11 +160,11 @@ impl<'a> BlockSource<'a> {
     /// Returns the live messages of a block by subject, if the block's summary makes loading the
     /// block unnecessary.
     pub(in crate::file) fn listed_subjects(&self, block: &Block) -> Option<IndexedSubjects> {
-        if let Some(table) = &block.table {
+        if let Some(table) = block.cached().table() {
             return Some(table.live_subjects(block));
         }
         let summary = self.summary_unless_loaded(block)?;
-        if summary.block().messages == block.messages {
+        if summary.block().messages() == block.messages() {
             return Some(summary.into_subjects());
         }
         Some(self.read_table(&summary, block)?.live_subjects(block))
@@ -186,15 +186,15 @@ impl<'a> BlockSource<'a> {
         if block.is_loaded() {
             return None;
         }
-        self.summary_of(block.index, block.key.as_ref())
+        self.summary_of(block.index(), block.file().key())
     }
 
     /// The tombstones in the summary of a block; none without a valid summary.
     pub(in crate::file) fn listed_tombstones(&self, block: &Block) -> StoreResult<Vec<Tombstone>> {
-        let Block { index, key, .. } = block;
-        let read = if_exists(self.read_summary(*index, key.clone()));
+        let index = block.index();
+        let read = if_exists(self.read_summary(index, block.file().key().cloned()));
         let read =
-            read.map_err(|error| disk_error("read", &self.files.paths().summary(*index), &error))?;
+            read.map_err(|error| disk_error("read", &self.files.paths().summary(index), &error))?;
         let parts = read.flatten().map(Summary::into_parts);
         Ok(parts.map_or_else(Vec::new, |(_, findings)| findings.tombstones))
     }
@@ -215,13 +215,13 @@ impl<'a> BlockSource<'a> {
         }
 
         let may_have = |block: &Block| {
-            let summary = self.summary_of(block.index, block.key.as_ref());
+            let summary = self.summary_of(block.index(), block.file().key());
             let table = summary.and_then(|summary| self.read_table(&summary, block));
             table.is_none_or(|table| table.outlines(0).any(|it| is_wanted(it.header)))
         };
         let block =
-            blocks.iter().rfind(|it| !it.is_empty() && it.first.seq <= start && may_have(it))?;
-        Some(block.first.seq..=block.last.seq.min(start))
+            blocks.iter().rfind(|it| !it.is_empty() && it.first().seq <= start && may_have(it))?;
+        Some(block.first().seq..=block.last().seq.min(start))
     }
 
     /// Returns the sequence range, from `start` on, of the first block that may have a message with
@@ -232,19 +232,12 @@ impl<'a> BlockSource<'a> {
         start: u64,
     ) -> Option<RangeInclusive<u64>> {
         let has_none = |block: &Block| {
-            let summary = || self.summary_of(block.index, block.key.as_ref());
+            let summary = || self.summary_of(block.index(), block.file().key());
             block.is_empty()
-                || block.is_without_ids
-                || summary().is_some_and(|summary| summary.block().is_without_ids)
+                || block.is_without_ids()
+                || summary().is_some_and(|summary| summary.block().is_without_ids())
         };
         let block = blocks.range(blocks.position_at_or_after(start)..).find(|it| !has_none(it))?;
-        Some(block.first.seq.max(start)..=block.last.seq)
+        Some(block.first().seq.max(start)..=block.last().seq)
     }
-}
-
-/// Sets a block's key, lengths and checksum from its file.
-pub(in crate::file) fn describe(block: &mut Block, content: &BlockContent, key: Option<AssetKey>) {
-    block.key = key;
-    block.set_written(&content.data);
-    block.sealed = content.compressed;
 }

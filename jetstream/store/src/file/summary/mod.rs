@@ -25,6 +25,7 @@ use std::path::Path;
 
 use self::summary_cache::SummaryCache;
 use crate::RandomSource;
+use crate::file::block::block_file::FileFacts;
 use crate::file::block::block_index::{BlockIndex, EncodedIndex, Pages, SubjectGroups};
 use crate::file::block::block_scan::{BlockScan, Findings, Tombstone};
 use crate::file::block::marks::Marks;
@@ -106,7 +107,7 @@ impl Summary {
             subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
         }
         // A compressed file can only be read as a whole.
-        let marks = if scan.block.sealed { Marks::default() } else { scan.marks };
+        let marks = if scan.block.file().is_sealed() { Marks::default() } else { scan.marks };
         Summary { file_len, block: scan.block, findings, subjects, marks, table }
     }
 
@@ -143,24 +144,26 @@ impl Summary {
     /// Returns whether the block file at `path` has the length and the last checksum that the
     /// summary records.
     pub(super) fn describes(&self, disk: &dyn Disk, path: &Path) -> io::Result<bool> {
-        let end = (self.file_len, self.block.last_checksum);
-        file_ends_with(disk, path, self.block.key.as_ref(), end)
+        let end = (self.file_len, self.block.file().last_checksum());
+        file_ends_with(disk, path, self.block.file().key(), end)
     }
 
     /// Puts a new summary into `cache` instead of a file.
     pub(super) fn keep_in(&self, cache: &SummaryCache) {
         let Some(table) = &self.table else { return };
         // The head is inserted last, so that a full cache never has a head without its table.
-        cache.insert(self.block.index, Part::Table, &s2::encode_block(table));
-        cache.insert(self.block.index, Part::Head, &s2::encode_block(&self.encode_head()));
+        cache.insert(self.block.index(), Part::Table, &s2::encode_block(table));
+        cache.insert(self.block.index(), Part::Head, &s2::encode_block(&self.encode_head()));
     }
 
     fn encode_head(&self) -> Vec<u8> {
         let Summary { file_len, block, findings, subjects, marks, .. } = self;
-        let compressed = if block.sealed { COMPRESSED } else { 0 };
-        let without_ids = if block.is_without_ids { WITHOUT_IDS } else { 0 };
+        let compressed = if block.file().is_sealed() { COMPRESSED } else { 0 };
+        let without_ids = if block.is_without_ids() { WITHOUT_IDS } else { 0 };
         let mut out = vec![VERSION, compressed | without_ids];
-        for number in [*file_len, block.raw_len, block.file_first, findings.last.seq] {
+        for number in
+            [*file_len, block.file().raw_len(), block.file().first_seq(), findings.last.seq]
+        {
             put_uvarint(&mut out, number);
         }
         put_varint(&mut out, findings.last.timestamp);
@@ -182,41 +185,34 @@ impl Summary {
     pub(super) fn decode(content: &[u8], mut block: Block) -> Option<Summary> {
         let (&[VERSION, flags], mut rest) = content.split_first_chunk::<2>()? else { return None };
         let input = &mut rest;
-        block.sealed = flags & COMPRESSED != 0;
-        block.is_without_ids = flags & WITHOUT_IDS != 0;
         let file_len = take_uvarint(input)?;
-        block.raw_len = take_uvarint(input)?;
-        block.written = block.raw_len;
-        block.file_first = take_uvarint(input)?;
-        block.highest_seq = take_uvarint(input)?;
-        let last = Mark { seq: block.highest_seq, timestamp: take_varint(input)? };
+        let raw_len = take_uvarint(input)?;
+        let first_seq = take_uvarint(input)?;
+        let highest_seq = take_uvarint(input)?;
+        let last = Mark { seq: highest_seq, timestamp: take_varint(input)? };
 
         let mut findings = Findings { last, ..Findings::default() };
-        let mut tombstone = Tombstone { seq: 0, timestamp: 0, block: block.index };
+        let mut tombstone = Tombstone { seq: 0, timestamp: 0, block: block.index() };
         for _ in 0..take_uvarint(input)? {
             tombstone.seq = tombstone.seq.checked_add_signed(take_varint(input)?)?;
             tombstone.timestamp = tombstone.timestamp.wrapping_add(take_varint(input)?);
             findings.tombstones.push(tombstone);
         }
-        let marks = Marks::decode(input, block.raw_len)?;
+        let marks = Marks::decode(input, raw_len)?;
 
         let mut index = IndexFile::decode_within(input, 1).ok()?;
         index.check().ok()?;
         let listed = index.blocks.pop()?;
-        block.first = Mark { seq: listed.first_seq, timestamp: listed.first_time };
-        block.last = Mark { seq: listed.last_seq, timestamp: listed.last_time };
-        block.messages = index.messages;
-        block.bytes = listed.bytes;
-        block.deleted = listed.deleted;
-        block.ttls = listed.ttls;
-        block.schedules = listed.schedules;
-        block.last_checksum = index.last_checksum;
+        let is_sealed = flags & COMPRESSED != 0;
+        let last_checksum = index.last_checksum;
+        let facts = FileFacts { raw_len, last_checksum, first_seq, highest_seq, is_sealed };
+        block.adopt_summary(listed, index.messages, flags & WITHOUT_IDS != 0, facts);
 
-        let is_possible = (1..=block.first.seq).contains(&block.file_first)
-            && (block.last.seq..=MAX_SEQUENCE).contains(&block.highest_seq)
-            && (block.bytes..=MAX_BLOCK_CONTENT).contains(&block.raw_len)
-            && !block.deleted.contains(block.first.seq)
-            && findings.tombstones.iter().all(|it| it.seq <= block.highest_seq)
+        let is_possible = (1..=block.first().seq).contains(&block.file().first_seq())
+            && (block.last().seq..=MAX_SEQUENCE).contains(&block.file().highest_seq())
+            && (block.bytes()..=MAX_BLOCK_CONTENT).contains(&block.file().raw_len())
+            && !block.deleted().contains(block.first().seq)
+            && findings.tombstones.iter().all(|it| it.seq <= block.file().highest_seq())
             && index.subjects.iter().all(|it| it.total > 0);
         is_possible.then_some(Summary {
             file_len,
@@ -251,27 +247,27 @@ pub(super) fn file_ends_with(
 /// The index of a stream that has only this block.
 fn index_of(block: &Block, subjects: IndexedSubjects) -> IndexFile {
     let listed = IndexedBlock {
-        index: block.index,
-        bytes: block.bytes,
-        first_seq: block.first.seq,
-        first_time: block.first.timestamp,
-        last_seq: block.last.seq,
-        last_time: block.last.timestamp,
-        deleted: block.deleted.clone(),
-        ttls: block.ttls,
-        schedules: block.schedules,
+        index: block.index(),
+        bytes: block.bytes(),
+        first_seq: block.first().seq,
+        first_time: block.first().timestamp,
+        last_seq: block.last().seq,
+        last_time: block.last().timestamp,
+        deleted: block.deleted().clone(),
+        ttls: block.ttls(),
+        schedules: block.schedules(),
     };
     IndexFile {
-        messages: block.messages,
-        bytes: block.bytes,
-        first_seq: block.first.seq,
-        first_time: block.first.timestamp,
-        last_seq: block.last.seq,
-        last_time: block.last.timestamp,
+        messages: block.messages(),
+        bytes: block.bytes(),
+        first_seq: block.first().seq,
+        first_time: block.first().timestamp,
+        last_seq: block.last().seq,
+        last_time: block.last().timestamp,
         subjects,
         blocks: vec![listed],
-        last_block: block.index,
-        last_checksum: block.last_checksum,
+        last_block: block.index(),
+        last_checksum: block.file().last_checksum(),
         has_all_tombstones: false,
     }
 }

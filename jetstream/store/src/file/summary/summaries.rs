@@ -168,13 +168,13 @@ impl Summaries {
 
     /// Plans summaries for the recovered blocks that have none.
     pub(in crate::file) fn plan_backlog(&mut self, blocks: &BlockList) {
-        let closed = blocks.iter().rev().skip(1).map(|block| block.index);
+        let closed = blocks.iter().rev().skip(1).map(|block| block.index());
         self.backlog = closed.filter(|index| !self.has(*index)).collect();
     }
 
     /// Returns whether the block might be searchable without loading it.
     pub(in crate::file) fn may_have_index(&self, block: &Block) -> bool {
-        block.search.index().is_some() || self.has(block.index)
+        block.cached().search().index().is_some() || self.has(block.index())
     }
 
     /// When the next summary is due, and the position of its block.
@@ -236,7 +236,7 @@ impl Summaries {
     pub(in crate::file) fn stop_caching(&mut self, blocks: &mut BlockList) {
         self.cache = None;
         for block in blocks.iter_mut() {
-            block.table = None;
+            block.cached_mut().forget_table();
         }
     }
 
@@ -311,12 +311,12 @@ impl<'a> SummaryWriter<'a> {
         block: &Block,
         buffer: &mut Vec<u8>,
     ) -> io::Result<Option<BlockIndex>> {
-        let number = block.index;
+        let number = block.index();
         let path = self.files.paths().block(number);
         if self.summaries.has(number)
             && let Some(Some(old)) = if_exists(
                 BlockSource::new(self.files, self.keys, self.stream, self.summaries)
-                    .read_summary(number, block.key.clone()),
+                    .read_summary(number, block.file().key().cloned()),
             )?
             && !old.describes(self.files.disk().as_ref(), &path)?
         {
@@ -343,18 +343,24 @@ impl<'a> SummaryWriter<'a> {
         file_len: u64,
         buffer: &mut Vec<u8>,
     ) -> io::Result<Option<(Vec<u8>, Option<BlockIndex>)>> {
-        let (mut pieces, is_compressed): (Vec<Bytes>, bool) = match &block.loaded {
-            Some(loaded) if block.is_loaded() => {
-                (loaded.segments_from(0).map(|(_, bytes)| bytes.clone()).collect(), block.packed)
-            }
+        let (mut pieces, is_compressed): (Vec<Bytes>, bool) = match block.cached().loaded() {
+            Some(loaded) if block.is_loaded() => (
+                loaded.segments_from(0).map(|(_, bytes)| bytes.clone()).collect(),
+                block.file().is_packed(),
+            ),
             _ => {
-                let path = self.files.paths().block(block.index);
-                let (buffer, key) = (std::mem::take(buffer), block.key.as_ref());
-                let content =
-                    read_block_into(buffer, self.files.disk().as_ref(), &path, key, &block.hash)
-                        .inspect_err(|_| self.suspects.report(block.index))?;
+                let path = self.files.paths().block(block.index());
+                let (buffer, key) = (std::mem::take(buffer), block.file().key());
+                let content = read_block_into(
+                    buffer,
+                    self.files.disk().as_ref(),
+                    &path,
+                    key,
+                    block.file().hash(),
+                )
+                .inspect_err(|_| self.suspects.report(block.index()))?;
                 if content.damage.is_some() {
-                    self.suspects.report(block.index);
+                    self.suspects.report(block.index());
                     return Ok(None);
                 }
                 (vec![content.data], content.compressed)
@@ -362,7 +368,8 @@ impl<'a> SummaryWriter<'a> {
         };
 
         let mut findings = Findings::default();
-        let mut scan = BlockScan::new(&[], block.index, block.hash.clone(), Mark::default());
+        let mut scan =
+            BlockScan::new(&[], block.index(), block.file().hash().clone(), Mark::default());
         // A RAFT log needs no message table: it has no subjects or timers, and removes entries only
         // at its ends.
         scan.outlines = (!self.is_log).then(Vec::new);
@@ -371,7 +378,7 @@ impl<'a> SummaryWriter<'a> {
         }
         scan.finish(&mut findings);
         if scan.damaged_bytes > 0 {
-            self.suspects.report(block.index);
+            self.suspects.report(block.index());
         }
 
         let last_checksum = pieces.last().and_then(|piece| trailing_checksum(piece));
@@ -380,10 +387,10 @@ impl<'a> SummaryWriter<'a> {
         }
         let Some(last_checksum) = last_checksum else { return Ok(None) };
 
-        scan.block.key.clone_from(&block.key);
-        scan.block.raw_len = pieces.iter().map(|piece| piece.len() as u64).sum();
-        scan.block.last_checksum = last_checksum;
-        scan.block.sealed = is_compressed;
+        let file = scan.block.file_mut();
+        file.learn_key(block.file().key().cloned());
+        file.learn_length(pieces.iter().map(|piece| piece.len() as u64).sum(), is_compressed);
+        file.learn_last_checksum(last_checksum);
         let file = Summary::file_of(scan, findings, file_len, self.keys.random());
 
         // Reuse the buffer only if nothing else refers to it. The pieces of a loaded block are

@@ -404,7 +404,7 @@ fn block_lookup_by_sequence_is_correct_when_blocks_cover_very_uneven_ranges() {
     }
     let store = rig.store();
     for number in 0..store.totals.last.seq + 700 {
-        let expected = store.blocks.partition_point(|block| block.last.seq < number);
+        let expected = store.blocks.partition_point(|block| block.last().seq < number);
         assert_eq!(store.blocks.position_at_or_after(number), expected, "{number}");
     }
     assert_eq!(store.blocks.position_at_or_after(u64::MAX), store.blocks.len());

@@ -113,9 +113,9 @@ fn compaction_drops_tombstones_of_blocks_that_are_gone() {
             assert!(rig.remove(1));
             rig.roll();
             assert_eq!(rig.spans(), [(4, 4)]);
-            assert!(rig.store().blocks[0].raw_len > 33);
+            assert!(rig.store().blocks[0].file().raw_len() > 33);
             rig.maintenance();
-            assert_eq!(rig.store().blocks[0].raw_len, 33);
+            assert_eq!(rig.store().blocks[0].file().raw_len(), 33);
             assert_recovers(rig);
             assert_eq!(rig.shape(), (1, 4, 4));
         },
@@ -139,10 +139,10 @@ fn small_blocks_are_compacted_down_to_their_messages() {
                 rig.put(subject, &"Z".repeat(19));
             }
             let block = &rig.store().blocks[0];
-            assert_eq!((block.raw_len, block.bytes), (1000, 100));
+            assert_eq!((block.file().raw_len(), block.bytes()), (1000, 100));
             rig.maintenance();
             let block = &rig.store().blocks[0];
-            assert_eq!((block.raw_len, block.bytes), (100, 100));
+            assert_eq!((block.file().raw_len(), block.bytes()), (100, 100));
             assert_recovers(rig);
         },
     );
@@ -180,7 +180,7 @@ fn compaction_keeps_interior_deletes_and_ends_the_block_at_its_last_message() {
             rig.roll();
             let deletes = |rig: &mut Rig| {
                 let block = &rig.store().blocks[0];
-                (block.first.seq, block.last.seq, block.deleted.iter().collect::<Vec<_>>())
+                (block.first().seq, block.last().seq, block.deleted().iter().collect::<Vec<_>>())
             };
             assert_eq!(deletes(rig), (2, 6, vec![3, 4, 6]));
             rig.store().rewrite_live(0).unwrap();
@@ -482,13 +482,13 @@ fn index_has_the_checksum_of_the_new_last_record_after_a_truncation() {
             for number in 1..=5 {
                 rig.put("foo", "");
                 if number == 3 {
-                    third = rig.store().blocks[0].last_checksum;
+                    third = rig.store().blocks[0].file().last_checksum();
                 }
             }
-            assert_ne!(rig.store().blocks[0].last_checksum, third);
+            assert_ne!(rig.store().blocks[0].file().last_checksum(), third);
             let now = rig.time();
             rig.store().truncate(seq(3), now).unwrap();
-            assert_eq!(rig.store().blocks[0].last_checksum, third);
+            assert_eq!(rig.store().blocks[0].file().last_checksum(), third);
             assert_eq!(rig.store().index_content().last_checksum, third);
             if rig.encryption.is_none() {
                 assert_eq!(rig.read_file("1.blk").last_chunk::<8>(), Some(&third));
@@ -542,7 +542,12 @@ fn a_block_full_of_tombstones_that_are_still_needed_is_not_compacted_repeatedly(
     }
     rig.maintenance();
     let block = &rig.store().blocks[tombstones];
-    assert!(block.bytes * 2 < block.raw_len, "{} of {}", block.bytes, block.raw_len);
+    assert!(
+        block.bytes() * 2 < block.file().raw_len(),
+        "{} of {}",
+        block.bytes(),
+        block.file().raw_len()
+    );
     let store = rig.store();
     store.reclaimer.look_for_garbage(&store.blocks, &store.block_size, store.now);
     assert_eq!(rig.store().reclaimer.next_pass(0), None, "it would only be written again");
@@ -562,7 +567,7 @@ fn removals_in_a_large_block_are_compacted_with_the_next_tick() {
     }
     rig.tick_after(1.0);
     let block = &rig.store().blocks[0];
-    assert_eq!((block.first.seq, block.bytes), (first, block.raw_len));
+    assert_eq!((block.first().seq, block.bytes()), (first, block.file().raw_len()));
 }
 
 #[test]
@@ -582,7 +587,7 @@ fn tombstone_blocks_respect_the_block_size_and_are_removed_when_no_longer_needed
             for number in removed {
                 assert!(rig.remove(number));
             }
-            assert!(rig.store().blocks.iter().all(|block| block.raw_len <= 256));
+            assert!(rig.store().blocks.iter().all(|block| block.file().raw_len() <= 256));
             let empty = |rig: &mut Rig| rig.store().blocks.iter().filter(|b| b.is_empty()).count();
             assert!(empty(rig) > 5, "{}", empty(rig));
             for number in kept {

@@ -359,7 +359,7 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
         let mut rig = Rig::new();
         rig.put_many("foo", 3);
         rig.store().sync().unwrap();
-        rig.store().blocks.iter_mut().for_each(|block| block.file = None);
+        rig.store().blocks.iter_mut().for_each(|block| block.file_mut().close());
         rig.put("foo", "buffered");
         rig.disk.set_descriptors(Some(0));
         if has_failed_write {

@@ -131,7 +131,7 @@ fn the_work_of_a_replay_does_not_grow_with_the_subjects_of_an_indexed_block() {
             rig.store().load_next(&filter("key.*.none"), seq(1)).unwrap();
             rig.store().load_previous(&filter("key.0.0"), seq(MESSAGES)).unwrap();
         }
-        assert!(rig.store().blocks[0].loaded.as_ref().unwrap().deserves_index());
+        assert!(rig.store().blocks[0].cached().loaded().unwrap().deserves_index());
 
         for (which, stride) in [("key.>", 1), ("key.9.*", 10)] {
             let which = filter(which);

@@ -61,7 +61,7 @@ fn a_quiet_stream_uses_a_small_write_buffer_and_flush_calls_do_not_grow_with_mes
 fn releasing_memory_flushes_buffered_records_and_keeps_the_newest_cached() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
     fill(&mut rig, 200);
-    assert!(rig.store().blocks.back().unwrap().pending() > 0);
+    assert!(rig.store().blocks.back().unwrap().file().pending() > 0);
 
     rig.store().release_to(100_000, None);
     rig.store().check_invariants();
@@ -203,7 +203,7 @@ fn reader_of_a_compressed_block_keeps_its_read_window_under_memory_pressure() {
     fill(&mut rig, 250);
     rig.sum_up();
     rig.store().release_to(0, None);
-    assert!(rig.store().blocks[0].packed);
+    assert!(rig.store().blocks[0].file().is_packed());
     let memory = budget(&mut rig);
     let mut of_others = memory.charge(Purpose::Blocks);
     of_others.set(memory.limit());

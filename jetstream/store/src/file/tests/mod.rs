@@ -181,7 +181,7 @@ impl Rig {
     /// First and last sequence of every block with messages.
     pub(super) fn spans(&mut self) -> Vec<(u64, u64)> {
         let blocks = self.store().blocks.iter().filter(|block| !block.is_empty());
-        blocks.map(|block| (block.first.seq, block.last.seq)).collect()
+        blocks.map(|block| (block.first().seq, block.last().seq)).collect()
     }
 
     /// Drops everything that is loaded.
@@ -193,8 +193,8 @@ impl Rig {
 
     /// Returns the first sequences of the loaded blocks.
     pub(super) fn loaded(&mut self) -> Vec<u64> {
-        let blocks = self.store().blocks.iter().filter(|block| block.loaded.is_some());
-        blocks.map(|block| block.first.seq).collect()
+        let blocks = self.store().blocks.iter().filter(|block| block.cached().loaded().is_some());
+        blocks.map(|block| block.first().seq).collect()
     }
 
     /// Advances time until every eligible block is compacted and compressed.

@@ -150,9 +150,9 @@ fn dump(rig: &mut Rig) {
     for position in 0..store.blocks.len() {
         store.load_block(position).unwrap();
         let block = &mut store.blocks[position];
-        let content = block.loaded.as_mut().unwrap().contiguous();
-        eprintln!("block {} first {:?} last {:?}", block.index, block.first, block.last);
-        crate::file::format::scan::each_record(&content, &block.hash, |raw, _| {
+        let content = block.cached_mut().loaded_mut().unwrap().contiguous();
+        eprintln!("block {} first {:?} last {:?}", block.index(), block.first(), block.last());
+        crate::file::format::scan::each_record(&content, block.file().hash(), |raw, _| {
             eprintln!("  {:?} {}", raw.kind, raw.seq);
         });
     }

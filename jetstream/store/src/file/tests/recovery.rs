@@ -803,7 +803,8 @@ fn opening_from_the_index_restores_the_uncompressed_length_of_each_block() {
     }
     rig.store().sync().unwrap();
     assert!(rig.read_file("2.blk").starts_with(b"cmp"));
-    let lens = |store: &FileStore| Vec::from_iter(store.blocks.iter().map(|block| block.raw_len));
+    let lens =
+        |store: &FileStore| Vec::from_iter(store.blocks.iter().map(|block| block.file().raw_len()));
     let (before, now) = (lens(rig.store()), rig.time());
     rig.store().stop(now).unwrap();
     rig.close_roughly();
@@ -819,7 +820,7 @@ fn blocks_that_a_recovery_has_read_do_not_stay_in_memory() {
     let (rig, _) = sample(|_| {});
     rig.disk.remove_file(&rig.file("index.db")).unwrap();
     let store = FileStore::open(rig.options(), rig.config.clone(), rig.time()).unwrap();
-    assert!(store.blocks.iter().rev().skip(1).all(|block| block.loaded.is_none()));
+    assert!(store.blocks.iter().rev().skip(1).all(|block| block.cached().loaded().is_none()));
 }
 
 #[test]

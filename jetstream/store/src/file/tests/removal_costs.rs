@@ -187,7 +187,9 @@ fn a_compressed_block_is_not_read_again_for_each_removal() {
         let payload = String::from_iter((0..500).map(|_| format!("{:08x}", random.next() as u32)));
         (0..600).for_each(|n| _ = rig.put(&format!("key.{n}"), &payload));
         rig.maintenance();
-        assert!(rig.store().blocks[0].packed && rig.store().blocks[1].packed);
+        assert!(
+            rig.store().blocks[0].file().is_packed() && rig.store().blocks[1].file().is_packed()
+        );
         let block_bytes = rig.read_file("1.blk").len() as u64;
 
         let before = rig.disk.bytes_read();
@@ -254,13 +256,13 @@ fn erasing_several_journaled_messages_needs_only_one_checkpoint() {
 fn a_small_stream_frees_the_dead_space_in_its_last_block_once_it_is_idle() {
     let mut rig = Rig::with(|config| config.max_bytes = 10_000);
     let payload = "x".repeat(4_000);
-    while rig.store().blocks.back().is_none_or(|last| last.raw_len < 500_000) {
+    while rig.store().blocks.back().is_none_or(|last| last.file().raw_len() < 500_000) {
         rig.put("foo", &payload);
     }
     let kept = rig.all();
 
     (0..4).for_each(|_| rig.tick_after(120.0));
-    let stored: u64 = rig.store().blocks.iter().map(|block| block.raw_len).sum();
+    let stored: u64 = rig.store().blocks.iter().map(|block| block.file().raw_len()).sum();
     assert!(stored < 32_000, "{stored} bytes");
     rig.reopen();
     assert_eq!(rig.all(), kept);

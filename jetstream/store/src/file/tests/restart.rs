@@ -264,8 +264,8 @@ fn missing_first_middle_and_last_blocks_are_reported() {
             let mut expected: Vec<u64> = (1..=500).collect();
             let number_of = |rig: &mut Rig, span: (u64, u64)| {
                 let blocks = &rig.store().blocks;
-                let block = blocks.iter().find(|block| block.first.seq == span.0).unwrap();
-                format!("{}.blk", block.index)
+                let block = blocks.iter().find(|block| block.first().seq == span.0).unwrap();
+                format!("{}.blk", block.index())
             };
             for gone in [all[0], all[all.len() - 1], all[all.len() - 3]] {
                 let name = number_of(rig, gone);
@@ -465,7 +465,7 @@ fn ttl_and_schedule_counts_of_a_block_are_recovered() {
                     _ => rig.lose_index(),
                 }
                 let block = &rig.store().blocks[0];
-                assert_eq!((block.ttls, block.schedules), (1, 1));
+                assert_eq!((block.ttls(), block.schedules()), (1, 1));
             }
         },
     );
@@ -550,7 +550,7 @@ fn an_encrypted_purge_is_undone_after_a_crash_between_staging_the_key_and_stagin
             let (state, all) = (rig.state(), rig.all());
             rig.store().purge().unwrap();
             rig.store().sync().unwrap();
-            let number = rig.store().blocks[0].index;
+            let number = rig.store().blocks[0].index();
             let (block, key) = (format!("{number}.blk"), format!("{number}.key"));
             let contents = (rig.read_file(&block), rig.read_file(&key));
             rig.close_roughly();

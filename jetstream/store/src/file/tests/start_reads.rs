@@ -166,7 +166,7 @@ fn startup_and_first_operations_of_a_queue_with_scattered_acks_read_few_blocks()
         });
         assert!(read < TWENTIETH, "{read} bytes");
         rig.tick_after(11.0);
-        assert!(rig.store().blocks.iter().all(|block| block.table.is_none()));
+        assert!(rig.store().blocks.iter().all(|block| block.cached().table().is_none()));
 
         // A replica truncates the messages that its log will replay.
         let now = rig.time();
@@ -222,7 +222,8 @@ fn startup_of_a_bucket_of_small_values_reads_each_block_summary_once() {
     rig.sum_up();
     let state = rig.state();
     // The last block is read for recovery, and again for its index.
-    let once = size_of_files(&rig, ".fss") + 2 * rig.store().blocks.back().unwrap().raw_len;
+    let once =
+        size_of_files(&rig, ".fss") + 2 * rig.store().blocks.back().unwrap().file().raw_len();
 
     rig.cache_bytes = 100_000;
     let read = rig.bytes_read_by(Rig::kill_after_sync);
@@ -270,7 +271,7 @@ fn startup_without_block_summaries_reads_each_block_only_once() {
             (read, rig.timers_and_sources())
         });
         // The last block is read again for its index.
-        let last = rig.store().blocks.back().unwrap().raw_len;
+        let last = rig.store().blocks.back().unwrap().file().raw_len();
         assert!(all.0 < stored + last + BLOCK_BYTES / 4, "{} of {stored} bytes", all.0);
         assert!(some.0 > all.0);
         assert_eq!([&some.1, &all.1], [&none.1; 2]);

@@ -33,12 +33,12 @@ impl Rig {
             copy.opened.retain(|it| !matches!(it, StoreEffect::Warn { text } if is_of_index(text)));
             let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
                 (
-                    it.raw_len,
-                    it.written,
-                    it.file_first,
-                    it.highest_seq,
-                    it.sealed,
-                    it.is_without_ids,
+                    it.file().raw_len(),
+                    it.file().written(),
+                    it.file().first_seq(),
+                    it.file().highest_seq(),
+                    it.file().is_sealed(),
+                    it.is_without_ids(),
                 )
             }));
             let timers = copy.timers_and_sources();

@@ -125,8 +125,8 @@ impl IndexFile {
             ..IndexFile::default()
         };
         if let Some(last) = blocks.back() {
-            index.last_block = last.index;
-            index.last_checksum = last.last_checksum;
+            index.last_block = last.index();
+            index.last_checksum = last.file().last_checksum();
         }
 
         // The index must list the stream's last sequence for an empty last block, even if the block
@@ -154,15 +154,15 @@ impl IndexFile {
 
 fn indexed(block: &Block) -> IndexedBlock {
     IndexedBlock {
-        index: block.index,
-        bytes: block.bytes,
-        first_seq: block.first.seq,
-        first_time: stored_time(block.first.timestamp),
-        last_seq: block.last.seq,
-        last_time: stored_time(block.last.timestamp),
-        deleted: block.deleted.clone(),
-        ttls: block.ttls,
-        schedules: block.schedules,
+        index: block.index(),
+        bytes: block.bytes(),
+        first_seq: block.first().seq,
+        first_time: stored_time(block.first().timestamp),
+        last_seq: block.last().seq,
+        last_time: stored_time(block.last().timestamp),
+        deleted: block.deleted().clone(),
+        ttls: block.ttls(),
+        schedules: block.schedules(),
     }
 }
 

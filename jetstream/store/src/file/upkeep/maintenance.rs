@@ -65,7 +65,8 @@ impl FileStore {
 
     fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
         let now = now.nanos();
-        let is_leaving = |last: &Block| last.loaded.is_some() && self.cache.has_expired(last, now);
+        let is_leaving =
+            |last: &Block| last.cached().loaded().is_some() && self.cache.has_expired(last, now);
         if self.blocks.back().is_some_and(is_leaving) {
             self.cold().index_last_block();
         }
@@ -138,8 +139,8 @@ impl FileStore {
     }
 
     fn write_index_if_small(&mut self) -> StoreResult<()> {
-        let deletes: u64 = self.blocks.iter().map(|block| block.deleted.len()).sum();
-        let displaced: u64 = self.blocks.iter().map(|block| block.displaced.len()).sum();
+        let deletes: u64 = self.blocks.iter().map(|block| block.deleted().len()).sum();
+        let displaced: u64 = self.blocks.iter().map(|block| block.displaced().len()).sum();
         if self.subjects.len() as u64 > MAX_OPTIONAL_ENTRIES
             || deletes > MAX_OPTIONAL_ENTRIES
             || displaced > MAX_BURIED
@@ -157,7 +158,7 @@ impl FileStore {
         let idle = self
             .blocks
             .back()
-            .is_some_and(|block| block.is_empty() && block.raw_len > IDLE_EMPTY_BLOCK);
+            .is_some_and(|block| block.is_empty() && block.file().raw_len() > IDLE_EMPTY_BLOCK);
         if idle {
             self.shrink_if_empty_and_full()?;
             self.roll()?;
@@ -171,7 +172,7 @@ impl FileStore {
     fn compress_block(&mut self, index: u32) -> StoreResult<()> {
         self.settle_sync()?;
         let Some(position) = self.blocks.position_of_block(index) else { return Ok(()) };
-        if position + 1 == self.blocks.len() || self.blocks[position].raw_len < 8 {
+        if position + 1 == self.blocks.len() || self.blocks[position].file().raw_len() < 8 {
             return Ok(());
         }
 
@@ -180,22 +181,22 @@ impl FileStore {
         let block = &mut self.blocks[position];
         let content = block.content()?;
         let Ok(packed) = compression::compress_block(&content) else { return Ok(()) };
-        if packed.len() as u64 >= block.raw_len {
+        if packed.len() as u64 >= block.file().raw_len() {
             return Ok(());
         }
 
         self.discard_summaries(&[index])?;
         let path = self.files.paths().block(index);
         let block = &mut self.blocks[position];
-        block.file = None;
-        let replaced = replace_block(self.files.disk().as_ref(), &path, block.key.as_ref(), packed);
+        block.file_mut().close();
+        let replaced = replace_block(self.files.disk().as_ref(), &path, block.file().key(), packed);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
 
         self.syncs.names_changed();
-        self.blocks[position].packed = true;
+        self.blocks[position].file_mut().learn_packed(true);
         if !was_loaded {
             self.blocks[position].unload();
         }

@@ -11,11 +11,10 @@ use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::{MAX_SPAN, Mark};
 use crate::file::contents::subjects::{LAST_BLOCK_IS_BOUND, SubjectInfo};
-use crate::file::format::record::{NewRecord, RecordKind};
+use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::format::scan::each_record;
 use crate::{NewMessage, RestoredMessage, ScrubProgress, StoreEffect};
-use jetstream_api::headers;
-use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_api::types::StreamSequence;
 use jetstream_util::time::Timestamp;
 
 impl FileStore {
@@ -32,7 +31,7 @@ impl FileStore {
             let seq = restored.sequence.get();
             if self.lost.sequences().contains(&seq) && self.blocks.position_of(seq).is_none() {
                 let block = self.blocks.get(self.blocks.position_at_or_after(seq));
-                let index = block.ok_or(StoreError::NoMessageBlock)?.index;
+                let index = block.ok_or(StoreError::NoMessageBlock)?.index();
                 by_block.entry(index).or_default().insert(seq, restored);
             }
         }
@@ -88,7 +87,7 @@ impl FileStore {
             let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
             let content = block.content()?;
             let mut kept = Vec::with_capacity(content.len());
-            each_record(&content, &block.hash, |raw, bytes| {
+            each_record(&content, block.file().hash(), |raw, bytes| {
                 if raw.kind != RecordKind::Tombstone || !restored.contains(&raw.seq) {
                     kept.extend_from_slice(bytes);
                 }
@@ -109,7 +108,7 @@ impl FileStore {
         self.load_block(position)?;
         let is_last = position + 1 == self.blocks.len();
         let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
-        if restored.keys().next().is_some_and(|first| block.last.seq - first >= MAX_SPAN) {
+        if restored.keys().next().is_some_and(|first| block.last().seq - first >= MAX_SPAN) {
             return Err(StoreError::BlockSizeExceeded);
         }
 
@@ -123,11 +122,11 @@ impl FileStore {
                 let timestamp = restored.timestamp.nanos();
                 let kind = RecordKind::Message;
                 let record = NewRecord { seq: *seq, timestamp, kind, subject, header, payload };
-                fits &= record.encode(merged, &block.hash).is_some();
+                fits &= record.encode(merged, block.file().hash()).is_some();
             }
         };
 
-        each_record(&content, &block.hash, |raw, bytes| {
+        each_record(&content, block.file().hash(), |raw, bytes| {
             if raw.kind != RecordKind::Tombstone {
                 add_below(raw.seq, &mut merged);
             }
@@ -153,26 +152,10 @@ impl FileStore {
         let Some(block) = self.blocks.get_mut(position) else { return };
         for (&seq, RestoredMessage { timestamp, message, .. }) in restored {
             let mark = Mark { seq, timestamp: timestamp.nanos() };
-            if seq < block.first.seq {
-                if seq + 1 < block.first.seq {
-                    block.deleted.insert_range(seq + 1..=block.first.seq - 1);
-                }
-                block.first = mark;
-            }
 
             let (subject, header) = (message.subject, message.header);
-            let bytes = crate::file::format::record::stored_len(
-                subject.len(),
-                header.len(),
-                message.payload.len(),
-            );
-            block.deleted.remove(seq);
-            block.displaced.remove(seq);
-            block.file_first = block.file_first.min(seq);
-            block.messages += 1;
-            block.bytes += bytes;
-            block.ttls += u64::from(matches!(message.ttl, MessageTtl::Seconds(_)));
-            block.schedules += u64::from(headers::has_value(header, headers::SCHEDULE));
+            let bytes = stored_len(subject.len(), header.len(), message.payload.len());
+            block.count_restored(mark, bytes, header, message.ttl);
 
             if self.totals.messages == 0 || seq < self.totals.first.seq {
                 self.totals.first = mark;
@@ -180,7 +163,7 @@ impl FileStore {
             self.totals.messages += 1;
             self.totals.bytes += bytes;
 
-            let index = block.index;
+            let index = block.index();
             let fresh = SubjectInfo { total: 0, first_block: index, last_block: index, last: 0 };
             if let Some((info, _)) = self.subjects.entry_or_insert_with(subject, || fresh) {
                 info.total += 1;
@@ -199,8 +182,8 @@ impl FileStore {
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
 
-        block.search.reset();
-        block.is_without_ids = false;
+        block.cached_mut().search_mut().reset();
+
         self.reclaimer.mark_unread(block);
         self.lost.reset_bytes_if_repaired();
         self.index.mark_stale();
@@ -214,7 +197,7 @@ impl FileStore {
         let Some(index) = self.maintenance.suspects.pop() else { return };
         if let Some(position) = self.blocks.position_of_block(index)
             && !self.blocks[position].is_empty()
-            && let Err(error) = self.scrub_block(self.blocks[position].first.seq)
+            && let Err(error) = self.scrub_block(self.blocks[position].first().seq)
         {
             self.effects.warn(format!("Could not check message block {index}.blk: {error}"));
         }
@@ -228,13 +211,13 @@ impl FileStore {
         let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
         let Some(position) = positions.find(has_messages) else { return Ok(None) };
         let block = &mut self.blocks[position];
-        let next = StreamSequence::new(block.last.seq).next();
-        let bytes = block.raw_len;
+        let next = StreamSequence::new(block.last().seq).next();
+        let bytes = block.file().raw_len();
 
         // Drop the cached copy, so that the bytes on the disk are read and verified.
         let was_loaded = block.is_loaded();
         block.unload();
-        let index = block.index;
+        let index = block.index();
         self.load_block(position)?;
         self.unreadable.take_if(|unreadable| *unreadable == index);
         if let Some(block) = self.blocks.get_mut(position)

@@ -25,12 +25,12 @@ impl FileStore {
     /// Updates the source positions from every message record from `from` on, live or removed.
     pub(in crate::file) fn rescan_sources(&mut self, from: u64) -> StoreResult<()> {
         for position in 0..self.blocks.len() {
-            if self.blocks[position].last.seq < from {
+            if self.blocks[position].last().seq < from {
                 continue;
             }
             self.load_outlines(position)?;
             let Some(block) = self.blocks.get_mut(position) else { break };
-            if let Some(table) = &block.table {
+            if let Some(table) = block.cached().table() {
                 for outline in table.outlines(from) {
                     self.sources
                         .positions_mut()
@@ -41,7 +41,7 @@ impl FileStore {
 
             let content = block.content()?;
             let sources = self.sources.positions_mut();
-            each_record(&content, &block.hash, |raw, bytes| {
+            each_record(&content, block.file().hash(), |raw, bytes| {
                 if raw.kind == RecordKind::Message
                     && raw.seq >= from
                     && let Some(header) = bytes.get(raw.header.clone())

@@ -71,8 +71,9 @@ impl FileStore {
             return Ok(());
         }
 
-        let large = self.blocks.iter().filter(|block| block.raw_len >= MIN_YIELDING_BLOCK_BYTES);
-        let present = large.map(|block| block.index).filter(|it| maintenance.summaries.has(*it));
+        let large =
+            self.blocks.iter().filter(|block| block.file().raw_len() >= MIN_YIELDING_BLOCK_BYTES);
+        let present = large.map(|block| block.index()).filter(|it| maintenance.summaries.has(*it));
         let oldest = Vec::from_iter(present.take(REMOVALS_PER_TICK));
         for blocks in oldest.chunks(REMOVALS_PER_SYNC) {
             self.discard_summaries(blocks)?;
@@ -105,7 +106,7 @@ impl FileStore {
             }
             let Some((_, position)) = due else { return };
 
-            let index = self.blocks[position].index;
+            let index = self.blocks[position].index();
             let is_of_backlog = self.maintenance.summaries.dequeue(index);
 
             // The last free disk space is reserved for messages.
@@ -126,7 +127,7 @@ impl FileStore {
     /// exceeds its cache. After an error, logs a warning and postpones the summary.
     fn write_summary(&mut self, position: usize, buffer: &mut Vec<u8>) {
         let block = &self.blocks[position];
-        let number = block.index;
+        let number = block.index();
         let Maintenance { summaries, suspects, .. } = &mut self.maintenance;
         let mut writer = SummaryWriter::new(
             &self.files,
@@ -139,7 +140,7 @@ impl FileStore {
         match writer.write(block, buffer) {
             Ok(None) => {}
             Ok(Some(index)) => {
-                self.blocks[position].search.reset();
+                self.blocks[position].cached_mut().search_mut().reset();
                 if !self.cache.fits(&self.blocks) {
                     self.cold().keep_index(position, index);
                 }

@@ -4,8 +4,6 @@
 //! writes, at the latest when [`FLUSH_THRESHOLD`] bytes are pending. The `sync` module makes the
 //! records durable.
 
-use std::sync::Arc;
-
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::Block;
@@ -14,7 +12,7 @@ use crate::file::format::encryption::AssetKey;
 use crate::file::format::files::disk_error;
 use crate::file::format::record::{NewRecord, RecordKind};
 use jetstream_api::config::StoreCompression;
-use jetstream_disk::{OpenMode, is_full};
+use jetstream_disk::is_full;
 
 /// The maximum number of deleted sequences that skips may accumulate in a block before a new block
 /// is started.
@@ -62,8 +60,8 @@ impl FileStore {
         }
         self.append_record(&record, placement)?;
         let last = self.blocks.len() - 1;
-        if let Some(target) = self.blocks.earlier_block_of(seq, last).map(|block| block.index) {
-            self.reclaimer.pin(self.blocks[last].index, target, 1);
+        if let Some(target) = self.blocks.earlier_block_of(seq, last).map(|block| block.index()) {
+            self.reclaimer.pin(self.blocks[last].index(), target, 1);
         }
         Ok(())
     }
@@ -89,12 +87,12 @@ impl FileStore {
         }
 
         let stays = placement == Placement::WithLastMessage
-            && self.blocks.back().is_some_and(|block| !block.sealed);
+            && self.blocks.back().is_some_and(|block| !block.file().is_sealed());
         let rolled = if stays { Ok(()) } else { self.roll_if_full(len) };
         match rolled {
             // A removal must persist, so let the last block grow slightly past its size.
             Err(error) if error.is_passing() && record.kind == RecordKind::Tombstone => {
-                if self.blocks.back().is_none_or(|block| block.sealed) {
+                if self.blocks.back().is_none_or(|block| block.file().is_sealed()) {
                     self.start_block_without_file(error)?;
                 }
             }
@@ -106,7 +104,7 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
         self.cache.record_append(block);
-        if block.pending() >= 2 * FLUSH_THRESHOLD {
+        if block.file().pending() >= 2 * FLUSH_THRESHOLD {
             // The record is buffered regardless and must be accounted for. The next call reports
             // the error.
             let _ = self.flush_last();
@@ -127,7 +125,8 @@ impl FileStore {
     /// last timestamp is its latest, but assumes no order between blocks.
     pub(in crate::file) fn roll_if_earlier(&mut self, timestamp: i64) -> StoreResult<()> {
         let is_earlier = self.blocks.back().is_some_and(|block| {
-            !block.is_empty() && block.last.timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
+            !block.is_empty()
+                && block.last().timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
         });
         if is_earlier { self.roll() } else { Ok(()) }
     }
@@ -166,15 +165,15 @@ impl FileStore {
         self.flush_last()?;
         let index = match self.blocks.back() {
             None => self.maintenance.next_block_index,
-            Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
+            Some(block) => block.index().checked_add(1).ok_or(StoreError::NoMessageBlock)?,
         };
         let block = self.create_block(index)?;
 
         if let Some(old) = self.blocks.back_mut() {
             self.syncs.close_block(old);
-            self.maintenance.summaries.close_block(old.index);
-            if self.compression == StoreCompression::S2 && old.raw_len >= 8 {
-                self.maintenance.compress.insert(old.index);
+            self.maintenance.summaries.close_block(old.index());
+            if self.compression == StoreCompression::S2 && old.file().raw_len() >= 8 {
+                self.maintenance.compress.insert(old.index());
             }
             if old.is_empty() {
                 self.maintenance.emptied = true;
@@ -224,8 +223,8 @@ impl FileStore {
         };
         let path = dir.join(format!("{index}.{suffix}"));
         let mut block = Block::new(index, self.hash_for_block(index), key, self.totals.last);
-        match self.files.disk().open(&path, OpenMode::CreateTruncate) {
-            Ok(file) => block.file = Some(Arc::from(file)),
+        match block.file_mut().create(self.files.disk().as_ref(), &path) {
+            Ok(()) => {}
             Err(error) => {
                 return Err(match disk_error("create", &path, &error) {
                     denied @ StoreError::PermissionDenied(_) => denied,
@@ -246,11 +245,11 @@ impl FileStore {
     /// is slow, or returns `false` if `makes_room` is not set.
     pub(super) fn write_last(&mut self, makes_room: bool) -> StoreResult<bool> {
         let Some(block) = self.blocks.back() else { return Ok(true) };
-        if block.pending() == 0 {
+        if block.file().pending() == 0 {
             return Ok(true);
         }
 
-        if block.file.is_none() {
+        if block.file().handle().is_none() {
             self.settle_purge()?;
             self.syncs.record_new_file(&self.files, &self.blocks);
         }
@@ -258,14 +257,14 @@ impl FileStore {
 
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
         self.cache.record_write(block, self.now);
-        let path = self.files.paths().block(block.index);
-        let mut written = write_pending(self.files.disk().as_ref(), &path, block);
+        let path = self.files.paths().block(block.index());
+        let mut written = block.write_pending(self.files.disk().as_ref(), &path);
         if written.as_ref().is_err_and(is_full) && !makes_room {
             return Ok(false);
         }
         if written.as_ref().is_err_and(is_full) && self.unlink_early()? {
             let block = self.blocks.back_mut().expect("the last block is never dropped");
-            written = write_pending(self.files.disk().as_ref(), &path, block);
+            written = block.write_pending(self.files.disk().as_ref(), &path);
         }
 
         if written.as_ref().is_err_and(is_full) && self.erase_instead()? {
@@ -274,7 +273,7 @@ impl FileStore {
         written.map_err(|error| self.fail_for_now(disk_error("write", &path, &error)))?;
 
         if let Some(block) = self.blocks.back_mut() {
-            block.file.take_if(|file| !file.may_stay_open());
+            block.file_mut().close_if_transient();
         }
         Ok(true)
     }
@@ -287,9 +286,9 @@ impl FileStore {
         }
         self.link_checked_at = self.now;
 
-        let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
+        let is_unlinked = |block: &&Block| block.file().handle().is_some_and(|it| it.is_unlinked());
         let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
-        let path = self.files.paths().block(block.index);
+        let path = self.files.paths().block(block.index());
         // The file is not necessarily deleted: some file systems do not count links, and a purge
         // moves its block into place only when the purge ends.
         if self.syncs.is_purging() || self.files.has_file(&path) != Ok(false) {
@@ -322,49 +321,11 @@ impl FileStore {
 
 /// Returns whether a record of `len` bytes can be appended to a block of at most `size` bytes.
 fn fits(block: &Block, len: u64, size: u64) -> bool {
-    !block.sealed && (block.raw_len == 0 || block.raw_len + len <= size)
+    !block.file().is_sealed()
+        && (block.file().raw_len() == 0 || block.file().raw_len() + len <= size)
 }
 
 /// Returns whether a block can take `count` more skipped sequences.
 pub(in crate::file) fn fits_skips(block: &Block, count: u64) -> bool {
-    block.is_empty() || block.deleted.len().saturating_add(count) <= MAX_SKIPS_IN_BLOCK
-}
-
-/// Writes a block's buffered bytes to its file. A partial write is truncated, so that smaller
-/// records can use its space.
-pub(in crate::file) fn write_pending(
-    disk: &dyn jetstream_disk::Disk,
-    path: &std::path::Path,
-    block: &mut Block,
-) -> std::io::Result<()> {
-    if block.file.is_none() {
-        let mode = if block.written == 0 { OpenMode::Create } else { OpenMode::ReadWrite };
-        block.file = Some(Arc::from(disk.open(path, mode)?));
-    }
-    let (Some(file), Some(loaded)) = (&block.file, &mut block.loaded) else {
-        return Ok(());
-    };
-
-    loaded.seal_tail();
-    let from = block.written as usize;
-    for (start, bytes) in loaded.segments_from(from) {
-        let skip = from.saturating_sub(start);
-        let at = (start + skip) as u64;
-        let written = match &block.key {
-            None => file.write_at(&bytes[skip..], at),
-            Some(key) => {
-                let mut sealed = bytes[skip..].to_vec();
-                key.apply_keystream(&mut sealed, at);
-                file.write_at(&sealed, at)
-            }
-        };
-        block.unsynced_from = Some(block.unsynced_from.map_or(at, |from| from.min(at)));
-        if let Err(error) = written {
-            // If this fails too, the remainder is overwritten later or cut off at the next open.
-            let _ = file.set_len(block.written);
-            return Err(error);
-        }
-        block.written = at + (bytes.len() - skip) as u64;
-    }
-    Ok(())
+    block.is_empty() || block.deleted().len().saturating_add(count) <= MAX_SKIPS_IN_BLOCK
 }

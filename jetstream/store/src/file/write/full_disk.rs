@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 
 use crate::RandomSource;
 use crate::error::{StoreError, StoreResult};
@@ -80,8 +79,10 @@ impl FileStore {
     /// starting a new block. Neither step is needed directly after a sync.
     #[inline]
     pub(in crate::file) fn finds_room_slowly(&self, len: u64) -> bool {
-        let flushes =
-            || !self.last_block_takes(len) && self.blocks.back().is_some_and(|it| it.pending() > 0);
+        let flushes = || {
+            !self.last_block_takes(len)
+                && self.blocks.back().is_some_and(|it| it.file().pending() > 0)
+        };
         len > self.room.bytes
             && (self.syncs.can_unlink_early() || flushes())
             && self.failed.is_none()
@@ -109,12 +110,13 @@ impl FileStore {
         if self.compression != StoreCompression::S2 || self.blocks.len() < 2 {
             return false;
         }
-        if let Some(block) = self.blocks.back().filter(|block| !block.sealed)
-            && let Some(file) = &block.file
+        if let Some(block) = self.blocks.back().filter(|block| !block.file().is_sealed())
+            && let Some(file) = block.file().handle()
         {
             let ahead = len + UNASKED_BYTES_OF_PACKED + FOR_TOMBSTONES_OF_PACKED;
             // If this fails, it is tried again before a later message is accepted.
-            let _ = file.reserve(block.written, block.pending().saturating_add(ahead));
+            let _ =
+                file.reserve(block.file().written(), block.file().pending().saturating_add(ahead));
         }
         true
     }
@@ -123,19 +125,16 @@ impl FileStore {
     fn keep_room(&mut self, len: u64) -> StoreResult<()> {
         self.roll_if_full(len)?;
         self.settle_purge()?;
-        if self.blocks.back().is_some_and(|block| block.file.is_none()) {
+        if self.blocks.back().is_some_and(|block| block.file().handle().is_none()) {
             self.syncs.record_new_file(&self.files, &self.blocks);
         }
         let Some(block) = self.blocks.back_mut() else { return Ok(()) };
-        let path = self.files.paths().block(block.index);
+        let path = self.files.paths().block(block.index());
         let failed = |error: io::Error| disk_error("write", &path, &error);
-        if block.file.is_none() {
-            let mode = if block.written == 0 { OpenMode::Create } else { OpenMode::ReadWrite };
-            block.file = Some(Arc::from(self.files.disk().open(&path, mode).map_err(failed)?));
-        }
-        let wanted = block.pending().saturating_add(len).saturating_add(FOR_TOMBSTONES);
-        let Some(file) = &block.file else { return Ok(()) };
-        file.reserve(block.written, wanted).map_err(failed)
+        block.file_mut().open(self.files.disk().as_ref(), &path).map_err(failed)?;
+        let wanted = block.file().pending().saturating_add(len).saturating_add(FOR_TOMBSTONES);
+        let Some(file) = block.file().handle() else { return Ok(()) };
+        file.reserve(block.file().written(), wanted).map_err(failed)
     }
 
     /// Records a failure, which can be retried if it is transient.
@@ -177,7 +176,7 @@ impl FileStore {
         if !error.is_passing() || self.keys.is_encrypted() {
             return Err(error);
         }
-        let last = self.blocks.back().map(|block| block.index.saturating_add(1));
+        let last = self.blocks.back().map(|block| block.index().saturating_add(1));
         let index = last.unwrap_or(self.maintenance.next_block_index);
         let block = Block::new(index, self.hash_for_block(index), None, self.totals.last);
         self.blocks.push_back(block);
@@ -214,26 +213,29 @@ impl FileStore {
         }
 
         let Some(block) = self.blocks.back_mut() else { return Ok(false) };
-        let path = self.files.paths().block(block.index);
-        let content =
-            match read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash) {
-                Ok(content) => content.data,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
-                Err(error) => return Err(disk_error("read", &path, &error)),
-            };
+        let path = self.files.paths().block(block.index());
+        let content = match read_block(
+            self.files.disk().as_ref(),
+            &path,
+            block.file().key(),
+            block.file().hash(),
+        ) {
+            Ok(content) => content.data,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+            Err(error) => return Err(disk_error("read", &path, &error)),
+        };
 
-        let highest_seq = std::mem::replace(&mut block.highest_seq, highest(&content, &block.hash));
+        let (with_pending, in_file) =
+            (block.file().highest_seq(), highest(&content, block.file().hash()));
+        block.file_mut().learn_highest_seq(in_file);
         let last_is_recorded = self.blocks.last_is_recorded(&self.totals);
         let Some(block) = self.blocks.back_mut() else { return Ok(false) };
         if !last_is_recorded {
-            block.highest_seq = highest_seq;
+            block.file_mut().learn_highest_seq(with_pending);
             return Ok(false);
         }
 
-        block.raw_len = block.written;
-        block.last_checksum = trailing_checksum(&content).unwrap_or_default();
-        block.loaded = None;
-        block.search.reset();
+        block.drop_pending(&content);
         Ok(true)
     }
 
@@ -287,23 +289,27 @@ impl FileStore {
         filler: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
         let block = &self.blocks[position];
-        let (first, last) = (block.file_first, block.last.seq);
+        let (first, last) = (block.file().first_seq(), block.last().seq);
         if first > last || wanted.range(first..=last).next().is_none() {
             return Ok(true);
         }
 
-        self.cache.forget_windows_of(block.index);
-        let path = self.files.paths().block(block.index);
-        let content =
-            match read_block(self.files.disk().as_ref(), &path, block.key.as_ref(), &block.hash) {
-                Ok(content) if content.compressed => return Ok(false),
-                Ok(content) => content.data,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-                Err(error) => return Err(disk_error("read", &path, &error)),
-            };
+        self.cache.forget_windows_of(block.index());
+        let path = self.files.paths().block(block.index());
+        let content = match read_block(
+            self.files.disk().as_ref(),
+            &path,
+            block.file().key(),
+            block.file().hash(),
+        ) {
+            Ok(content) if content.compressed => return Ok(false),
+            Ok(content) => content.data,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+            Err(error) => return Err(disk_error("read", &path, &error)),
+        };
 
         let mut places = Vec::new();
-        scan_verified(&content, &block.hash, &mut |item| {
+        scan_verified(&content, block.file().hash(), &mut |item| {
             if let ScanItem::Record(at, record) = item
                 && record.kind == RecordKind::Message
                 && wanted.contains(&record.seq)
@@ -315,7 +321,7 @@ impl FileStore {
             return Ok(true);
         }
 
-        self.discard_summaries(&[block.index])?;
+        self.discard_summaries(&[block.index()])?;
         let block = &self.blocks[position];
         let mut content = content.to_vec();
         let erased = (|| {
@@ -323,14 +329,16 @@ impl FileStore {
             for (at, len, seq) in places {
                 let Some(record) = content.get_mut(at..at + len) else { continue };
                 match to_preserve.take() {
-                    Some(last) => tombstone_in_place(record, last.seq, last.timestamp, &block.hash),
+                    Some(last) => {
+                        tombstone_in_place(record, last.seq, last.timestamp, block.file().hash())
+                    }
                     None => {
                         let fill = &mut |bytes: &mut [u8]| filler.fill(bytes);
-                        erase_in_place(record, len, seq, &block.hash, fill)
+                        erase_in_place(record, len, seq, block.file().hash(), fill)
                     }
                 };
                 let mut written = record.to_vec();
-                if let Some(key) = &block.key {
+                if let Some(key) = block.file().key() {
                     key.apply_keystream(&mut written, at as u64);
                 }
                 file.write_at(&written, at as u64)?;
@@ -344,9 +352,9 @@ impl FileStore {
         let block = &mut self.blocks[position];
         // A rewrite or a summary of the loaded bytes would bring the messages back.
         block.unload();
-        if block.pending() == 0 {
+        if block.file().pending() == 0 {
             // The last record may have changed.
-            block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+            block.file_mut().learn_last_checksum(trailing_checksum(&content).unwrap_or_default());
         }
         Ok(true)
     }
@@ -366,7 +374,7 @@ impl FileStore {
         else {
             return Ok(false);
         };
-        let path = self.files.paths().block(reporting.index);
+        let path = self.files.paths().block(reporting.index());
         let synced =
             self.files.disk().open(&path, OpenMode::ReadWrite).and_then(|file| file.sync_data());
         if let Err(error) = synced {

@@ -21,7 +21,8 @@ impl FileStore {
     /// Returns the number of the block whose key should be written in advance. That is the next
     /// block, once the last block is a quarter full and growing.
     pub(in crate::file) fn wanted_key(&self) -> Option<u32> {
-        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size.get() / 4;
+        let is_due =
+            |last: &Block| !last.is_empty() && last.file().raw_len() >= self.block_size.get() / 4;
         let index = self.maintenance.missing_key(&self.keys, &self.blocks)?;
         (self.index.is_stale() && self.blocks.back().is_some_and(is_due)).then_some(index)
     }

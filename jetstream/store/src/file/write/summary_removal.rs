@@ -11,7 +11,7 @@ impl FileStore {
     /// corruption. A summary that lists tombstones may hold their only copy, and stays until the
     /// block is rewritten.
     pub(in crate::file) fn retire_summary(&mut self, position: usize) -> StoreResult<()> {
-        let index = self.blocks[position].index;
+        let index = self.blocks[position].index();
         if self.maintenance.summaries.has(index)
             && !self.source().listed_tombstones(&self.blocks[position])?.is_empty()
         {
@@ -42,8 +42,7 @@ impl FileStore {
         for &index in blocks {
             self.maintenance.summaries.evict(index);
             if let Some(position) = self.blocks.position_of_block(index) {
-                self.blocks[position].table = None;
-                self.blocks[position].search.reset();
+                self.blocks[position].cached_mut().forget_summary();
             }
         }
 

@@ -98,7 +98,7 @@ impl FileStore {
             // The journal identifies an open file by the name under which the file was opened.
             // Under the temporary name, the journal would miss a truncation or an erasure, and
             // replay would undo the change.
-            self.blocks.iter_mut().for_each(|block| block.file = None);
+            self.blocks.iter_mut().for_each(|block| block.file_mut().close());
         }
         // Files kept open for the sync are closed once they are idle.
         self.cache.arm(self.now);
@@ -111,7 +111,10 @@ impl FileStore {
         self.syncs.has_work()
             || self.sources.is_unsaved()
             || self.epochs.is_changed()
-            || self.blocks.back().is_some_and(|block| block.is_unsynced() || block.pending() > 0)
+            || self
+                .blocks
+                .back()
+                .is_some_and(|block| block.file().is_unsynced() || block.file().pending() > 0)
     }
 
     /// Syncs the message directory if its entries changed.
