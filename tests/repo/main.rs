@@ -5,6 +5,7 @@ mod documents;
 mod layers;
 mod packaging;
 mod parity;
+mod store_layers;
 mod structure;
 mod sweep;
 

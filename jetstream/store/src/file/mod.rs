@@ -34,24 +34,28 @@
 //! them, `BlockSource` and `SummaryWriter` read and write summaries, `MetaWriter` writes the meta
 //! files, and recovery uses `IndexCheck`, `BlockRepair` and `LossCheck`.
 //!
-//! The modules, by topic:
-//! * Formats: `record`, `highway64` (checksums), `compression`, `encryption`.
-//! * One block in memory: `block`, `subject_index`, `scan`, `sketch`. `cache` decides what stays in
-//!   memory.
-//! * Writing: `append`, `sync`, and `sync_order` (which data is synced before which file is
-//!   unlinked).
-//! * Removal: `remove`, `purge`, `limits`, `expiry`, `timers`, `maintenance`, `full_disk`.
-//! * Freeing disk space: `reclaimer`, `compaction`, `kept_records`.
-//! * Queries: `lookup`, `counts`, `search`, `prefetch`, `last_sequences` (one search for many
-//!   subjects).
-//! * Reading a block that is not loaded: `cold`, `block_index`, `readahead`.
-//! * Opening: `recovery`, `index_db`, `index_check`, `rebuild`, `block_repair`, `loss_check`,
-//!   `subject_totals`, `sources`, `meta`, `takeover` (the index of a Go server).
-//! * Summaries, which recovery reads instead of blocks: `summary`, `message_table`, `summary_file`,
-//!   `summaries`, `summary_upkeep`, `summary_cache` (the summaries that recovery keeps in memory).
-//! * Backups: `checkpoint`, `snapshot`, `archive`.
-//! * Others: `schedules` (firing and recovering schedules), `repair` (restoring lost messages),
-//!   `raft_log` (additions for RAFT logs).
+//! Each folder uses only the earlier folders of this table, both by import and by calling a method
+//! of `FileStore` (`tests/repo/store_layers.rs`). The folders before this module cannot name
+//! `FileStore`; the folders after it have the store's methods.
+//!
+//! | Folder | Job |
+//! |---|---|
+//! | `format` | records, checksums, compression, encryption, the index file, archives |
+//! | `block` | one block: its accounting, its file, its cached content and its indexes |
+//! | `contents` | the list of blocks, the totals and the subject tree |
+//! | `directory` | keys, side files, lost messages, and the order of syncs and unlinks |
+//! | `summary` | the summaries that recovery reads instead of blocks |
+//! | `cache` | which bytes stay in memory |
+//! | `cold` | reading and searching a block that is not loaded |
+//! | `pending` | the state of work that is due later |
+//! | this module | `FileStore`, which owns all these parts |
+//! | `write` | appending, syncing, and writing on a full disk |
+//! | `read` | loading blocks, lookups and counts |
+//! | `removal` | removals, limits, expiry, schedules, purges and compaction |
+//! | `upkeep` | maintenance, writing summaries and the index file, restoring lost messages |
+//! | `backup` | frozen views and archives |
+//! | `open` | recovery and the offline audit |
+//! | `api` | the calls of the owner: [`Store`](crate::Store), publishing, prefetching, RAFT logs |
 
 mod api;
 mod backup;

@@ -17,7 +17,6 @@ use crate::file::format::archive::{ArchiveWriter, Entry};
 use crate::file::format::compression::StreamEncoder;
 use crate::file::format::encryption::AssetKey;
 use crate::file::format::files::read_block;
-use crate::file::format::index_db::IndexFile;
 use crate::file::format::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
 use crate::file::format::scan::{ScanItem, scan_verified};
 use crate::file::pending::snapshot_flag::RunningGuard;
@@ -206,7 +205,7 @@ impl FileStore {
             });
         }
 
-        let index = IndexFile::of(&self.totals, &self.blocks, &self.subjects);
+        let index = self.current_index_file();
         parts
             .push_back(Part::Index { content: index.encode(), last_checksum: index.last_checksum });
         for consumer in &request.consumers {

@@ -3,7 +3,8 @@
 use super::accounting::{Accounting, CountedHeaders};
 use super::marks::Marks;
 use super::message_table::Outline;
-use super::{Block, MAX_SPAN, Mark};
+use super::{Block, Mark};
+use crate::file::format::files::MAX_SPAN;
 use crate::file::format::record::{EMPTY_RECORD_LEN, NamedHash, Record, RecordKind};
 use crate::file::format::scan::{ScanItem, scan_verified};
 use jetstream_api::headers;

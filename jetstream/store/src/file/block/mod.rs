@@ -48,7 +48,7 @@ use self::records::{LoadedRecords, MissingRecords};
 use self::spare_tails::SpareTails;
 use crate::error::{StoreError, StoreResult};
 use crate::file::format::encryption::AssetKey;
-use crate::file::format::files::BlockContent;
+use crate::file::format::files::{BlockContent, MAX_SPAN};
 use crate::file::format::index_db::IndexedBlock;
 use crate::file::format::record::{
     NamedHash, NewRecord, RawRecord, RecordError, RecordKind, trailing_checksum,
@@ -60,10 +60,6 @@ use jetstream_api::types::MessageTtl;
 use jetstream_disk::Disk;
 
 pub(super) use self::accounting::Mark;
-
-/// The maximum number of sequences that a block may span. The value is far beyond what writers
-/// produce, and bounds the memory that a corrupt or malicious file can make the store allocate.
-pub(super) const MAX_SPAN: u64 = 1 << 24;
 
 /// A message block. It dereferences to its [`Accounting`], but only for reading.
 #[derive(Debug)]

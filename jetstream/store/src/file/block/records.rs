@@ -10,15 +10,14 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::MAX_SPAN;
 use super::accounting::Accounting;
 use super::marks::Marks;
 use super::sketch;
 use super::sketch::{Sketch, SketchPatterns};
 use super::spare_tails::{SpareTails, TAIL_CAPACITY};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
-use crate::file::format::record::{Checksum, NamedHash, NewRecord};
-use crate::file::format::record::{RecordKind, RecordRun};
+use crate::file::format::files::MAX_SPAN;
+use crate::file::format::record::{Checksum, NamedHash, NewRecord, RecordKind, RecordRun};
 use crate::file::format::scan::{ScanItem, scan_verified};
 use jetstream_util::work_counter;
 

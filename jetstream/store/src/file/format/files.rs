@@ -24,6 +24,10 @@ pub(in crate::file) const SUMMARY_SUFFIX: &str = ".summary.fss";
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 
+/// The maximum number of sequences that a block may span. The value is far beyond what writers
+/// produce, and bounds the memory that a corrupt or malicious file can make the store allocate.
+pub(in crate::file) const MAX_SPAN: u64 = 1 << 24;
+
 /// The paths of one store.
 #[derive(Debug, Clone)]
 pub(in crate::file) struct Paths {

@@ -312,7 +312,8 @@ impl IndexFile {
             let outside = count > 0 && (low < block.first_seq || high > block.last_seq);
             let span = block.last_seq.wrapping_add(1).checked_sub(block.first_seq);
             if outside
-                || span.is_none_or(|span| span < count || span > crate::file::block::MAX_SPAN)
+                || span
+                    .is_none_or(|span| span < count || span > crate::file::format::files::MAX_SPAN)
             {
                 return Err(IndexError::Inconsistent);
             }

@@ -86,7 +86,7 @@ pub(super) fn budget_for(whole_bytes: usize) -> crate::memory_budget::MemoryBudg
 impl FileStore {
     /// Returns the index file that the store would write now.
     fn index_content(&self) -> super::index_db::IndexFile {
-        super::index_db::IndexFile::of(&self.totals, &self.blocks, &self.subjects)
+        self.current_index_file()
     }
 }
 

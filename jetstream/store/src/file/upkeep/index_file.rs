@@ -5,9 +5,7 @@ use std::path::PathBuf;
 use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::block::Block;
-use crate::file::contents::block_list::BlockList;
-use crate::file::contents::subjects::{LAST_BLOCK_IS_BOUND, Subjects};
-use crate::file::contents::totals::Totals;
+use crate::file::contents::subjects::LAST_BLOCK_IS_BOUND;
 use crate::file::format::files::disk_error;
 use crate::file::format::index_db::{IndexFile, IndexedBlock, IndexedSubject};
 use crate::file::read::last_sequences::SubjectEntry;
@@ -71,10 +69,7 @@ impl FileStore {
         self.sync_now()?;
         self.pin_last_blocks()?;
 
-        let index = IndexFile {
-            has_all_tombstones: !self.is_log,
-            ..IndexFile::of(&self.totals, &self.blocks, &self.subjects)
-        };
+        let index = IndexFile { has_all_tombstones: !self.is_log, ..self.current_index_file() };
         // Record the checksum before the write, because even a failed write may have put the file
         // in place.
         self.index.add_tail(index.last_checksum);
@@ -105,15 +100,10 @@ impl FileStore {
         });
         self.resolve_lasts(vague).map(drop)
     }
-}
 
-impl IndexFile {
-    /// Describes the current state of a store.
-    pub(in crate::file) fn of(
-        totals: &Totals,
-        blocks: &BlockList,
-        subjects: &Subjects,
-    ) -> IndexFile {
+    /// Describes the current state of the store as an index file.
+    pub(in crate::file) fn current_index_file(&self) -> IndexFile {
+        let FileStore { totals, blocks, subjects, .. } = self;
         let mut index = IndexFile {
             messages: totals.messages,
             bytes: totals.bytes,

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
-use crate::file::block::{MAX_SPAN, Mark};
+use crate::file::block::Mark;
 use crate::file::contents::subjects::{LAST_BLOCK_IS_BOUND, SubjectInfo};
+use crate::file::format::files::MAX_SPAN;
 use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::format::scan::each_record;
 use crate::{NewMessage, RestoredMessage, ScrubProgress, StoreEffect};
