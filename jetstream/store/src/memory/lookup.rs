@@ -1,9 +1,10 @@
 //! Finding and counting messages.
 
+use super::MemoryStore;
 use super::cursor::MatchCursor;
 use super::record::Record;
+use super::slots::Slot;
 use super::subjects::SubjectState;
-use super::{MemoryStore, Slot};
 use crate::Lookup;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;

@@ -1,6 +1,10 @@
 use super::*;
 use crate::conformance;
 use crate::conformance::{Bench, Maker, START, Zeros, sequence};
+use crate::deletes::{DeleteBlock, ReplicatedState};
+use crate::filter::SubjectFilter;
+use crate::{DiscardNewCheck, NewMessage, PurgeRequest, SnapshotRequest, Store};
+use jetstream_api::types::{SimpleState, StreamSequence};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,0 +1,146 @@
+//! Purge, compact and truncate.
+
+use bytes::Bytes;
+
+use super::MemoryStore;
+use super::record::Record;
+use crate::error::{StoreError, StoreResult};
+use crate::{ListedMessages, PurgeRequest, StoreEffect};
+use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
+use jetstream_util::time::Timestamp;
+
+impl MemoryStore {
+    /// Removes all messages. The next message gets the sequence `first`, or the sequence after the
+    /// last if `first` is 0.
+    pub(super) fn purge_to(&mut self, first: u64) -> StoreResult<u64> {
+        let first = match first {
+            0 => self.last.saturating_add(1),
+            first if first < self.last => return Err(StoreError::PartialPurgeUnsupported),
+            first if first > MAX_SEQUENCE + 1 => return Err(StoreError::SequencesExhausted),
+            first => first,
+        };
+        let (messages, bytes) = (self.slots.len(), self.bytes);
+        self.clear_messages();
+        self.first = first;
+        self.last = first - 1;
+        self.report_many(messages, bytes);
+        Ok(messages)
+    }
+
+    pub(super) fn clear_messages(&mut self) {
+        self.slots.clear();
+        self.subjects.clear();
+        self.cursor = None;
+        self.bytes = 0;
+        self.markers.clear();
+        self.age.forget();
+        if let Some(wheel) = &mut self.wheel {
+            wheel.clear();
+        }
+        if let Some(schedules) = &mut self.schedules {
+            schedules.clear();
+        }
+    }
+
+    /// Removes matching messages, oldest first, within the request's sequence bound and keep count.
+    pub(super) fn purge_some(&mut self, request: &PurgeRequest) -> u64 {
+        let total = self.state_from(1, &request.filter).messages;
+        let wanted = total.saturating_sub(request.keep);
+        let below = match request.below.get() {
+            0 => u64::MAX,
+            below => below,
+        };
+        let gone = match usize::try_from(wanted).unwrap_or(usize::MAX) {
+            0 => Vec::new(),
+            allowed => self.matching_sequences(&request.filter, below, allowed),
+        };
+
+        let listed = request.is_listed(wanted, self.slots.len()).then(|| self.list_purged(&gone));
+        let messages = if let [only] = gone.as_slice() {
+            u64::from(self.remove_one(*only))
+        } else {
+            debug_assert!(gone.first().is_none_or(|first| self.slots.get(*first).is_some()));
+            let (messages, bytes) = self.take_out_all(&gone);
+            self.report_many(messages, bytes);
+            messages
+        };
+        self.effects.extend(listed.map(StoreEffect::Listed));
+        messages
+    }
+
+    /// Returns the content of the [`StoreEffect::Listed`] for messages that are about to be purged.
+    fn list_purged(&self, sequences: &[u64]) -> ListedMessages {
+        if sequences.len() == 1 {
+            return ListedMessages::default();
+        }
+        let entry = |sequence: &u64| {
+            let subject = Record(&self.slots.get(*sequence)?.record).subject();
+            Some((StreamSequence::new(*sequence), Bytes::copy_from_slice(subject)))
+        };
+        sequences.iter().filter_map(entry).collect()
+    }
+
+    /// Implements [`Store::compact`](crate::Store::compact).
+    pub(super) fn compact_to(&mut self, sequence: StreamSequence) -> StoreResult<u64> {
+        self.check_open()?;
+        let sequence = sequence.get();
+        if sequence == 0 {
+            return self.purge_to(0);
+        }
+        if self.first > sequence {
+            return Ok(0);
+        }
+        if sequence > self.last {
+            return self.purge_to(sequence);
+        }
+
+        let gone: Vec<u64> = self
+            .slots
+            .from(self.first)
+            .map(|(gone, _)| gone)
+            .take_while(|gone| *gone < sequence)
+            .collect();
+        let (messages, bytes) = self.take_out_all(&gone);
+        self.report_many(messages, bytes);
+        Ok(messages)
+    }
+
+    /// Implements [`Store::truncate`](crate::Store::truncate).
+    pub(super) fn truncate_to(
+        &mut self,
+        sequence: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.check_open()?;
+        let sequence = sequence.get();
+        if sequence == 0 {
+            let (messages, bytes) = (self.slots.len(), self.bytes);
+            self.clear_messages();
+            self.first = 0;
+            self.last = 0;
+            self.last_time = now;
+            self.report_many(messages, bytes);
+            return Ok(());
+        }
+
+        if let Some(slot) = self.slots.get(sequence) {
+            self.last_time = Record(&slot.record).timestamp();
+        }
+        let gone: Vec<u64> = self
+            .slots
+            .up_to(self.last)
+            .map(|(gone, _)| gone)
+            .take_while(|gone| *gone > sequence)
+            .collect();
+        let (messages, bytes) = self.take_out_all(&gone);
+
+        // The sequences that the cursor holds will be reused.
+        self.cursor = None;
+        self.last = sequence;
+        if self.slots.is_empty() {
+            self.first = sequence.saturating_add(1);
+        }
+        self.report_many(messages, bytes);
+        Ok(())
+    }
+}
