@@ -1,11 +1,12 @@
 //! The state of a block's file: its key, its length, its form, and how much of it is written and
-//! durable. Only this module holds the open file of a block.
+//! durable. It owns the handle of the open file.
 //!
 //! ```text
 //! 0             unsynced_from     written           raw_len
 //! |   durable   |   in the file   |   only in memory   |
 //! ```
-//! The offsets count the bytes of records, also in a compressed file.
+//! The offsets count the bytes of records, also in a compressed file. Bytes that a running sync
+//! covers no longer count as unsynced.
 //!
 //! Invariant ([`BlockFile::check_invariants`]): `written <= raw_len`.
 

@@ -191,7 +191,7 @@ fn sorted_places(counts: &[(&[u8], u64)]) -> impl Iterator<Item = usize> + use<>
     let subjects = || counts.iter().map(|(subject, _)| *subject);
     let common = subjects().reduce(|a, b| &a[..shared_len(a, b)]).map_or(0, <[u8]>::len);
     // Most subjects differ in the eight bytes after the common prefix, which compare faster.
-    let words = subjects().map(|subject| crate::file::block::block_index::word_at(subject, common));
+    let words = subjects().map(|subject| word_at(subject, common));
     let mut keys = Vec::from_iter(words.zip(0_usize..));
     keys.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| counts[a.1].0.cmp(counts[b.1].0)));
     keys.into_iter().map(|(_, place)| place)

@@ -142,7 +142,7 @@ impl BlockSearch {
 }
 
 impl Block {
-    /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
+    /// The live matches from `start` on, after a search that has listed the matches.
     pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
         let lists = self.cached().search().recent.first().into_iter().map(|it| &it.sequences);
         lists
@@ -151,7 +151,7 @@ impl Block {
             .filter(|seq| self.is_live(*seq))
     }
 
-    /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
+    /// The last live match up to `end`, after a search that has listed the matches.
     pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
         let list = &self.cached().search().recent.first()?.sequences;
         let before = list.range(..list.partition_point(|seq| *seq <= end));

@@ -11,7 +11,8 @@
 //! A change that concerns only the file or only the cache is a method of that part. Any change of
 //! the accounting, and any change of several parts, is a method of [`Block`].
 //!
-//! Invariant: the records that are not written yet are loaded, until the store is closed.
+//! Invariant ([`Block::holds_pending`]): the records that are not written yet are loaded, until the
+//! store is closed.
 //!
 //! The other modules hold what is derived from one block: the result of a scan (`block_scan`), its
 //! indexes (`subject_index`, `sketch`, `block_index`, `marks`), its table (`message_table`), and

@@ -2,17 +2,17 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::file::format::files::MAX_BLOCK_SIZE;
+
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
 pub(in crate::file) const FLUSH_THRESHOLD: u64 = 256 << 10;
 
 /// The capacity of a tail buffer. A larger record gets its own buffer. The capacity exceeds the
 /// flush threshold by one ordinary record, so that a flush needs only one write.
-pub(super) const TAIL_CAPACITY: usize =
-    crate::file::block::spare_tails::FLUSH_THRESHOLD as usize + (16 << 10);
+pub(super) const TAIL_CAPACITY: usize = FLUSH_THRESHOLD as usize + (16 << 10);
 
 /// The maximum number of spare tails, which is enough for one block of the largest size.
-const SPARE_TAILS: usize = crate::file::format::files::MAX_BLOCK_SIZE as usize
-    / crate::file::block::spare_tails::FLUSH_THRESHOLD as usize;
+const SPARE_TAILS: usize = MAX_BLOCK_SIZE as usize / FLUSH_THRESHOLD as usize;
 
 /// The capacity of the first tail buffer after a stream was idle. The capacity is small because a
 /// server may have thousands of quiet streams.

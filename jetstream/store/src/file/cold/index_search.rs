@@ -27,8 +27,8 @@ use crate::filter::SubjectFilter;
 use crate::memory_budget::Purpose;
 use crate::read_budget::ReadMeter;
 
-/// The cost of decoding about two pages. A search that costs no more than this is not added to
-/// [`BlockSearch::spent`], and so never causes its block to be loaded.
+/// The cost of decoding about two pages. A search that costs no more than this is not counted
+/// against its block, and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
 
 /// How to search a block for a filter.

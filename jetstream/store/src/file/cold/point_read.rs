@@ -2,10 +2,10 @@
 //!
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
-//! some records ([`Marks`]), and any other block takes the offsets from its index. So only the span
+//! some records (`Marks`), and any other block takes the offsets from its index. So only the span
 //! between two marks is read, or a larger window for sequential readers
-//! ([`crate::file::cache::readahead`]). A read that finds anything unexpected falls back to loading the
-//! block, which handles corruption.
+//! (`readahead`). A read that finds anything unexpected falls back to loading the block, which
+//! handles corruption.
 
 use bytes::Bytes;
 

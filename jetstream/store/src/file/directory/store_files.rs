@@ -13,7 +13,9 @@ use crate::file::block::costs::COST_OF_SEEK;
 use crate::file::contents::block_list::BlockList;
 use crate::file::format::compression;
 use crate::file::format::encryption::{AssetKey, EncryptionConfig};
-use crate::file::format::files::{Paths, disk_error, numbered, numbers_of, read_block};
+use crate::file::format::files::{
+    Paths, SUMMARY_SUFFIX, disk_error, numbered, numbers_of, read_block,
+};
 use crate::file::format::scan::highest;
 use crate::read_budget::ReadMeter;
 use jetstream_disk::{
@@ -360,11 +362,10 @@ impl StoreFiles {
     /// Removes obsolete files of servers before 2.10, and the staged files of interrupted rewrites.
     pub(in crate::file) fn remove_leftovers(&self, blocks: &BlockList, entries: &[DirEntry]) {
         for entry in entries {
-            let is_unfinished_rewrite =
-                crate::file::format::files::numbered(&entry.name, ".blk.tmp")
-                    .is_some_and(|index| blocks.position_of_block(index).is_some());
+            let is_unfinished_rewrite = numbered(&entry.name, ".blk.tmp")
+                .is_some_and(|index| blocks.position_of_block(index).is_some());
             let is_old = [".idx", ".fss"].iter().any(|suffix| entry.name.ends_with(suffix))
-                && !entry.name.ends_with(crate::file::format::files::SUMMARY_SUFFIX);
+                && !entry.name.ends_with(SUMMARY_SUFFIX);
             // Nothing reads these files, so a failed removal costs only space.
             if is_unfinished_rewrite || is_old {
                 let _ =

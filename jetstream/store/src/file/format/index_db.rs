@@ -14,6 +14,8 @@
 //! ```
 //! [`IndexFile`] is the decoded content; recovery checks it against the blocks.
 
+use super::encryption::AssetKey;
+use super::files::MAX_SPAN;
 use super::record::{CHECKSUM_LEN, Checksum, EMPTY_RECORD_LEN, MAX_RECORD_LEN, NamedHash};
 use crate::seqset::SequenceSet;
 use jetstream_api::types::MAX_SEQUENCE;
@@ -273,7 +275,7 @@ impl IndexFile {
     pub fn open(
         file: &[u8],
         hash: &NamedHash,
-        key: Option<&crate::file::format::encryption::AssetKey>,
+        key: Option<&AssetKey>,
     ) -> Result<IndexFile, IndexError> {
         if file.len() < MIN_LEN {
             return Err(IndexError::TooShort(file.len()));
@@ -311,10 +313,7 @@ impl IndexFile {
             let (low, high, count) = block.deleted.state();
             let outside = count > 0 && (low < block.first_seq || high > block.last_seq);
             let span = block.last_seq.wrapping_add(1).checked_sub(block.first_seq);
-            if outside
-                || span
-                    .is_none_or(|span| span < count || span > crate::file::format::files::MAX_SPAN)
-            {
+            if outside || span.is_none_or(|span| span < count || span > MAX_SPAN) {
                 return Err(IndexError::Inconsistent);
             }
 

@@ -24,6 +24,7 @@ use crate::file::format::index_db::{IndexError, IndexFile};
 use crate::file::format::record::NamedHash;
 use crate::file::pending::displacements::Displacements;
 use crate::file::pending::maintenance_plan::Maintenance;
+use crate::file::pending::timers::Expiry;
 use crate::file::summary::summaries::Summaries;
 use crate::file::write::meta;
 use crate::file::{FileStore, FileStoreOptions};
@@ -153,10 +154,7 @@ impl FileStore {
             now: now.nanos(),
             maintenance: Maintenance::new(1, Summaries::new(options.summaries_from)),
             reclaimer: Default::default(),
-            expiry: crate::file::pending::timers::Expiry::new(
-                options.age_rule,
-                options.expiry_limit,
-            ),
+            expiry: Expiry::new(options.age_rule, options.expiry_limit),
             snapshots: Default::default(),
         })
     }

@@ -6,7 +6,8 @@ use crate::StoreEffect;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::costs::LOADED_DISCOUNT;
-use crate::file::contents::subjects::{SubjectInfo, Subjects};
+use crate::file::block::records::MissingRecords;
+use crate::file::contents::subjects::{LAST_BLOCK_IS_BOUND, SubjectInfo, Subjects};
 use crate::file::format::files;
 use crate::file::format::files::disk_error;
 
@@ -21,7 +22,7 @@ impl FileStore {
     fn load_block_with(
         &mut self,
         position: usize,
-        on_loss: fn(&mut Self, usize, crate::file::block::records::MissingRecords),
+        on_loss: fn(&mut Self, usize, MissingRecords),
     ) -> StoreResult<()> {
         let now = self.now;
         let Some(block) = self.blocks.get_mut(position) else {
@@ -183,22 +184,14 @@ impl FileStore {
     }
 
     /// Removes messages with damaged records from the totals, and reports them as lost.
-    pub(in crate::file) fn declare_lost(
-        &mut self,
-        position: usize,
-        missing: crate::file::block::records::MissingRecords,
-    ) {
+    pub(in crate::file) fn declare_lost(&mut self, position: usize, missing: MissingRecords) {
         self.subtract_lost(position, missing);
         // The subjects of the lost messages are unknown, so all subjects are recounted.
         self.rebuild_subjects();
     }
 
     /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
-    fn subtract_lost(
-        &mut self,
-        position: usize,
-        missing: crate::file::block::records::MissingRecords,
-    ) {
+    fn subtract_lost(&mut self, position: usize, missing: MissingRecords) {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
         let bytes = block.bytes().saturating_sub(missing.live_bytes);
@@ -240,10 +233,7 @@ impl FileStore {
         // The old entries still cover all blocks of their subjects, so lookups stay correct. Their
         // totals are too high, and must not be used for the limits or written to the index file.
         std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
-            self.subjects.insert(
-                subject,
-                SubjectInfo { last: crate::file::contents::subjects::LAST_BLOCK_IS_BOUND, ..*info },
-            );
+            self.subjects.insert(subject, SubjectInfo { last: LAST_BLOCK_IS_BOUND, ..*info });
             true
         });
         self.fail(error);

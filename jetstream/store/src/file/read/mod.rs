@@ -1,5 +1,5 @@
-//! Loading blocks, and finding and counting messages. A load may wait for a purge to become durable,
-//! and records the corruption that it finds.
+//! Loading blocks, and finding and counting messages. A load may wait for a purge to become
+//! durable, and records the corruption that it finds.
 
 mod counts;
 pub(super) mod last_sequences;

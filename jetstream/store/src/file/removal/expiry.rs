@@ -5,6 +5,7 @@ use super::remove::Removal;
 use crate::age::{AgeDecision, LIMITED_INTERVAL};
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
+use crate::file::block::Block;
 use crate::file::pending::timers::PROPOSAL_INTERVAL;
 use crate::filter::SubjectFilter;
 use crate::schedules::Schedules;
@@ -335,7 +336,7 @@ impl FileStore {
     fn scan_headers(
         &mut self,
         from: u64,
-        wanted: impl Fn(&crate::file::block::Block) -> bool,
+        wanted: impl Fn(&Block) -> bool,
         mut visit: impl FnMut(u64, Timestamp, &[u8], &[u8]),
     ) -> StoreResult<()> {
         for position in 0..self.blocks.len() {

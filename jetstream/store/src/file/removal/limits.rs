@@ -4,7 +4,7 @@
 //! The limits then remove the same messages only if nothing has made room in the meantime, so the
 //! tombstones must be durable before any operation that makes room. A tombstone that directly
 //! follows the displacing message becomes durable with that message, whereas a later tombstone
-//! needs a sync before and after it. [`Displacements`] chooses between the two.
+//! needs a sync before and after it. `Displacements` chooses between the two.
 //!
 //! Invariant: if a failed read has postponed removals, no new message and no requested removal is
 //! processed before them. Otherwise the limits would remove different messages than on a replica
@@ -65,7 +65,7 @@ impl FileStore {
 
     /// Writes tombstones for the messages that the last message has displaced, if the tombstones
     /// are required or let a later removal avoid its syncs. `had_unrecorded` is
-    /// [`Displacements::has_unrecorded`] before that message.
+    /// `Displacements::has_unrecorded` before that message.
     pub(in crate::file) fn record_displacements(
         &mut self,
         had_unrecorded: bool,

@@ -14,10 +14,10 @@ use crate::file::block::{Block, Mark};
 use crate::file::cold::index_search::SearchPlan;
 use crate::file::contents::subjects::{Candidate, MAX_REQUESTED, MatchCount};
 use crate::file::contents::totals::Totals;
-use crate::file::directory::store_files::StoreFiles;
-use crate::file::format::files::{disk_error, read_block, replace_block};
+use crate::file::directory::store_files::{StoreFiles, file_is_compressed};
+use crate::file::format::files::{disk_error, numbered, read_block, replace_block};
 use crate::file::format::index_db::{IndexedSubject, IndexedSubjects};
-use crate::file::format::record::{EMPTY_RECORD_LEN, RecordKind};
+use crate::file::format::record::{EMPTY_RECORD_LEN, NewRecord, RecordKind};
 use crate::file::format::scan::each_record;
 use crate::file::pending::reclaimer::{Reclaimer, URGENT_BYTES};
 use crate::filter::SubjectFilter;
@@ -157,8 +157,7 @@ impl FileStore {
         // The block is renamed last, because its final name tells recovery to finish the purge.
         let mut block = self.create_block_in(&staging, index, "blk.tmp", key)?;
         if last.seq > 0 {
-            let record =
-                crate::file::format::record::NewRecord::tombstone(last.seq, last.timestamp);
+            let record = NewRecord::tombstone(last.seq, last.timestamp);
             block.append(&record, self.cache.spare_tails()).ok_or(StoreError::MessageTooLarge)?;
         }
         let path = staging.join(format!("{index}.blk.tmp"));
@@ -927,9 +926,7 @@ impl FileStore {
         let entries =
             self.files.list_files(&self.files.paths().msgs).map_err(|error| self.fail(error))?;
         for entry in entries.into_iter().rev() {
-            if crate::file::format::files::numbered(&entry.name, ".blk").is_some()
-                || crate::file::format::files::numbered(&entry.name, ".key").is_some()
-            {
+            if numbered(&entry.name, ".blk").is_some() || numbered(&entry.name, ".key").is_some() {
                 files.push(self.files.paths().msgs.join(entry.name));
             }
         }
@@ -1025,8 +1022,5 @@ fn below(seq: u64) -> impl FnMut(&(u64, i64)) -> bool {
 fn is_raw_file(files: &StoreFiles, block: &Block) -> bool {
     let path = files.paths().block(block.index());
     files.disk().metadata(&path).is_ok_and(|found| found.len == block.file().raw_len())
-        && matches!(
-            crate::file::directory::store_files::file_is_compressed(files, block),
-            Ok(false)
-        )
+        && matches!(file_is_compressed(files, block), Ok(false))
 }

@@ -256,7 +256,6 @@ impl FileStore {
 
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
-
         self.displacements.has_unrecorded |= why == Removal::Limit;
         if matches!(why, Removal::Limit | Removal::Age) {
             if block.displaced().is_empty() {

@@ -193,7 +193,7 @@ impl FileStore {
         }
     }
 
-    /// Scrubs one of the [`SuspectBlocks`], which marks the block's corrupt messages as lost.
+    /// Scrubs one of the `SuspectBlocks`, which marks the block's corrupt messages as lost.
     pub(in crate::file) fn scrub_suspect(&mut self) {
         let Some(index) = self.maintenance.suspects.pop() else { return };
         if let Some(position) = self.blocks.position_of_block(index)

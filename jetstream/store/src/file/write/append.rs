@@ -10,7 +10,7 @@ use crate::file::block::Block;
 use crate::file::block::spare_tails::FLUSH_THRESHOLD;
 use crate::file::format::encryption::AssetKey;
 use crate::file::format::files::disk_error;
-use crate::file::format::record::{NewRecord, RecordKind};
+use crate::file::format::record::{MAX_RECORD_LEN, NewRecord, RecordKind};
 use jetstream_api::config::StoreCompression;
 use jetstream_disk::is_full;
 
@@ -81,8 +81,7 @@ impl FileStore {
         placement: Placement,
     ) -> StoreResult<()> {
         let len = record.encoded_len();
-        if len > crate::file::format::record::MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff
-        {
+        if len > MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff {
             return Err(StoreError::MessageTooLarge);
         }
 
