@@ -1,5 +1,6 @@
 //! Rules of the repository itself: layers, packaging, documents and ledgers.
 
+mod build;
 mod configuration;
 mod documents;
 mod layers;

@@ -74,7 +74,7 @@ fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {
         None if path == "/" => ("302 Found", "Location: console\r\n", b""),
         None if path == "/console/" => ("302 Found", "Location: ../console\r\n", b""),
         None if path == "/console" => ("501 Not Implemented", TEXT, NOT_BUILT.as_bytes()),
-        None if path == "/console/runbook" => ("200 OK", HTML, runbook::PAGE.as_bytes()),
+        None if path == "/console/runbook" => ("200 OK", HTML, runbook::page().as_bytes()),
         None if path.starts_with("/console/") || path == "/favicon.ico" => {
             ("404 Not Found", TEXT, b"Not Found\n")
         }

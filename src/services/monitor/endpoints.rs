@@ -97,7 +97,7 @@ fn document(
             count(CountedEndpoint::Healthz);
             health(server, query)
         }
-        "/runbook" => Ok(Response::html(runbook::PAGE.as_bytes().to_vec())),
+        "/runbook" => Ok(Response::html(runbook::page().as_bytes().to_vec())),
         "/statusz" => statusz::statusz(server, query),
         "/ipqueuesz" => {
             let all = parameters::bool(query, "all")?;
