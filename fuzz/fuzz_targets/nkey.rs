@@ -3,12 +3,12 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_base::nkey::{decode_public, public_key_type, seed_type, verifier};
+use nats_base::nkey::{is_public, is_user_seed, public_key_type, verifier};
 
 fuzz_target!(|text: &str| {
     if let Some(kind) = public_key_type(text) {
-        assert!(decode_public(kind, text).is_ok());
-        assert!(seed_type(text).is_err());
+        assert!(is_public(kind, text));
+        assert!(!is_user_seed(text));
     } else {
         assert!(verifier(text).is_none());
     }

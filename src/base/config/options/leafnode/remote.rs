@@ -14,7 +14,7 @@ use crate::config::report::Diagnostic;
 use crate::config::secret::Secret;
 use crate::config::text::{self, quote, quote_list};
 use crate::config::url::Url;
-use crate::nkey::{self, KeyType};
+use crate::nkey;
 use std::collections::HashSet;
 
 impl Loader<'_> {
@@ -79,7 +79,7 @@ impl Loader<'_> {
                 }
                 "nkey" | "seed" => {
                     let seed = string(value)?;
-                    if nkey::seed_type(&seed) == Ok(KeyType::User) {
+                    if nkey::is_user_seed(&seed) {
                         remote.nkey = Secret::new(seed);
                         self.check_single_identity(remote, value);
                     } else {
