@@ -10,7 +10,7 @@ use jetstream_api::headers::{EXPECTED_LAST_SUBJECT_SEQUENCE, KV_OPERATION};
 use nats_base::config::text::parse_duration;
 use nats_base::config::url::split_host_port;
 use nats_base::http::body::{Body, BodyError};
-use nats_base::http::head::Headers;
+use nats_base::http::head::{HeadError, Headers, RequestHead};
 use nats_base::http::query::{Query, percent_decode};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -142,22 +142,19 @@ impl Head {
     /// # Errors
     /// Returns the error response, after which the connection must close.
     pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, Failure> {
-        let too_large = || Failure::new(431, "request head too large");
-        let mut fields = [httparse::EMPTY_HEADER; MAX_HEADERS];
-        let mut request = httparse::Request::new(&mut fields);
-        match request.parse(bytes.get(..MAX_HEAD_BYTES).unwrap_or(bytes)) {
-            Ok(httparse::Status::Complete(len)) => Ok(Some((Head::of(&request)?, len))),
-            Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => Ok(None),
-            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
-                Err(too_large())
+        match RequestHead::parse(bytes.get(..MAX_HEAD_BYTES).unwrap_or(bytes), MAX_HEADERS) {
+            Ok(request) => Ok(Some((Head::of(&request)?, request.size_bytes))),
+            Err(HeadError::Incomplete) if bytes.len() < MAX_HEAD_BYTES => Ok(None),
+            Err(HeadError::Incomplete | HeadError::TooManyFields) => {
+                Err(Failure::new(431, "request head too large"))
             }
-            Err(error) => bad(&format!("malformed request: {error}")),
+            Err(HeadError::Malformed(error)) => bad(&format!("malformed request: {error}")),
         }
     }
 
-    fn of(request: &httparse::Request<'_, '_>) -> Result<Head, Failure> {
+    fn of(request: &RequestHead<'_>) -> Result<Head, Failure> {
         let field = |name: &'static str| {
-            let mut named = Headers(request.headers).raw(name);
+            let mut named = request.headers().raw(name);
             match (named.next().map(std::str::from_utf8), named.next()) {
                 (None, _) => Ok(None),
                 (Some(Ok(value)), None) => Ok(Some(value.trim())),
@@ -165,10 +162,10 @@ impl Head {
             }
         };
 
-        let (authority, target) = split_absolute(request.path.unwrap_or_default());
+        let (authority, target) = split_absolute(request.target);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = Query::parse(query);
-        let action = match request.method.unwrap_or_default() {
+        let action = match request.method {
             "OPTIONS" => {
                 Action::Preflight(field("Access-Control-Request-Headers")?.unwrap_or("").into())
             }
@@ -187,14 +184,14 @@ impl Head {
             prefix => subject(prefix, is_valid_publish_subject)?,
         };
 
-        let is_http11 = request.version == Some(1);
-        let closes = Headers(request.headers).lists("Connection", "close");
+        let is_http11 = request.is_http11;
+        let closes = request.headers().lists("Connection", "close");
         let expects_continue =
             field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
 
-        let mut header = message_header(request.headers);
+        let mut header = message_header(request.headers());
         if let Action::WriteKey(_) = action {
-            if request.method == Some("DELETE") {
+            if request.method == "DELETE" {
                 jetstream_api::headers::set(&mut header, KV_OPERATION, "DEL");
             }
             if let Some(revision) = expected_revision(field("If-Match")?, field("If-None-Match")?)?
@@ -308,9 +305,9 @@ fn credentials(authorization: Option<&str>, access_token: &str) -> Result<Creden
 /// Builds the message header from the fields that begin with `Nats-`. HTTP does not preserve the
 /// case of names, but NATS names are case-sensitive. So names that arrive in lower case are
 /// capitalized in the NATS style, such as `Nats-Msg-Id`.
-fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
+fn message_header(headers: Headers<'_>) -> Vec<u8> {
     let mut block = Vec::new();
-    for field in fields.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {
+    for field in headers.0.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {
         let own = strip_prefix(field.name, HEADER_PREFIX).filter(|name| !name.is_empty());
         let name = own.map_or_else(|| canonical(field.name), str::to_owned);
         jetstream_api::headers::append(&mut block, &name, &String::from_utf8_lossy(field.value));

@@ -3,8 +3,7 @@
 //! The files are the same for every user, so they need no login. The console application connects
 //! to this port as an ordinary client.
 
-use super::upgrade::MAX_HEADERS;
-use nats_base::http::head::Headers;
+use nats_base::http::head::RequestHead;
 use nats_base::runbook;
 use std::sync::OnceLock;
 
@@ -52,21 +51,16 @@ pub fn install(bundle: &Bundle) {
     });
 }
 
-/// Returns the response to the request with this complete `head`, or `None` if it is an upgrade or
-/// is not for the console.
-pub(super) fn respond(head: &[u8]) -> Option<Vec<u8>> {
-    respond_from(FILES.get().map_or(&[], Vec::as_slice), head)
+/// Returns the response to a request, or `None` if it is an upgrade or is not for the console.
+pub(super) fn respond(request: &RequestHead<'_>) -> Option<Vec<u8>> {
+    respond_from(FILES.get().map_or(&[], Vec::as_slice), request)
 }
 
-fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {
-    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut request = httparse::Request::new(&mut headers);
-    request.parse(head).ok()?;
-    let method = request.method.filter(|method| matches!(*method, "GET" | "HEAD"))?;
-    let path = request.path?.split('?').next()?;
-    if Headers(request.headers).get("Upgrade").is_some() {
+fn respond_from(files: &[File], request: &RequestHead<'_>) -> Option<Vec<u8>> {
+    if !matches!(request.method, "GET" | "HEAD") || request.headers().get("Upgrade").is_some() {
         return None;
     }
+    let path = request.target.split('?').next()?;
 
     // Locations are relative, so that they also work behind a proxy with a prefix of its own.
     let (status, headers, body): (_, _, &[u8]) = match files.iter().find(|it| it.path == path) {
@@ -90,7 +84,7 @@ fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {
         body.len()
     )
     .into_bytes();
-    if method == "GET" {
+    if request.method == "GET" {
         response.extend_from_slice(body);
     }
     Some(response)
@@ -104,7 +98,8 @@ mod tests {
 
     fn ask(files: &[File], line: &str, headers: &str) -> Option<String> {
         let head = format!("{line} HTTP/1.1\r\nHost: h\r\n{headers}\r\n");
-        respond_from(files, head.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap())
+        let request = RequestHead::parse(head.as_bytes(), 2).unwrap();
+        respond_from(files, &request).map(|bytes| String::from_utf8(bytes).unwrap())
     }
 
     #[test]

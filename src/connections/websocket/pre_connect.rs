@@ -1,7 +1,7 @@
 //! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS
 //! handshake, HTTP request, in this order. After that it becomes a client or leafnode connection.
 
-use super::upgrade::{Protocol, Refusal, Upgrade};
+use super::upgrade::{Protocol, Refusal, Upgrade, parse_request};
 use super::{WebsocketPort, console};
 use crate::client::{PROXY_TIMEOUT_MS, TIMER_PING, ticks};
 use crate::server::ServerConnections;
@@ -207,8 +207,10 @@ impl PreConnect {
     /// Handles a complete request head, which ends at `end`.
     fn requested(&mut self, io: &mut Io<'_>, bytes: &[u8], end: usize) -> Option<Upgrade> {
         let (head, behind) = bytes.split_at_checked(end)?;
+        let request = parse_request(head);
         if self.port.serves_console
-            && let Some(response) = console::respond(head)
+            && let Ok(request) = &request
+            && let Some(response) = console::respond(request)
         {
             io.reply().extend_from_slice(&response);
             self.stage = UpgradePhase::Closing;
@@ -216,7 +218,7 @@ impl PreConnect {
             return None;
         }
 
-        let mut upgrade = match self.port.rules.validate(head) {
+        let mut upgrade = match request.and_then(|request| self.port.rules.validate(&request)) {
             Ok(upgrade) => upgrade,
             Err(refusal) => {
                 self.refuse(io, &refusal);

@@ -8,13 +8,13 @@ use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
 use nats_base::config::options::Options;
 use nats_base::config::options::websocket::WebsocketOptions;
-use nats_base::http::head::Headers;
+use nats_base::http::head::{HeadError, Headers, RequestHead};
 use nats_base::jwt::decode_user;
 use nats_core::auth::ConnectOptions;
 use std::net::IpAddr;
 
 /// The maximum number of headers in a request.
-pub(super) const MAX_HEADERS: usize = 128;
+const MAX_HEADERS: usize = 128;
 /// The GUID that RFC 6455 appends to the client's key.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;
@@ -75,6 +75,15 @@ impl Refusal {
 
 fn bad(reason: impl Into<String>) -> Refusal {
     Refusal::new("400 Bad Request", reason)
+}
+
+/// Parses a request to the WebSocket port; `head` is its complete head, up to the empty line.
+pub(super) fn parse_request(head: &[u8]) -> Result<RequestHead<'_>, Refusal> {
+    RequestHead::parse(head, MAX_HEADERS).map_err(|error| match error {
+        HeadError::TooManyFields => Refusal::too_large(),
+        HeadError::Incomplete => bad("malformed HTTP request"),
+        HeadError::Malformed(error) => bad(format!("malformed HTTP request: {error}")),
+    })
 }
 
 /// Credentials in the upgrade request: its cookies, and its `Authorization` header.
@@ -166,22 +175,12 @@ impl Rules {
         }
     }
 
-    /// Validates an upgrade request; `head` is its complete head, up to the empty line.
+    /// Validates an upgrade request.
     ///
     /// # Errors
     /// Returns the status and the reason if the request is refused.
-    pub(crate) fn validate(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
-        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-        let mut request = httparse::Request::new(&mut headers);
-        match request.parse(head) {
-            Ok(httparse::Status::Complete(_)) => {}
-            Err(httparse::Error::TooManyHeaders) => return Err(Refusal::too_large()),
-            Ok(httparse::Status::Partial) => return Err(bad("malformed HTTP request")),
-            Err(error) => return Err(bad(format!("malformed HTTP request: {error}"))),
-        }
-
-        let target = request.path.unwrap_or_default();
-        let path = target.split(['?', '#']).next().unwrap_or_default();
+    pub(crate) fn validate(&self, request: &RequestHead<'_>) -> Result<Upgrade, Refusal> {
+        let path = request.target.split(['?', '#']).next().unwrap_or_default();
         let protocol = if path.ends_with("/leafnode") {
             Protocol::Leafnode
         } else if path.ends_with("/mqtt") {
@@ -196,11 +195,11 @@ impl Rules {
             return Err(Refusal::new("404 Not Found", "mqtt websocket endpoint not enabled"));
         }
 
-        if request.method != Some("GET") {
+        if request.method != "GET" {
             let status = "405 Method Not Allowed";
             return Err(Refusal::new(status, "request method must be GET"));
         }
-        let headers = Headers(request.headers);
+        let headers = request.headers();
         let host = headers.get("Host").filter(|host| !host.is_empty());
         let host = host.ok_or_else(|| bad("'Host' missing in request"))?;
         if !headers.lists("Upgrade", "websocket") {

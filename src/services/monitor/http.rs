@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use super::request::{Method, Request};
 use super::response::rejection;
 use nats_base::http::body::Body;
-use nats_base::http::head::{Headers, head_len};
+use nats_base::http::head::{RequestHead, head_len};
 use nats_base::http::query::Query;
 
 /// The maximum size of a request head: the Go server's limit of 1 MiB, plus the margin that its
@@ -231,19 +231,12 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
         return Err(too_large());
     }
 
-    let mut headers = vec![httparse::EMPTY_HEADER; lines];
-    let mut parsed = httparse::Request::new(&mut headers);
-    match parsed.parse(head) {
-        Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) | Err(_) => return Err(bad_request()),
-    }
-
-    let method = Method::from_text(parsed.method.unwrap_or_default());
-    let target = parsed.path.unwrap_or_default();
+    let head = RequestHead::parse(head, MAX_HEADERS).map_err(|_| bad_request())?;
+    let method = Method::from_text(head.method);
     let (raw_path, path, raw_query) =
-        Request::split_target(method, target).ok_or_else(bad_request)?;
-    let is_http11 = parsed.version == Some(1);
-    let headers = Headers(parsed.headers);
+        Request::split_target(method, head.target).ok_or_else(bad_request)?;
+    let is_http11 = head.is_http11;
+    let headers = head.headers();
     let values = |name| headers.raw(name);
 
     let mut hosts = values("host");

@@ -27,8 +27,12 @@ fn rules(change: impl FnOnce(&mut Options)) -> Rules {
     Rules::new(&options)
 }
 
+fn validate(rules: &Rules, head: &[u8]) -> Result<Upgrade, Refusal> {
+    rules.validate(&parse_request(head)?)
+}
+
 fn accepted(rules: &Rules, changes: &[(&str, &str)]) -> Upgrade {
-    rules.validate(&request("GET /", changes)).expect("a valid request")
+    validate(rules, &request("GET /", changes)).expect("a valid request")
 }
 
 #[test]
@@ -74,17 +78,17 @@ fn invalid_requests_are_refused_with_the_reason() {
         ),
     ];
     for (line, changes, status, reason) in table {
-        let refusal = rules.validate(&request(line, changes)).expect_err(reason);
+        let refusal = validate(&rules, &request(line, changes)).expect_err(reason);
         assert_eq!((refusal.status, refusal.reason.as_str()), (status, reason));
         let response = String::from_utf8(refusal.response()).unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{response}");
         assert!(response.contains("\r\nSec-Websocket-Version: 13\r\n"), "{response}");
     }
     for malformed in ["GET\r\n\r\n", "GET / HTTP/1.1\r\n no\r\n\r\n", "\x16\x03\r\n\r\n"] {
-        assert_eq!(rules.validate(malformed.as_bytes()).unwrap_err().status, bad);
+        assert_eq!(validate(&rules, malformed.as_bytes()).unwrap_err().status, bad);
     }
     let many: Vec<(&str, &str)> = vec![("X", "y"); MAX_HEADERS];
-    assert_eq!(rules.validate(&request("GET /", &many)).unwrap_err(), Refusal::too_large());
+    assert_eq!(validate(&rules, &request("GET /", &many)).unwrap_err(), Refusal::too_large());
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn browsers_are_recognised_by_their_user_agent() {
 #[test]
 fn the_request_path_selects_the_protocol() {
     let rules = rules(|o| o.mqtt.port = Port::from(1883));
-    let of = |line: &str| rules.validate(&request(line, &[])).unwrap();
+    let of = |line: &str| validate(&rules, &request(line, &[])).unwrap();
     for path in ["GET /", "GET /leafnode/x", "GET /any?to=/mqtt"] {
         assert_eq!(of(path).protocol, Protocol::Nats, "{path}");
     }
@@ -164,10 +168,10 @@ fn the_request_path_selects_the_protocol() {
     for (offer, named) in
         [("mqttv3.1, mqtt", Some("mqtt")), ("mqttv3.1", Some("mqttv3.1")), ("x", None)]
     {
-        let response = rules
-            .validate(&request("GET /mqtt", &[("Sec-WebSocket-Protocol", offer)]))
-            .unwrap()
-            .response;
+        let response =
+            validate(&rules, &request("GET /mqtt", &[("Sec-WebSocket-Protocol", offer)]))
+                .unwrap()
+                .response;
         let response = String::from_utf8_lossy(&response);
         assert_eq!(
             response.lines().find_map(|it| it.strip_prefix("Sec-Websocket-Protocol: ")),
