@@ -5,6 +5,12 @@
 //! the wrong type is an error that does not affect later fields. Invalid UTF-8 and unpaired
 //! surrogates become U+FFFD. Errors have the wording that operators know from the Go server's logs.
 //! Nothing here recurses: depth is bounded, and costs no stack.
+//!
+//! [`decode`] reads a flat object by a table of fields. [`Object`] reads nested objects by name.
+
+mod object;
+
+pub use object::{Json, Object};
 
 use crate::compat::quote::quote;
 use serde::Serialize;
@@ -82,6 +88,19 @@ impl JsonError {
         JsonError { text, at: None, cut: false }
     }
 
+    fn not_an_object(found: &str, package: &str, name: &str) -> JsonError {
+        JsonError::new(format!(
+            "json: cannot unmarshal {found} into Go value of type {package}.{name}"
+        ))
+    }
+
+    /// Creates the error for a value that does not fit the type `wanted` of the field at `place`.
+    pub fn wrong_type(found: &str, place: &str, wanted: &str) -> JsonError {
+        JsonError::new(format!(
+            "json: cannot unmarshal {found} into Go struct field {place} of type {wanted}"
+        ))
+    }
+
     /// The number of bytes read, including the invalid byte; `None` if the text is valid JSON of
     /// the wrong type.
     pub fn read(&self) -> Option<usize> {
@@ -114,9 +133,7 @@ pub fn decode(
         return Ok(());
     }
     if found != "object" {
-        return Err(JsonError::new(format!(
-            "json: cannot unmarshal {found} into Go value of type server.{name}"
-        )));
+        return Err(JsonError::not_an_object(found, "server", name));
     }
 
     let mut wrong = FirstTypeError(None);
@@ -144,11 +161,7 @@ struct FirstTypeError(Option<JsonError>);
 
 impl FirstTypeError {
     fn record(&mut self, found: &str, place: &str, wanted: &str) {
-        self.0.get_or_insert_with(|| {
-            JsonError::new(format!(
-                "json: cannot unmarshal {found} into Go struct field {place} of type {wanted}"
-            ))
-        });
+        self.0.get_or_insert_with(|| JsonError::wrong_type(found, place, wanted));
     }
 }
 

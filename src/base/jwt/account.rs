@@ -3,17 +3,16 @@
 use super::EncodeError;
 use super::check::{self, Issues};
 use super::import_export::{Export, Import, validate_exports, validate_imports};
-use super::json::Object;
 use super::token::Token;
 use super::user::{Permissions, UNLIMITED, UserPermissions};
 use super::{Base, ClaimsKind, DecodeError, Nats, encode_as, tags};
 use crate::format::is_default;
 use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::json_read::{Json, JsonError, Object};
 use parser::compat::quote::quote;
 use serde::ser::SerializeSeq;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Limits of JetStream, or of one of its tiers. A storage limit of 0 allows no storage.
@@ -137,8 +136,8 @@ impl Limits {
         };
 
         if version > 1 {
-            for (tier, value) in object.object("tiered_limits")?.members().into_iter().flatten() {
-                let value = Object::of(value, "JetStreamLimits")?;
+            for (tier, value) in object.object("tiered_limits")?.members() {
+                let value = Object::of(*value, "JetStreamLimits")?;
                 limits.tiers.insert(tier.clone(), JetStreamLimits::read(&value)?);
             }
             let flat = JetStreamLimits::read(object)?;
@@ -181,23 +180,19 @@ fn write_signing_keys<S: Serializer>(keys: &SigningKeys, serializer: S) -> Resul
 fn read_signing_keys(object: &Object<'_>) -> Result<SigningKeys, DecodeError> {
     let mut keys = SigningKeys::new();
     for item in object.array("signing_keys")?.unwrap_or_default() {
-        match item {
-            Value::String(key) => {
-                keys.insert(key.clone(), None);
+        if let Some(key) = item.text() {
+            keys.insert(key, None);
+        } else if item.is_object() {
+            let scope = Object::of(item, "UserScope")?;
+            if scope.value("kind").and_then(Json::text).as_deref() != Some("user_scope") {
+                let kind = scope.value("type").and_then(Json::text);
+                return Err(DecodeError::Scope(kind.unwrap_or_else(|| "%!q(<nil>)".to_owned())));
             }
-            Value::Object(_) => {
-                let scope = Object::of(item, "UserScope")?;
-                if scope.value("kind").and_then(Value::as_str) != Some("user_scope") {
-                    let kind = scope.value("type").and_then(Value::as_str).unwrap_or("%!q(<nil>)");
-                    return Err(DecodeError::other(format!("unknown signing key scope {kind}")));
-                }
-                let key = scope.text("key")?;
-                let template = UserPermissions::read(&scope.object("template")?, UNLIMITED)?;
-                let role = scope.text("role")?;
-                let description = scope.text("description")?;
-                keys.insert(key.clone(), Some(Scope { key, role, template, description }));
-            }
-            _ => {}
+            let key = scope.text("key")?;
+            let template = UserPermissions::read(&scope.object("template")?, UNLIMITED)?;
+            let role = scope.text("role")?;
+            let description = scope.text("description")?;
+            keys.insert(key.clone(), Some(Scope { key, role, template, description }));
         }
     }
     Ok(keys)
@@ -381,7 +376,7 @@ impl Serialize for AccountClaims {
 fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>, DecodeError> {
     let mut mappings = BTreeMap::new();
     let object = nats.object("mappings")?;
-    for source in object.members().into_iter().flat_map(serde_json::Map::keys) {
+    for source in object.members().keys() {
         let mut destinations = Vec::new();
         // Member lookups ignore case, but prefer an exact match. `source` is one of the object's
         // own keys, so the lookup finds exactly that member.
@@ -389,10 +384,8 @@ fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>,
             let mapping = Object::of(item, "WeightedMapping")?;
             let weight = mapping.integer("weight")?;
             if !(0..=255).contains(&weight) {
-                return Err(DecodeError::other(format!(
-                    "json: cannot unmarshal number {weight} into Go struct field \
-                     WeightedMapping.weight of type uint8"
-                )));
+                let found = format!("number {weight}");
+                return Err(JsonError::wrong_type(&found, "WeightedMapping.weight", "uint8").into());
             }
             let subject = mapping.text("subject")?;
             let cluster = mapping.text("cluster")?;

@@ -2,11 +2,11 @@
 
 use super::EncodeError;
 use super::check::Issues;
-use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as};
 use crate::format::is_default;
 use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::json_read::Object;
 use serde::Serialize;
 
 /// The server that sends an authorization request.

@@ -2,15 +2,14 @@
 
 use super::EncodeError;
 use super::check::{self, Issues};
-use super::json::Object;
 use super::overlaps::overlaps;
 use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
 use crate::format::is_default;
 use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::json_read::{Json, JsonError, Object};
 use parser::compat::quote::quote;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The kind of an export, import or activation: stream or service.
@@ -28,14 +27,12 @@ pub enum ExportKind {
 
 impl ExportKind {
     fn read(object: &Object<'_>, field: &str) -> Result<ExportKind, DecodeError> {
-        match object.member(field) {
-            None => Ok(ExportKind::Unknown),
-            Some(Value::String(text)) if text == "stream" => Ok(ExportKind::Stream),
-            Some(Value::String(text)) if text == "service" => Ok(ExportKind::Service),
-            Some(other) => {
-                let text = other.as_str().unwrap_or_default();
-                Err(DecodeError::other(format!("unknown export type {}", quote(text))))
-            }
+        let Some(member) = object.member(field) else { return Ok(ExportKind::Unknown) };
+        let text = member.text().unwrap_or_default();
+        match text.as_str() {
+            "stream" => Ok(ExportKind::Stream),
+            "service" => Ok(ExportKind::Service),
+            _ => Err(DecodeError::ExportKind(text)),
         }
     }
 
@@ -118,12 +115,12 @@ pub struct Export {
 }
 
 impl Export {
-    pub(super) fn read(value: &Value) -> Result<Export, DecodeError> {
+    pub(super) fn read(value: Json<'_>) -> Result<Export, DecodeError> {
         let object = Object::of(value, "Export")?;
         let latency = object.optional("service_latency", |latency| {
             let by_headers = latency
                 .value("sampling")
-                .and_then(Value::as_str)
+                .and_then(Json::text)
                 .is_some_and(|text| text.eq_ignore_ascii_case("headers"));
             let sampling = if by_headers { 0 } else { latency.integer("sampling")? };
             Ok(Latency { sampling, results: latency.text("results")? })
@@ -131,10 +128,10 @@ impl Export {
 
         let position = object.integer("account_token_position")?;
         if position < 0 {
-            return Err(DecodeError::other(format!(
-                "json: cannot unmarshal number {position} into Go struct field \
-                 Export.account_token_position of type uint"
-            )));
+            let found = format!("number {position}");
+            return Err(
+                JsonError::wrong_type(&found, "Export.account_token_position", "uint").into()
+            );
         }
 
         Ok(Export {
@@ -293,7 +290,7 @@ pub struct Import {
 }
 
 impl Import {
-    pub(super) fn read(value: &Value) -> Result<Import, DecodeError> {
+    pub(super) fn read(value: Json<'_>) -> Result<Import, DecodeError> {
         let object = Object::of(value, "Import")?;
         Ok(Import {
             is_null: value.is_null(),

@@ -574,7 +574,7 @@ fn generic_claims_preserve_their_data() {
     let claims = json!({"iss": me, "sub": me, "nats": {"accounts": ["A1"]}});
     let token = sign(&operator, NEW, &claims);
     let generic = decode_generic(&token).unwrap();
-    assert_eq!(generic.data["accounts"], json!(["A1"]));
+    assert_eq!(generic.member("accounts").unwrap().as_bytes(), br#"["A1"]"#);
     assert_eq!(generic.base.issuer, generic.base.subject);
     assert!(decode_generic(&sign(&KeyPair::new_operator(), NEW, &claims)).is_err());
 }

@@ -2,14 +2,13 @@
 
 use super::EncodeError;
 use super::check::{self, Issues};
-use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
 use crate::format::is_default;
 use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::json_read::{Json, JsonError, Object};
 use parser::compat::quote::quote;
 use serde::Serialize;
-use serde_json::Value;
 
 /// No limit.
 pub const UNLIMITED: i64 = -1;
@@ -172,7 +171,7 @@ impl UserPermissions {
     /// Reads permissions and limits. A missing limit becomes `default`.
     pub(super) fn read(object: &Object<'_>, default: i64) -> Result<UserPermissions, DecodeError> {
         let times = object.array("times")?.map(|items| {
-            let ranges = items.iter().map(|item| {
+            let ranges = items.into_iter().map(|item| {
                 let range = Object::of(item, "TimeRange")?;
                 Ok(TimeRange { start: range.text("start")?, end: range.text("end")? })
             });
@@ -221,8 +220,8 @@ impl UserPermissions {
 }
 
 /// An array, or a text with commas.
-fn sources(object: &Object<'_>) -> Result<Option<Vec<String>>, DecodeError> {
-    let Some(Value::String(text)) = object.value("src") else { return object.texts("src") };
+fn sources(object: &Object<'_>) -> Result<Option<Vec<String>>, JsonError> {
+    let Some(text) = object.value("src").and_then(Json::text) else { return object.texts("src") };
     let mut list: Vec<String> = Vec::new();
     for part in text.to_lowercase().split(',').map(str::trim) {
         if !part.is_empty() && !list.iter().any(|other| other == part) {

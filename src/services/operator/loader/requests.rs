@@ -12,6 +12,7 @@ use nats_core::delivery::Kind;
 use nats_core::events::ServerInfo;
 use nats_core::internal::SubscribeOptions;
 use nats_core::internal::{OutgoingMessage, ReceivedMessage};
+use parser::compat::json_read::Json;
 use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
@@ -448,18 +449,18 @@ impl AccountLoader {
             return (by, refuse("not trusted"));
         }
 
-        let Some(list) = claims.data.get("accounts").and_then(serde_json::Value::as_array) else {
+        let Some(list) = claims.member("accounts").and_then(Json::elements) else {
             return (by, refuse("malformed request"));
         };
         let system = self.server.core().system_account_name();
         let mut accounts = Vec::new();
         for entry in list {
-            let account = entry.as_str().filter(|a| nkey::is_public(KeyType::Account, a));
+            let account = entry.text().filter(|a| nkey::is_public(KeyType::Account, a));
             let Some(account) = account else { return (by, refuse("malformed request")) };
             if account == system {
                 return (by, refuse("not allowed to delete system account"));
             }
-            accounts.push(account.to_owned());
+            accounts.push(account);
         }
         (by, Ok(accounts))
     }
