@@ -2,8 +2,8 @@
 
 use crate::advertise::join_host_port;
 use crate::config::options::listen::Port;
-use crate::lookup::lookup;
-use crate::process::errno::{error_text, lookup_error_text};
+use crate::lookup::{LookupError, lookup};
+use crate::process::errno::error_text;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::fmt;
 use std::io;
@@ -25,7 +25,7 @@ enum Reason {
     /// The port number is out of range.
     Port,
     /// The host has no address.
-    Lookup(io::Error),
+    Lookup(LookupError),
     /// A system call failed. The string is the call's name, which precedes the error in the
     /// message.
     System(&'static str, io::Error),
@@ -61,7 +61,7 @@ impl fmt::Display for ListenError {
         match &self.reason {
             Reason::Port => write!(f, "listen tcp: address {}: invalid port", self.port),
             Reason::Lookup(error) => {
-                write!(f, "listen tcp: lookup {}: {}", self.host, lookup_error_text(error))
+                write!(f, "listen tcp: lookup {}: {error}", self.host)
             }
             Reason::System(step, error) => {
                 write!(f, "listen tcp {}: {step}{}", self.address(), error_text(error))
@@ -98,10 +98,7 @@ pub fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), Liste
             .or_else(|_| open(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), number), false))
     } else {
         lookup(&host_port(bare, number))
-            .and_then(|addresses| {
-                let none = || io::Error::new(io::ErrorKind::NotFound, "no such host");
-                preferred_address(addresses).ok_or_else(none)
-            })
+            .and_then(|addresses| preferred_address(addresses).ok_or(LookupError::NotFound))
             .map_err(Reason::Lookup)
             .and_then(|address| open(address, false))
     };

@@ -80,7 +80,9 @@ fn parse_url(text: &str) -> Result<Url> {
 fn connect_to(url: &Url, options: &ServerArguments, timeout: Duration) -> Result<LoggedIn> {
     let wait = timeout.min(CONNECT_TIMEOUT);
     let mut socket = Err(io::Error::other("the host has no address"));
-    for address in nats_base::lookup::lookup(&url.host).map_err(unavailable)? {
+    for address in
+        nats_base::lookup::lookup(&url.host).map_err(|error| unavailable(error.into()))?
+    {
         socket = socket.or_else(|_| TcpStream::connect_timeout(&address, wait));
     }
     let socket = socket.map_err(unavailable)?;

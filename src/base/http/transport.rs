@@ -34,7 +34,7 @@ impl Resolver for Lookup {
     fn resolve(&self, uri: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
         let parts = uri.scheme().zip(uri.authority());
         let address = parts.and_then(|(scheme, host)| DefaultResolver::host_and_port(scheme, host));
-        let found = lookup(&address.ok_or(Error::HostNotFound)?)?;
+        let found = lookup(&address.ok_or(Error::HostNotFound)?).map_err(io::Error::from)?;
         let mut addresses = self.empty();
         alternate_families(found).into_iter().take(MAX_ADDRESSES).for_each(|it| addresses.push(it));
         Ok(addresses)

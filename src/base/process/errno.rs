@@ -139,14 +139,6 @@ const KNOWN: &[(i32, &str)] = &[
     (libc::ECANCELED, "operation canceled"),
 ];
 
-/// Describes a failed name lookup in the Go server's words. The standard library gives the
-/// resolver's error only as text.
-pub fn lookup_error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    let text = text.rsplit(": ").next().unwrap_or_default();
-    if crate::lookup::is_not_found(error) { "no such host".to_owned() } else { text.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,6 @@ use nats_base::advertise::parse_host_port;
 use nats_base::config::options::Options;
 use nats_base::config::url::{AddressError, Url, split_host_port};
 use nats_base::lookup::lookup;
-use nats_base::process::errno::lookup_error_text;
 use nats_base::process::host::interface_addresses;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -58,7 +57,7 @@ pub(crate) fn resolve(
 ) -> Result<Vec<SocketAddr>, DialError> {
     let (host, _) = split_host_port(address)?;
     let mut found = lookup(address)
-        .map_err(|e| DialError::Lookup { host: host.to_owned(), reason: lookup_error_text(&e) })?;
+        .map_err(|e| DialError::Lookup { host: host.to_owned(), reason: e.to_string() })?;
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
         if found.is_empty() {
