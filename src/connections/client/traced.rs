@@ -1,6 +1,7 @@
 //! Publishes messages that request a message trace.
 
-use super::{Client, PublishRefusal};
+use super::Client;
+use super::publish::PublishRefusal;
 use eventloop::{Input, Io};
 use nats_core::account::TrafficBatch;
 use nats_core::delivery::{Fanout, Kind, Origin, OwnedMessage};
