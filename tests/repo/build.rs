@@ -37,3 +37,29 @@ fn editing_the_manual_recompiles_no_crate_below_the_root_package() {
     files.retain(|file| depends_on_a_page(&fs::read_to_string(file).expect("text")));
     assert!(files.is_empty(), "pass the page down in src/server/build_output.rs: {files:#?}");
 }
+
+#[test]
+fn a_release_build_compiles_no_simulator() {
+    const MODULES: [&str; 4] = ["sim", "simulation", "simulator", "test_cluster"];
+    const GATES: [&str; 2] = ["#[cfg(test)]", "#[cfg(any(test, debug_assertions))]"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let files = ["jetstream", "cluster", "src"].map(|folder| files_below(&root.join(folder)));
+
+    let mut simulators = 0;
+    for file in files.iter().flatten() {
+        if file.strip_prefix(root).expect("a prefix").iter().any(|part| part == "tests") {
+            continue;
+        }
+        let text = fs::read_to_string(file).expect("text");
+        let lines: Vec<&str> = text.lines().collect();
+        for (number, line) in lines.iter().enumerate() {
+            if MODULES.iter().any(|name| line.ends_with(&format!("mod {name};"))) {
+                let above = lines[..number].iter().rev();
+                let mut attributes = above.take_while(|it| !it.is_empty() && !it.ends_with(';'));
+                assert!(attributes.any(|it| GATES.contains(it)), "{}: {line}", file.display());
+                simulators += 1;
+            }
+        }
+    }
+    assert!(simulators >= 4, "{simulators} simulators");
+}

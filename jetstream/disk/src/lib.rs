@@ -16,7 +16,8 @@
 //!
 //! [`RealDisk`] is the operating system's file system; `SimDisk` is a deterministic model of one
 //! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at
-//! a chosen call. Crash tests run the stores on the model.
+//! a chosen call. Crash tests run the stores on the model, which exists only in builds with debug
+//! assertions.
 //! [`JournaledDisk`] wraps either, and lets small [`DiskJob`]s share one sync.
 //!
 //! Callers rely on these guarantees only:
@@ -37,6 +38,7 @@ mod name;
 mod overlay;
 mod real;
 mod side_file;
+#[cfg(any(test, debug_assertions))]
 mod sim;
 
 use std::ffi::OsStr;
@@ -59,6 +61,7 @@ pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
 pub use overlay::{OverlayDisk, Scratch};
 pub use real::RealDisk;
 pub use side_file::SideFile;
+#[cfg(any(test, debug_assertions))]
 pub use sim::{Fault, SimDisk, SyncCounts};
 
 /// The only entry of a store directory that the Go server does not treat as an account. The Go
