@@ -1,5 +1,7 @@
 //! The rules of ARCHITECTURE.md on dependencies that Cargo does not enforce.
 
+use super::paths::paths;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 fn source() -> PathBuf {
@@ -68,28 +70,103 @@ fn only_the_platform_crate_reads_proc_and_sys() {
     }
 }
 
-/// The folders of `cluster/src/shard`, from the bottom up.
-const SHARD_LAYERS: [&str; 7] =
-    ["groups", "requests", "replica", "assets", "meta", "monitor", "api"];
+/// Returns the module path of a file below a crate's `src`.
+fn module_of(file: &str) -> Vec<&str> {
+    file.trim_end_matches(".rs").split('/').filter(|it| !["mod", "lib"].contains(it)).collect()
+}
 
-#[test]
-fn the_folders_of_a_clustered_shard_depend_on_each_other_in_one_direction() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/src/shard");
-    let mut wrong = Vec::new();
-    for (layer, name) in SHARD_LAYERS.iter().enumerate() {
-        for (path, text) in files(&root.join(name)) {
-            let product = text.lines().take_while(|line| !line.ends_with("mod tests {"));
-            for line in product.filter(|line| !line.trim_start().starts_with("//")) {
-                let paths = ["crate::shard::", "super::"].map(|start| line.split(start).skip(1));
-                let points_up = paths.into_iter().flatten().any(|rest| {
-                    let mut items = rest.split(['{', ',']).map(|item| identifier(item.trim()));
-                    items.any(|item| SHARD_LAYERS[layer + 1..].contains(&item))
-                });
-                wrong.extend(points_up.then(|| format!("{}: {line}", path.display())));
+/// Returns the files whose items each file of a crate names. `sources` has the text of each file, by
+/// its path below `src`. A path through a re-export counts for the file that has the re-export.
+fn imports(sources: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>> {
+    let modules: BTreeMap<_, _> = sources.keys().map(|it| (module_of(it), it.as_str())).collect();
+    // `lib.rs` re-exports modules of lower crates, which cannot lead back into this crate.
+    let lower = sources["lib.rs"].lines().filter_map(|line| line.strip_prefix("pub use cluster_"));
+    let lower: Vec<&str> =
+        lower.filter_map(|it| it.rsplit([' ', ':']).next()).map(identifier).collect();
+    let target = |file: &str, path: &[&str]| {
+        let mut module = module_of(file);
+        let is_child = modules.contains_key(&[&module[..], &path[..1]].concat());
+        if !is_child && !["crate", "super", "self"].contains(&path[0]) {
+            return None;
+        }
+        for segment in path {
+            match *segment {
+                "crate" => module.clear(),
+                "super" => drop(module.pop()),
+                "self" => {}
+                name => module.push(name),
             }
         }
+        if module.first().is_some_and(|top| lower.contains(top)) {
+            return None;
+        }
+        let mut prefixes = (0..=module.len()).rev().map(|len| &module[..len]);
+        prefixes
+            .find_map(|prefix| modules.iter().find(|(it, _)| *it == prefix))
+            .map(|(_, file)| *file)
+    };
+
+    let mut found = BTreeMap::new();
+    for (file, text) in sources {
+        let product = text.lines().take_while(|line| *line != "mod tests {");
+        let code: Vec<&str> = product.filter(|line| !line.trim_start().starts_with("//")).collect();
+        let code = code.join("\n").replace("pub(in crate::shard)", "");
+        found.insert(
+            file.as_str(),
+            paths(&code).iter().filter_map(|path| target(file, path)).collect(),
+        );
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    found
+}
+
+/// Lists the imports from one folder into another that are part of a cycle.
+fn cycles_across_folders(sources: &BTreeMap<String, String>) -> Vec<String> {
+    let imports = imports(sources);
+    let leads_to = |from: &str, to: &str| {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
+        while let Some(file) = open.pop() {
+            open.extend(imports[file].iter().filter(|next| seen.insert(**next)));
+        }
+        seen.contains(to)
+    };
+
+    let mut wrong = Vec::new();
+    for (file, targets) in &imports {
+        let outside =
+            targets.iter().filter(|it| Path::new(it).parent() != Path::new(file).parent());
+        wrong.extend(outside.filter(|it| leads_to(it, file)).map(|it| format!("{file} uses {it}")));
+    }
+    wrong
+}
+
+#[test]
+fn no_import_cycle_of_the_cluster_spans_two_folders() {
+    for dir in ["cluster/src", "cluster/meta/src", "cluster/replication/src"] {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
+        let name =
+            |path: &Path| path.strip_prefix(&root).expect("a file below").display().to_string();
+        let mut sources: BTreeMap<_, _> =
+            files(&root).into_iter().map(|(path, text)| (name(&path), text)).collect();
+        sources.retain(|file, _| !module_of(file).contains(&"tests"));
+        let wrong = cycles_across_folders(&sources);
+        assert!(wrong.is_empty(), "{dir}:\n{}", wrong.join("\n"));
+    }
+}
+
+#[test]
+fn a_cycle_is_found_through_a_shared_file_and_through_a_re_export() {
+    for (lib, context, is_cycle) in [
+        ("", "", false),
+        ("", "use crate::{other::A, replica::{self, Work}};", true),
+        ("", "fn a() { super::replica::b() }", true),
+        ("pub use replica::Work;", "use crate::Work;", true),
+        ("pub use replica::Work;", "// use crate::Work;\nmod tests {\nuse crate::Work;", false),
+    ] {
+        let replica = "use crate::context::Context;";
+        let sources = [("lib.rs", lib), ("context.rs", context), ("replica/mod.rs", replica)];
+        let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned())).into();
+        assert_eq!(!cycles_across_folders(&sources).is_empty(), is_cycle, "{context}");
+    }
 }
 
 /// Links would not learn of a subscription that other code adds to a sublist directly

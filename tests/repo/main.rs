@@ -6,6 +6,7 @@ mod documents;
 mod layers;
 mod packaging;
 mod parity;
+mod paths;
 mod store_layers;
 mod structure;
 mod sweep;
