@@ -79,7 +79,7 @@ fn leave(u: &mut Unstructured<'_>) -> Result<Work> {
 /// Generates a request of a connected client.
 fn wish(u: &mut Unstructured<'_>) -> Result<Work> {
     if u.ratio(1, 4)? {
-        return Ok(Work::Unsubscribe(vec!["a".to_owned(), "a.>".to_owned()]));
+        return Ok(Work::Unsubscribe(vec!["a".to_owned(), "a.>".to_owned()], Default::default()));
     }
     let filter = |u: &mut Unstructured<'_>| -> Result<RequestedFilter> {
         Ok(RequestedFilter {
@@ -123,7 +123,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                         Outcome::Subscribed { .. } | Outcome::Retained { .. } => {
                             State::TakesRetained
                         }
-                        Outcome::AckFloors(_) => continue,
+                        Outcome::AckFloors(_) | Outcome::Retired(_) => continue,
                         _ => {
                             gone.push(connection);
                             continue;

@@ -20,11 +20,13 @@ mod pulls;
 mod queues;
 mod replies;
 mod routed_replies;
+mod shares;
 mod subjects;
 
 pub use acknowledgements::reaches_consumer_leader;
 pub(crate) use admission::{is_admitted, may_enter};
 pub use owned::OwnedMessage;
+pub use shares::LiveShares;
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::account::{Account, TrafficBatch};
@@ -45,6 +47,7 @@ use jetstream_api::consumer::subjects::is_pull_with_any_prefix;
 use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::{QueueLookups, device_with_room};
+use std::borrow::Borrow;
 use std::sync::Arc;
 use subjects::Listener;
 
@@ -117,6 +120,9 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups that the sending server has chosen. Used only for messages from links.
     pub queues: &'a [&'a [u8]],
+    /// The sending server does not know [shares](crate::shares), so a name in `queues` stands for
+    /// all shares of that name too.
+    pub has_plain_names: bool,
     /// How many times the message was forwarded only to reach a member of `queues`. Only a route or
     /// a hub that this server dialed may set this count, because a tenant's leafnode could use it
     /// to hide its messages from streams and plain subscribers.
@@ -166,6 +172,7 @@ impl Origin<'_> {
             spoke: false,
             cluster: b"",
             queues: &[],
+            has_plain_names: false,
             detours: Detours::default(),
             redirected: false,
             mapped: false,
@@ -362,6 +369,8 @@ pub struct Fanout {
     pub tracer: Option<Box<Tracer>>,
     /// The bytes of the current message that were converted for each MQTT connection.
     pub conversions: Conversions,
+    /// The shares that have got the live copy of the current message.
+    pub live_shares: LiveShares,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already
@@ -390,6 +399,7 @@ impl Fanout {
             trace: false,
             tracer: None,
             conversions: Conversions::default(),
+            live_shares: LiveShares::default(),
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
             forwarded: ForwardedTraffic::default(),
@@ -683,18 +693,16 @@ impl Fanout {
 
         if !matched.queues().is_empty() {
             let lookups = QueueLookups::new(origin.queues, matched.plain());
-            for group in matched.queues() {
-                any |= self.serve_queue_group(
-                    stager,
-                    account,
-                    &lookups,
-                    group,
-                    origin,
-                    message,
-                    &mut *share,
-                    &mut links,
-                );
-            }
+            any |= self.serve_queue_groups(
+                stager,
+                account,
+                &lookups,
+                matched.queues(),
+                origin,
+                message,
+                &mut *share,
+                &mut links,
+            );
         }
 
         if let Some(way) = way_back.as_ref()
@@ -713,46 +721,81 @@ impl Fanout {
         DeliveryOutcome { any }
     }
 
-    /// Delivers the message to one member of a queue group. Returns whether a member takes it.
+    /// Returns whether all matching queue groups get the message. A message from a link goes only
+    /// to the groups that the sending server chose. That choice does not apply after a service
+    /// import, or after this server has stripped a routing prefix, because it was made for the
+    /// original account and subject.
+    #[inline]
+    fn takes_all_groups(&self, origin: &Origin<'_>) -> bool {
+        !matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf)
+            || origin.redirected
+            || !self.hops.is_empty()
+            || (origin.mapped && origin.queues.is_empty())
+    }
+
+    /// Delivers the message to one member of each queue group. Returns whether any member takes it.
     #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be destructured.
-    fn serve_queue_group<'m>(
+    #[inline]
+    fn serve_queue_groups<'m>(
         &mut self,
         stager: &mut Stager,
         account: &Account,
         lookups: &QueueLookups<'_>,
-        group: &'m ::sublist::QueueGroup<Arc<Subscription>>,
+        groups: &'m [::sublist::QueueGroup<Arc<Subscription>>],
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
         links: &mut LinkTargets<'m>,
     ) -> bool {
-        let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
-        // A message from a link goes only to the queue groups that the sending server chose. That
-        // choice does not apply after a service import, or after this server has stripped a routing
-        // prefix, because it was made for the original account and subject.
-        let chosen = from_link && !origin.redirected && self.hops.is_empty();
-        let all_count = origin.mapped && origin.queues.is_empty();
-        if chosen && !all_count && !lookups.is_chosen(group.name()) {
-            return false;
+        let takes_all = self.takes_all_groups(origin);
+        if (takes_all || origin.has_plain_names) && shares::has_shares(groups) {
+            return self
+                .serve_shares(stager, account, lookups, groups, origin, message, share, links);
         }
 
-        let members = group.members();
+        let mut any = false;
+        for group in groups.iter().filter(|group| takes_all || lookups.is_chosen(group.name())) {
+            let members = group.members();
+            let served =
+                self.serve_member(stager, account, lookups, members, origin, message, &mut *share);
+            if let Some(member) = served {
+                add_link(links, member, Some(group.name()), origin);
+                any = true;
+            }
+        }
+        any
+    }
+
+    /// Chooses one of the members of a queue group, and returns it. A local member has got the
+    /// message by then. For a member behind a link, the caller must add the link to the targets.
+    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be destructured.
+    fn serve_member<'m, M: Borrow<Arc<Subscription>>>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        lookups: &QueueLookups<'_>,
+        members: &'m [M],
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Option<&'m M> {
         let exports = self.hops.is_empty();
         let start = self.pick(members.len());
         // If the chosen member is a local client, use it without comparing the members.
         let mut refused = None;
-        if let Some(first) = members.get(start)
+        if let Some(member) = members.get(start)
+            && let first = member.borrow()
             && let Destination::Client(client) = &first.to
         {
             if self.serve_client(stager, account, first, client, origin, message, &mut *share) {
-                return true;
+                return Some(member);
             }
             refused = Some(first);
         }
 
         let seed = self.random;
         let mut has_searched = false;
-        let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
+        let mut deliver = |sub: &'m Arc<Subscription>| match &sub.to {
             _ if refused.is_some_and(|refused| Arc::ptr_eq(refused, sub)) => false,
             Destination::Client(client) => {
                 self.serve_client(stager, account, sub, client, origin, message, &mut *share)
@@ -778,6 +821,7 @@ impl Fanout {
 
         let source = origin.source();
         let detours = origin.detours;
+        let mut last_tried = None;
         match serve_group(
             &source,
             members,
@@ -785,21 +829,22 @@ impl Fanout {
             seed,
             |sub| {
                 steps::add(1);
+                let sub = sub.borrow();
                 let mut member = lookups.member(sub, message, exports);
                 member.denied |= detours.is_groups_only() && lookups.bars_detour(sub, detours);
                 member
             },
-            deliver,
-            |sub| lookups.bars_detour(sub, detours),
+            |sub| {
+                last_tried = Some(sub);
+                deliver(sub.borrow())
+            },
+            |sub| lookups.bars_detour(sub.borrow(), detours),
         ) {
-            QueueReceiver::Here => true,
-            QueueReceiver::Nobody => false,
-            QueueReceiver::There(sub) => {
-                // The link is served later; assume that it accepts the message, since its
-                // subscription is in the sublist.
-                add_link(links, sub, Some(group.name()), origin);
-                true
-            }
+            QueueReceiver::Here => last_tried,
+            QueueReceiver::Nobody => None,
+            // The link is served later; assume that it accepts the message, since its subscription
+            // is in the sublist.
+            QueueReceiver::There(sub) => Some(sub),
         }
     }
 

@@ -38,4 +38,5 @@ pub mod latency;
 pub mod message_trace;
 pub mod peers;
 pub mod server;
+pub mod shares;
 pub mod subscription;

@@ -3,7 +3,7 @@
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use serde_json::{Value, json};
 use support::harness::{Cluster, Layout, eventually};
-use support::mqtt_wire::{Device, Hello, Message};
+use support::mqtt_wire::{Device, Hello, Message, take_jobs};
 
 fn start(size: usize, options: &str) -> Cluster {
     let extra = format!("mqtt {{ listen: \"127.0.0.1:-1\"\n {options} }}");
@@ -254,4 +254,44 @@ fn the_will_of_a_connection_precedes_the_messages_of_its_successor_on_another_se
         new.leave();
     }
     expect_retained(&cluster, &["state/a", "state/b", "state/c"].map(|topic| (topic, "online")));
+}
+
+#[test]
+#[ignore = "long"]
+fn each_share_gets_each_message_once_whatever_the_servers_and_the_qos_of_its_members() {
+    const JOBS: usize = 36;
+    let cluster = start(3, "ack_wait: 1h, js_api_timeout: 30s");
+    let member = |n: usize, filter: &str, qos: u8| {
+        let mut device = connect(&cluster, n, &Hello::clean(&format!("{filter}-{n}")));
+        assert_eq!(device.subscribe(&[(&format!("$share/app/{filter}"), qos)]), [qos]);
+        device
+    };
+    let mut shares = [
+        [member(0, "a/#", 0), member(1, "a/#", 1)],
+        [member(1, "a/+", 0), member(2, "a/+", 0)],
+        [member(1, "+/t", 1), member(2, "+/t", 0)],
+    ];
+    // A route carries a server's subscriptions before its later messages.
+    let mut publishers = [0, 1, 2].map(|n| connect(&cluster, n, &Hello::clean(&format!("p{n}"))));
+    for n in 0..3 {
+        let mut witness = connect(&cluster, n, &Hello::clean(&format!("witness{n}")));
+        witness.subscribe(&[(&format!("ready/{n}"), 0)]);
+        for (from, publisher) in publishers.iter_mut().enumerate() {
+            eventually("the interest of a server", || {
+                publisher.publish(&format!("ready/{n}"), 0, false, &from.to_string());
+                let has_come =
+                    |(_, body): &(u8, Vec<u8>)| body.ends_with(from.to_string().as_bytes());
+                if witness.drain().iter().any(has_come) { Ok(()) } else { Err("none".to_owned()) }
+            });
+        }
+    }
+
+    for qos in [0, 1, 2] {
+        (0..JOBS).for_each(|job| publishers[job % 3].publish("a/t", qos, false, &job.to_string()));
+        for members in &mut shares {
+            assert!(take_jobs(members, 0..JOBS).iter().all(|jobs| !jobs.is_empty()));
+        }
+        cluster.client(0).wait_for_messages("$MQTT_msgs", 0);
+        shares.iter_mut().flatten().for_each(Device::expect_nothing);
+    }
 }

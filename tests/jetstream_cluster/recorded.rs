@@ -94,10 +94,11 @@ fn mqtt_5_sessions_of_version_0_4_keep_their_packet_ids_and_their_shared_backlog
     }
 
     let mut worker = resume(&server, "worker2");
-    let mut jobs = [(); 3].map(|()| worker.receive());
+    let mut jobs = [(); 4].map(|()| worker.receive());
     jobs.sort_by(|a, b| a.payload.cmp(&b.payload));
-    for (job, payload) in jobs.iter().zip(["job1", "job2", "job3"]) {
-        assert_eq!(job.brief(), ("jobs/1", payload, 1));
+    let backlog = [("jobs/1", "job1"), ("jobs/1", "job2"), ("jobs/1", "job3"), ("jobs", "parent")];
+    for (job, (topic, payload)) in jobs.iter().zip(backlog) {
+        assert_eq!(job.brief(), (topic, payload, 1));
         assert_eq!(job.properties, user_property);
     }
     server.client(0).wait_for_messages("$MQTT_msgs", 0);
@@ -106,6 +107,9 @@ fn mqtt_5_sessions_of_version_0_4_keep_their_packet_ids_and_their_shared_backlog
     let mut other_worker = resume(&server, "worker1");
     holder.publish("jobs/1", 1, false, "job4");
     assert_eq!(other_worker.receive().brief(), ("jobs/1", "job4", 1));
+    holder.publish("jobs", 1, false, "job5");
+    assert_eq!(other_worker.receive().brief(), ("jobs", "job5", 1));
+    server.client(0).wait_for_messages("$MQTT_msgs", 0);
 }
 
 #[test]

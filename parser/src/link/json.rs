@@ -216,6 +216,8 @@ json_message! {
         /// subjects with a routing prefix, also through its imports, and it accepts messages that
         /// are for queue groups only.
         link_extensions: bool = "link_extensions" if set,
+        /// The server tells the queue groups of MQTT's shared subscriptions apart by their filters.
+        mqtt_shares: bool = "mqtt_shares" if set,
         /// The number of responses per request that `allow_responses` permits a leafnode: 0 for
         /// none, negative for any number. Only servers of this implementation send and read this
         /// field.
@@ -316,5 +318,7 @@ json_message! {
         proxy_sig: String = "proxy_sig" if set,
         /// See [`Info::link_extensions`].
         link_extensions: bool = "link_extensions" if set,
+        /// See [`Info::mqtt_shares`].
+        mqtt_shares: bool = "mqtt_shares" if set,
     }
 }

@@ -10,6 +10,7 @@ use nats_core::auth::ConnectOptions;
 use nats_core::auth::login::LoginTrigger;
 use nats_core::auth::read_permissions::PublishedMessage;
 use nats_core::delivery::Fanout;
+use nats_core::shares::plain_name;
 use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote_bytes;
 use std::sync::Arc;
@@ -132,31 +133,43 @@ impl Client {
         to: Destination,
         is_own: bool,
     ) -> Result<Arc<Subscription>, SubscribeError> {
-        let allowed = match is_own {
-            true => self.may_subscribe(subject, queue),
-            false => !self.is_denied(subject),
-        };
-        let quoted = quote_bytes(subject);
-        let shown = String::from_utf8_lossy(sid).into_owned();
-        if !allowed {
-            let text = format!("Subscription Violation - Subject {quoted}, SID {shown}");
-            return Err(SubscribeError::Forbidden(text));
-        }
-        if is_own && self.has_too_many_tokens(subject) {
-            let violation = "Subscription Violation Too Many Tokens";
-            let text = format!("{violation} - Subject {quoted}, SID {shown}");
-            return Err(SubscribeError::Forbidden(text));
-        }
-
+        self.check_subscription(subject, queue, sid, is_own)?;
         if self.is_at_subscription_limit() {
             return Err(SubscribeError::Failed("maximum subscriptions exceeded".to_owned()));
         }
 
         let sub = Arc::new(Subscription::new(subject, queue, sid, to));
         if !self.insert(&sub) {
+            let quoted = quote_bytes(subject);
             return Err(SubscribeError::Failed(format!("Invalid Subject {quoted}")));
         }
         Ok(sub)
+    }
+
+    /// Checks the permission for [`Client::add_subscription`].
+    ///
+    /// # Errors
+    /// A permission or the limit of tokens forbids the subscription.
+    pub(crate) fn check_subscription(
+        &self,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+        sid: &[u8],
+        is_own: bool,
+    ) -> Result<(), SubscribeError> {
+        let allowed = match is_own {
+            true => self.may_subscribe(subject, queue.map(plain_name)),
+            false => !self.is_denied(subject),
+        };
+        let violation = if !allowed {
+            "Subscription Violation"
+        } else if is_own && self.has_too_many_tokens(subject) {
+            "Subscription Violation Too Many Tokens"
+        } else {
+            return Ok(());
+        };
+        let (quoted, shown) = (quote_bytes(subject), String::from_utf8_lossy(sid));
+        Err(SubscribeError::Forbidden(format!("{violation} - Subject {quoted}, SID {shown}")))
     }
 
     /// Whether a deny rule forbids the client's user to subscribe to `subject`.

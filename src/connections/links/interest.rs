@@ -12,11 +12,12 @@
 //! messages after the interest. Messages pass between two batches only after they have waited for
 //! [`MAX_HELD_ROUNDS`] batches.
 
+use super::plain_groups::{Announcement, PlainGroups};
 use super::state::{LinkState, TIMER_SEND_INTEREST};
 use crate::server::ServerConnections;
 use crate::worker::ReactorMessage;
 use ::sublist::Subscription as _;
-use ::sublist::tally::Change;
+use ::sublist::tally::{Change, Counts};
 use cluster_links::interest::InterestKey;
 use eventloop::{Egress, Io};
 use nats_core::account::Account;
@@ -43,7 +44,7 @@ const RESEND_MS: u64 = 5;
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// Converts a subscription to the form that the link engines use.
-pub(crate) fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
+fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
     let (subject, queue) = (subscription.subject(), subscription.queue());
     InterestKey { subject, queue, origin: subscription.origin() }
 }
@@ -53,8 +54,44 @@ pub(crate) fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
 /// If a Go server has the subject in its cache, it counts a new queue group as one member until the
 /// next weight update. Go peers send an update for each member. This server merges a burst of
 /// updates into one line, so it sends that line twice.
-fn is_new_group(change: &Change<'_, Arc<Subscription>>) -> bool {
-    !change.known && change.counts.own > 1 && change.like.queue().is_some()
+fn is_new_group(change: &Announcement<'_>) -> bool {
+    !change.known && change.counts.own > 1 && change.what.queue.is_some()
+}
+
+/// An account whose interest a connection sends.
+struct FollowedAccount {
+    account: Arc<Account>,
+    follower: Follower,
+    /// `None` if the peer knows the extended names of shares.
+    plain_groups: Option<PlainGroups>,
+}
+
+impl FollowedAccount {
+    /// Passes unread changes to `encode`, which returns whether the peer now knows of the interest.
+    /// If `ends` is set, all interest counts as ended. Returns whether more changes remain.
+    fn read(
+        &mut self,
+        max: usize,
+        ends: bool,
+        mut encode: impl FnMut(&Account, Announcement<'_>) -> bool,
+    ) -> bool {
+        let FollowedAccount { account, follower, plain_groups } = self;
+        account.read_interest(follower, max, |Change { like, counts, known }| {
+            if ends && !known {
+                return false;
+            }
+            let counts = if ends { Counts::default() } else { counts };
+            let change = Announcement { what: subscribed(like), counts, known };
+            match plain_groups {
+                Some(groups) => groups.announce(change, |change| encode(account, change)),
+                None => encode(account, change),
+            }
+        })
+    }
+
+    fn unfollow(self) {
+        self.account.unfollow(self.follower);
+    }
 }
 
 /// The accounts with unread interest changes for one connection.
@@ -94,7 +131,8 @@ pub(crate) struct InterestSender {
     log: LinkLog,
     /// Gateways are sent no weights.
     sends_weights: bool,
-    followed: HashMap<u32, (Arc<Account>, Follower)>,
+    knows_shares: bool,
+    followed: HashMap<u32, FollowedAccount>,
     /// The accounts whose interest changes have not all been read yet.
     unread: Vec<u32>,
     /// Accounts whose whole interest is being resent.
@@ -117,6 +155,7 @@ impl InterestSender {
             limits: LinkLimits::new(server.core()),
             log: link.log.clone(),
             sends_weights: link.kind() != Kind::Gateway,
+            knows_shares: link.knows_shares,
             followed: HashMap::new(),
             unread: Vec::new(),
             repeated: HashSet::new(),
@@ -139,7 +178,9 @@ impl InterestSender {
         let changed = self.changed.clone();
         let id = account.id;
         let follower = account.follow(Arc::new(move || changed.add(id)));
-        self.followed.insert(id, (account.clone(), follower));
+        let plain_groups = (!self.knows_shares).then(PlainGroups::default);
+        self.followed
+            .insert(id, FollowedAccount { account: account.clone(), follower, plain_groups });
         self.initial.insert(id);
         true
     }
@@ -156,9 +197,8 @@ impl InterestSender {
             wanted(account)
                 && server.account(&account.name).is_some_and(|now| Arc::ptr_eq(&now, account))
         };
-        for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !stays(account))
-        {
-            account.unfollow(follower);
+        for (_, followed) in self.followed.extract_if(|_, it| !stays(&it.account)) {
+            followed.unfollow();
         }
 
         for account in server.accounts() {
@@ -169,28 +209,22 @@ impl InterestSender {
     }
 
     /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them.
-    /// `encode` appends the line for one subscription.
+    /// `encode` appends the line for a change, and returns whether the peer still knows the interest.
     pub(crate) fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
-        mut encode: impl FnMut(&Account, &Arc<Subscription>),
+        mut encode: impl FnMut(&Account, Announcement<'_>) -> bool,
     ) {
-        for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !wanted(account))
-        {
-            account.read_interest_again(&follower);
-            account.read_interest(&follower, usize::MAX, |change| {
-                if change.known {
-                    encode(&account, change.like);
-                }
-                false
-            });
-            account.unfollow(follower);
+        for (_, mut followed) in self.followed.extract_if(|_, it| !wanted(&it.account)) {
+            followed.account.read_interest_again(&followed.follower);
+            followed.read(usize::MAX, true, &mut encode);
+            followed.unfollow();
         }
     }
 
     /// Schedules all interest to be resent, for a peer that may have rejected some of it.
     pub(crate) fn repeat(&mut self) {
-        for (id, (account, follower)) in &self.followed {
+        for (id, FollowedAccount { account, follower, .. }) in &self.followed {
             account.read_interest_again(follower);
             self.repeated.insert(*id);
             self.unread.push(*id);
@@ -203,7 +237,7 @@ impl InterestSender {
     pub(crate) fn notify(
         &mut self,
         io: &mut Io<'_>,
-        mut encode: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
+        mut encode: impl FnMut(&mut Vec<u8>, &Account, Announcement<'_>, bool) -> bool,
     ) {
         let mark = io.egress().fence_mark();
         self.unread.append(&mut self.changed.accounts.lock());
@@ -215,11 +249,11 @@ impl InterestSender {
                 io.arm(TIMER_SEND_INTEREST, RESEND_MS);
                 break;
             }
-            if let Some((account, follower)) = self.followed.get(&id) {
+            if let Some(followed) = self.followed.get_mut(&id) {
                 let again = self.repeated.contains(&id);
                 let is_update = !self.initial.contains(&id);
-                let encode = |change: Change<'_, Arc<Subscription>>| {
-                    let InterestKey { subject, queue, origin } = subscribed(change.like);
+                let encode = |account: &Account, change: Announcement<'_>| {
+                    let InterestKey { subject, queue, origin } = change.what;
                     let line =
                         InterestLine { origin, account: account.name.as_bytes(), subject, queue };
                     if !self.limits.accepts_interest(&account.name, &line) {
@@ -233,7 +267,7 @@ impl InterestSender {
                     }
                     is_known
                 };
-                more = account.read_interest(follower, AT_A_TIME, encode);
+                more = followed.read(AT_A_TIME, false, encode);
                 if more {
                     // Let other connections run first, and then continue with the other accounts.
                     self.unread.rotate_right(1);
@@ -268,8 +302,6 @@ impl InterestSender {
 
     /// Stops following all accounts.
     pub(crate) fn end(self) {
-        for (account, follower) in self.followed.into_values() {
-            account.unfollow(follower);
-        }
+        self.followed.into_values().for_each(FollowedAccount::unfollow);
     }
 }

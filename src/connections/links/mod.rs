@@ -22,6 +22,7 @@ pub mod gateway;
 mod input;
 pub(crate) mod interest;
 pub mod leafnode;
+mod plain_groups;
 pub(crate) mod proxy;
 pub(crate) mod remote;
 pub mod route;

@@ -116,6 +116,8 @@ pub struct LinkState {
     /// The other end of the socket.
     pub peer: SocketAddr,
     kind: Kind,
+    /// See [`Link::knows_shares`]. Set by the handshake, before the link is created.
+    pub(super) knows_shares: bool,
     pub(super) parser: Parser,
     /// The parser rules that currently apply to the peer's input.
     pub rules: Rules,
@@ -211,6 +213,7 @@ impl LinkState {
             id,
             peer,
             kind,
+            knows_shares: false,
             parser: Parser::new(),
             rules: Rules { connect_pending: is_accepted, ..rules },
             host: None,
@@ -373,6 +376,7 @@ impl LinkState {
             one_account: false,
             takes_origins: false,
             has_extensions: false,
+            knows_shares: self.knows_shares,
             hub: false,
             cluster: Box::default(),
             reply_prefix: Box::default(),

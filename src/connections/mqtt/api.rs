@@ -327,6 +327,10 @@ pub(crate) struct ApiResponse {
     pub push_bound: bool,
     /// The ack floor of a consumer.
     pub ack_floor: Option<AckFloor>,
+    /// The number of messages that a consumer has not delivered yet.
+    pub num_pending: u64,
+    /// The number of a consumer's unacknowledged messages.
+    pub num_ack_pending: u64,
     /// The state of a stream.
     pub state: Option<StreamState>,
     cluster: Option<Cluster>,

@@ -47,6 +47,7 @@ pub(super) const TIMER_HELD: u8 = 25;
 pub(super) const TIMER_PUBRELS: u8 = 26;
 pub(super) const TIMER_UNCLAIMED: u8 = 27;
 pub(super) const TIMER_IDS: u8 = 28;
+pub(super) const TIMER_ENDING: u8 = 29;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -186,6 +187,10 @@ pub struct Connection {
     pub(super) subscribing: Option<Box<SubscriptionChange>>,
     /// The session has consumers.
     pub(super) has_consumers: bool,
+    /// A subscription with QoS 0 has kept the consumers of its earlier QoS.
+    pub(super) has_lowered: bool,
+    /// How often the consumers of ended subscriptions were checked since the last UNSUBSCRIBE.
+    pub(super) ending_checks: u8,
     /// The connection is subscribed to the deliveries of the session's PUBREL consumer.
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
@@ -231,6 +236,8 @@ impl Connection {
             held: None,
             subscribing: None,
             has_consumers: false,
+            has_lowered: false,
+            ending_checks: 0,
             has_releases: false,
             has_no_local: false,
             holds_live: false,
@@ -627,12 +634,13 @@ impl Connection {
 
     fn outcome(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         match outcome {
-            Outcome::Connected { present, restored, retained, ids } => {
+            Outcome::Connected { present, restored, ending, retained, ids } => {
                 self.connected(io, present);
                 // Send CONNACK first: other threads write to the client as soon as it has
                 // subscriptions.
                 io.hand_over_now();
                 self.resume_ids(io, ids, &restored);
+                self.restore_ending(io, ending);
                 self.restore(io, restored, retained);
                 io.resume();
             }
@@ -666,6 +674,7 @@ impl Connection {
                 self.retained(io, messages, done, has_failed)
             }
             Outcome::Unsubscribed(_) => self.unsubscribed(io),
+            Outcome::Retired(consumers) => self.retired(io, &consumers),
             Outcome::AckFloors(floors) => self.release_unclaimed(io, &floors),
         }
     }
@@ -769,6 +778,7 @@ impl Connection {
             TIMER_HELD => self.retry_held(context, io),
             TIMER_PUBRELS => self.check_pubrels(context, io),
             TIMER_UNCLAIMED => self.check_unclaimed(),
+            TIMER_ENDING => self.check_ending(Vec::new()),
             TIMER_IDS => self.ids_timer(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
@@ -889,7 +899,9 @@ impl Connection {
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.phase == MqttPhase::Disconnected;
             leave.has_staged = self.staged.is_used || self.is_resumed;
+            leave.may_retire = self.has_lowered;
             if session.has_deliveries() && !leave.ends {
+                leave.may_retire |= session.deliveries().has_ending();
                 leave.retained = session.deliveries().retained.progress();
                 self.store_last_ids(context, io);
             }

@@ -198,6 +198,8 @@ pub struct Deliveries {
     sent: BTreeMap<PacketId, SentPublish>,
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
+    /// The last sequence to deliver for each consumer whose subscription has ended.
+    ending: BTreeMap<u64, u64>,
     releasing: BTreeMap<PacketId, PendingRelease>,
     /// The QoS 2 messages in `sent` and `releasing`, if the session is resumable, and the held ids
     /// of earlier connections.
@@ -319,18 +321,21 @@ impl Deliveries {
     /// Returns the QoS with which to send a message. This is normally `granted`, which a SUBSCRIBE
     /// may have changed since an earlier attempt. However, a message with a held id stays at QoS 2,
     /// because only the PUBREL exchange frees that id. In a resumable session, a message in flight
-    /// with QoS 1 stays at QoS 1, because its id is not stored.
+    /// with QoS 1 stays at QoS 1, because its id is not stored. A message that is in flight or
+    /// queued never drops to QoS 0, because the client would get it twice.
     pub(super) fn qos_for(&self, message: DeliveryId, granted: QoS) -> QoS {
         let has_it = |id: &PacketId| self.sent.get(id).is_some_and(|it| it.source == Some(message));
         if self.held.id_of(message).is_some() {
             QoS::ExactlyOnce
-        } else if self.is_resumable
-            && granted == QoS::ExactlyOnce
-            && self.possible_ids(message).iter().flatten().any(has_it)
-        {
-            QoS::AtLeastOnce
         } else {
-            granted
+            let is_sent = || self.possible_ids(message).iter().flatten().any(has_it);
+            let is_queued =
+                || self.waiting_acks.contains_key(&message) || self.shared.contains(message);
+            match granted {
+                QoS::ExactlyOnce if self.is_resumable && is_sent() => QoS::AtLeastOnce,
+                QoS::AtMostOnce if is_sent() || is_queued() => QoS::AtLeastOnce,
+                _ => granted,
+            }
         }
     }
 
@@ -791,11 +796,42 @@ impl Deliveries {
     /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
     /// acknowledged to JetStream. Their ids stay in use until the client acknowledges them.
     pub fn abandon(&mut self, consumer: u64) {
+        self.ending.remove(&consumer);
+        self.end_subscription(consumer, false);
+    }
+
+    /// Ends a consumer's subscription, but completes the deliveries that have begun. Returns the
+    /// last of their stream sequences, or `None` if there are none.
+    pub(super) fn finish_begun(&mut self, consumer: u64) -> Option<u64> {
+        let sources = self.sent.values().filter_map(|sent| sent.source);
+        let last = sources.filter(|it| it.consumer == consumer).map(|it| it.sequence).max()?;
+        self.end_after(consumer, last);
+        self.end_subscription(consumer, true);
+        Some(last)
+    }
+
+    /// Records the last stream sequence that a consumer of an ended subscription may deliver.
+    pub(super) fn end_after(&mut self, consumer: u64, last: u64) {
+        self.ending.insert(consumer, last);
+    }
+
+    /// Whether a consumer of an ended subscription still exists.
+    pub(super) fn has_ending(&self) -> bool {
+        !self.ending.is_empty()
+    }
+
+    /// Whether the message's subscription ended before its delivery began.
+    pub(super) fn is_after_end(&self, message: DeliveryId) -> bool {
+        self.ending.get(&message.consumer).is_some_and(|last| message.sequence > *last)
+    }
+
+    fn end_subscription(&mut self, consumer: u64, keeps_acks: bool) {
         let is_its = |source: &Option<DeliveryId>| source.is_some_and(|s| s.consumer == consumer);
-        for sent in self.sent.values_mut().filter(|sent| is_its(&sent.source) && !sent.abandoned) {
-            sent.abandoned = true;
-            sent.ack = Box::default();
-            self.abandoned += 1;
+        for sent in self.sent.values_mut().filter(|sent| is_its(&sent.source)) {
+            self.abandoned += usize::from(!std::mem::replace(&mut sent.abandoned, true));
+            if !keeps_acks {
+                sent.ack = Box::default();
+            }
         }
 
         if self.waiting_acks.range(DeliveryId::all_of(consumer)).next().is_some() {

@@ -7,6 +7,7 @@
 //! Nmqtt-Mapped:<subject> CR LF        there too, if a mapping has led to that subject
 //! Nmqtt-Domain:<domain> CR LF         there too, if the session is stored in a JetStream domain
 //! <properties of MQTT 5> CR LF
+//! Nmqtt-Live:<id><id>... CR LF        in the stored copy: the shares that have got the live copy
 //! Nmqtt-Imported: 1 CR LF             in the stored copy of a request from another account
 //! CR LF
 //! ```
@@ -21,6 +22,7 @@ pub(crate) use nats_core::peers::mqtt::{PublishFlags, published};
 use super::deliveries::DeliveryId;
 use data_encoding::BASE64;
 use nats_core::peers::mqtt::{DOMAIN, PUBLISH, START};
+use nats_core::shares::{ID_BYTES, ShareId};
 use parser::encode::Decimal;
 use parser::headers::{self, VERSION_LINE};
 use parser::mqtt::{Properties, Property, publish_flags};
@@ -40,6 +42,11 @@ const USER_PROPERTY: &[u8] = b"Nmqtt-User-Property";
 const ENCODED: &[u8] = b"Nmqtt-Encoded";
 /// Identifies the publisher, for No Local subscriptions.
 const PUBLISHER: &[u8] = b"Nmqtt-Publisher";
+const LIVE_SHARES: &[u8] = b"Nmqtt-Live";
+/// The maximum number of shares that a stored message names.
+const MAX_LIVE_SHARES: usize = 64;
+/// The bytes that a stored copy may need for its message id and for the names of its other headers.
+const STORED_HEADER_BYTES: usize = 192;
 /// Prefixes of header names that are reserved for servers.
 const RESERVED: [&[u8]; 2] = [b"Nmqtt-", b"Nats-"];
 /// The size of a header that contains only the QoS, in bytes.
@@ -236,6 +243,28 @@ pub(crate) fn property_lines(header: &[u8]) -> Vec<u8> {
 /// Whether the header names that client as the publisher, for No Local.
 pub(crate) fn is_published_by(header: &[u8], client: &[u8]) -> bool {
     header.len() > PLAIN_HEADER_BYTES && headers::get(header, PUBLISHER) == Some(client)
+}
+
+/// Returns how many shares the stored copy of a message can name, if the message may grow by
+/// `spare_bytes`.
+pub(super) fn room_for_shares(spare_bytes: usize) -> usize {
+    (spare_bytes.saturating_sub(STORED_HEADER_BYTES) / ID_BYTES).min(MAX_LIVE_SHARES)
+}
+
+/// Appends the header line that names the shares that have got the live copy, if there are any.
+pub(super) fn put_live_shares(out: &mut Vec<u8>, shares: &[ShareId]) {
+    // A NATS client can choose any id.
+    let valid = shares.iter().filter(|id| id.iter().all(u8::is_ascii_alphanumeric));
+    let ids: Vec<u8> = valid.flatten().copied().collect();
+    if !ids.is_empty() {
+        put(out, LIVE_SHARES, &ids);
+    }
+}
+
+/// Returns whether a member of the share has got the live copy of this stored message.
+pub(super) fn was_live_for(header: &[u8], share: &ShareId) -> bool {
+    !is_plain(header)
+        && headers::get(header, LIVE_SHARES).is_some_and(|ids| ids.as_chunks().0.contains(share))
 }
 
 /// Builds the header of a PUBREL that waits for its PUBCOMP. `domain` is the session's domain, or

@@ -6,6 +6,7 @@
 //!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
 //! * [`shared_queue`]: messages of shared subscriptions, which a busy member returns to its group;
+//! * [`ending`]: deliveries that have begun before an UNSUBSCRIBE;
 //! * [`held_ids`]: the packet ids that outlast a connection; [`id_storage`] stores them with the
 //!   [`id_writer`], while their packets are [`deferred`];
 //! * [`pending_retained`]: retained messages that a resumed session must get again;
@@ -19,6 +20,7 @@ pub(crate) mod api;
 pub(crate) mod connection;
 mod deferred;
 pub mod deliveries;
+mod ending;
 mod held_ids;
 mod held_requests;
 #[cfg(test)]

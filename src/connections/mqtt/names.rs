@@ -5,6 +5,7 @@ pub use nats_core::peers::mqtt::MESSAGES_PREFIX;
 
 use nats_base::identity::name_hash;
 use nats_core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
+use nats_core::shares::{ID_BYTES, ShareId};
 use parser::compat::json_write;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -116,6 +117,15 @@ pub(crate) fn staging_prefix(client_id: &str) -> String {
     }
     let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(client_id.as_bytes()));
     format!("{STAGED_PREFIX}{digest}.id.")
+}
+
+/// Returns the id of the shared subscription with this name and filter.
+pub(super) fn share_id(group: &str, filter: &str) -> ShareId {
+    let mut id = [0; ID_BYTES];
+    let (first, second) = id.split_at_mut(ID_BYTES / 2);
+    first.copy_from_slice(IdHash::of(&format!("{group} {filter}")).as_bytes());
+    second.copy_from_slice(IdHash::of(&format!("{filter} {group}")).as_bytes());
+    id
 }
 
 /// Returns the second sid and subject for a filter that ends in `.>`, since MQTT's `#` also matches

@@ -469,9 +469,16 @@ impl Connection {
         let account = self.client.account();
         let shared = self.client.shared();
         let origin = Origin { client: Some(shared), ..Origin::client(shared.cid, true) };
+        if published.qos > QoS::AtMostOnce {
+            // The stored copy has the reply subject in its header, where encoding may double it.
+            let max = usize::try_from(max).unwrap_or(usize::MAX);
+            let spare_bytes = max.saturating_sub(size + 2 * reply.len());
+            context.fanout.live_shares.begin(message::room_for_shares(spare_bytes));
+        }
         if !is_delivered {
             emit(context, io, account, &origin, &self.target.subject, reply, header_len);
         }
+        let live_shares = context.fanout.live_shares.finish();
 
         let certificate = sparkplug::certificate(&self.target.subject);
         let mut what = what;
@@ -493,15 +500,17 @@ impl Connection {
 
         if published.qos > QoS::AtMostOnce {
             let mut header_len = header_len;
-            if !reply.is_empty() || message_id.is_some() {
+            if !reply.is_empty() || message_id.is_some() || !live_shares.is_empty() {
                 let message = &mut *context.message;
                 message.clear();
                 let extra = MessageProperties { response_topic: true, ..*extra };
                 message::put_header(message, *published, &extra);
+                message.truncate(message.len() - 2);
+                message::put_live_shares(message, &live_shares);
                 if let Some(id) = message_id {
-                    message.truncate(message.len() - 2);
-                    message.extend_from_slice(format!("Nats-Msg-Id:{id}\r\n\r\n").as_bytes());
+                    message::put(message, b"Nats-Msg-Id", id.as_bytes());
                 }
+                message.extend_from_slice(b"\r\n");
                 header_len = message.len();
                 message.extend_from_slice(payload);
                 message.extend_from_slice(b"\r\n");

@@ -26,6 +26,7 @@ use nats_core::account::{Account, StreamImport};
 use nats_core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use nats_core::peers::ClientShared;
 use nats_core::peers::mqtt::{IMPORTED, MqttReceiver};
+use nats_core::shares::{ShareId, ShareName};
 use nats_core::subscription::{Destination, Subscription};
 use parser::mqtt::encode::{self, PublishHead, put_properties};
 use parser::mqtt::topic::{from_subject, to_subject};
@@ -95,13 +96,28 @@ pub(crate) struct Filter {
     reserved: bool,
     /// The filter's retained messages are not sent yet, so live messages are held back.
     is_new: AtomicBool,
+    /// Messages with QoS 1 and 2 come from consumers. This remains so if the QoS is lowered to 0,
+    /// so that no message is lost or repeated between the two paths.
+    is_stored: AtomicBool,
+    /// Identifies a shared subscription.
+    share: Option<ShareId>,
 }
 
 impl Filter {
     /// Creates the options of a new subscription. `reserved` is set if the filter begins with a
     /// wildcard.
-    pub(crate) fn new(reserved: bool) -> Filter {
-        Filter { reserved, ..Filter::default() }
+    pub(crate) fn new(reserved: bool, share: Option<ShareId>) -> Filter {
+        Filter { reserved, share, ..Filter::default() }
+    }
+
+    /// Makes the live subscription skip messages with QoS 1 and 2, which consumers deliver.
+    pub(super) fn set_stored(&self) {
+        self.is_stored.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether messages with QoS 1 and 2 come from consumers.
+    pub(super) fn is_stored(&self) -> bool {
+        self.is_stored.load(Ordering::Relaxed)
     }
 
     /// Sets how messages are to be delivered.
@@ -132,6 +148,7 @@ impl Filter {
     fn excludes(&self, session: &Session, subject: &[u8], header: &[u8]) -> bool {
         (self.reserved && subject.first() == Some(&b'$'))
             || (self.has(NO_LOCAL) && message::is_published_by(header, session.hash.as_bytes()))
+            || self.share.as_ref().is_some_and(|share| message::was_live_for(header, share))
     }
 
     fn has(&self, option: u8) -> bool {
@@ -464,8 +481,9 @@ fn live(
 
     let published = message::published(header);
     let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
+    // A share's path is the one in the queue name, because the publisher's server relies on that.
     if qos > QoS::AtMostOnce
-        && filter.qos() > QoS::AtMostOnce
+        && ShareName::parse(queue).map_or_else(|| filter.is_stored(), |share| share.is_stored)
         && !(fanout.comes_from_another_account(origin) && stores_only_own_messages(account))
     {
         // Skip the live copy, because the subscription's consumer delivers the stored copy.
@@ -665,15 +683,14 @@ impl ConsumerDelivery<'_> {
         let may_expire = qos != QoS::ExactlyOnce || info.deliveries == 1;
         let is_denied = client.traits().holds_denied()
             && !client.passes_filter(subject, group.unwrap_or_default());
-        if is_denied && group.is_some() {
+        let is_excluded = filter.excludes(session, subject, header);
+        if is_denied && group.is_some() && !is_excluded {
             // Another member of the group may be allowed to receive the message.
             return false;
         }
-        let unwanted = qos == QoS::AtMostOnce
-            || is_denied
-            || filter.excludes(session, subject, header)
-            || (may_expire && expiry == Some(0));
-        if unwanted {
+        // A message that was published with QoS 0 has been delivered live.
+        let is_live = published.is_some_and(|it| it.qos == QoS::AtMostOnce);
+        if is_live || is_denied || is_excluded || (may_expire && expiry == Some(0)) {
             acknowledge(fanout, stager, account, message.reply);
             return true;
         }
@@ -695,6 +712,21 @@ impl ConsumerDelivery<'_> {
         let grant = stored_grant(session, header);
         let mut deliveries = session.deliveries();
         packet.qos = deliveries.qos_for(source, qos);
+        let has_ended = deliveries.is_after_end(source);
+        if has_ended || packet.qos == QoS::AtMostOnce {
+            drop(deliveries);
+            if !has_ended {
+                if let Some(reply) = grant {
+                    client.delivered_response_topic(&reply);
+                }
+                let packet = OutgoingPublish { dup: false, id: None, ..packet };
+                let mut share = || share().slice(message.header_len..message.len());
+                write(session, fanout, stager, &packet, payload, &mut share);
+            }
+            acknowledge(fanout, stager, account, message.reply);
+            return true;
+        }
+
         match deliveries.offer(source, packet.qos, info.deliveries, message.reply) {
             Offer::Known => true,
             Offer::Wait => {

@@ -7,7 +7,9 @@
 //! record with the server's own permissions. Invariant: a decoded record names only consumers of
 //! its own session, with the configurations that a SUBSCRIBE gives them.
 
-use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, PREFIX, level_above, subject_of_sid};
+use super::names::{
+    DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, PREFIX, level_above, share_id, subject_of_sid,
+};
 use super::pending_retained::PendingRetained;
 use jetstream_api::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use nats_base::format::is_default;
@@ -18,6 +20,13 @@ use std::collections::BTreeMap;
 
 /// The name prefix of the consumers of shared subscriptions.
 pub(super) const SHARED_CONSUMER_PREFIX: &str = "share_";
+
+/// Follows the hash in the name of the consumer that gives a share of `a/#` the topic `a`. Version
+/// 0.4 omits it, and so uses the consumer of the share of `a`.
+pub(super) const PARENT_SUFFIX: &str = "_parent";
+/// The description of a share's consumer whose name version 0.4 may use for a parent level. A
+/// consumer with this description belongs to no parent level.
+pub(super) const WHOLE_FILTER: &str = "The whole filter of a shared subscription";
 
 /// The maximum number of consumers of one session. A filter that ends in `/#` needs two.
 pub(super) const MAX_CONSUMERS: usize = 1_024;
@@ -73,6 +82,10 @@ pub struct Record {
     /// Consumers of subscriptions with QoS 1 and 2, by the subscription's sid.
     #[serde(deserialize_with = "consumers", skip_serializing_if = "is_default")]
     pub cons: BTreeMap<String, ConsumerConfig>,
+    /// The consumers of ended subscriptions whose deliveries are not complete. A Go server drops
+    /// this field.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub ending: Vec<EndingConsumer>,
     /// The consumer for PUBREL packets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pubrel: Option<ConsumerConfig>,
@@ -82,6 +95,23 @@ pub struct Record {
     /// The additional state of MQTT 5.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub mqtt5: Mqtt5,
+}
+
+/// A consumer that outlasts its subscription, because the client has not acknowledged messages that
+/// it was sent before its UNSUBSCRIBE [MQTT-3.10.4-3].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndingConsumer {
+    /// The sid of the ended subscription.
+    pub sid: String,
+    /// The consumer.
+    pub config: ConsumerConfig,
+    /// The stream sequence of the last message to deliver.
+    pub last: u64,
+    /// The QoS of the ended subscription.
+    pub qos: u8,
+    /// The options of the ended subscription.
+    pub options: StoredOptions,
 }
 
 /// The session state that exists only in MQTT 5.
@@ -207,16 +237,17 @@ impl ConsumerSettings {
     ///
     /// A sweep lets these consumers expire when the group has no members.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
-        let above = level_above(filter).map(|(_, subject)| subject);
-        let make = |subject: &str| {
-            let name = IdHash::of(&format!("{group} {subject}"));
-            let check = IdHash::of(&format!("{subject} {group}"));
-            let name = format!("{SHARED_CONSUMER_PREFIX}{name}{check}");
+        let make = |subject: &str, suffix: &str| {
+            let id = share_id(group, subject);
+            let name = format!("{SHARED_CONSUMER_PREFIX}{}{suffix}", String::from_utf8_lossy(&id));
             let delivery = format!("{DELIVERY_PREFIX}{name}");
             let config = self.config(name, delivery, format!("{MESSAGES_PREFIX}{subject}"));
             ConsumerConfig { deliver_group: group.into(), ..config }
         };
-        [filter].into_iter().chain(above).map(make).collect()
+        match level_above(filter) {
+            Some((_, above)) => vec![make(filter, ""), make(above, PARENT_SUFFIX)],
+            None => vec![ConsumerConfig { description: WHOLE_FILTER.into(), ..make(filter, "") }],
+        }
     }
 
     /// The consumer of a session's PUBREL packets.
@@ -291,6 +322,11 @@ impl Record {
                 record.cons.insert(sid, config);
             }
         }
+        for ending in std::mem::take(&mut record.ending) {
+            if let Some(config) = rebuild(session, &ending.sid, &ending.config) {
+                record.ending.push(EndingConsumer { config, ..ending });
+            }
+        }
         if let Some(stored) = record.pubrel.take() {
             let config = ConsumerSettings::of(&stored).releases(session);
             record.pubrel = Some(ConsumerConfig { num_replicas: stored.num_replicas, ..config });
@@ -316,7 +352,7 @@ impl Record {
             return Err(RecordError::FiltersTooLarge);
         }
         let with_consumers = self.mqtt5.shared.values().filter(|qos| **qos > 0).count();
-        if self.cons.len() > MAX_LOADED_CONSUMERS || with_consumers > MAX_CONSUMERS {
+        if self.own_consumers().count() > MAX_LOADED_CONSUMERS || with_consumers > MAX_CONSUMERS {
             return Err(RecordError::TooManyConsumers);
         }
 
@@ -329,6 +365,11 @@ impl Record {
             return Err(RecordError::WhiteSpace);
         }
         Ok(())
+    }
+
+    /// Returns the session's own consumers of messages, including those of ended subscriptions.
+    pub(super) fn own_consumers(&self) -> impl Iterator<Item = &ConsumerConfig> {
+        self.cons.values().chain(self.ending.iter().map(|ending| &ending.config))
     }
 
     /// Returns the size of the filters, as counted against [`MAX_FILTER_BYTES`].

@@ -53,6 +53,10 @@ impl SharedQueue {
         self.entries.is_empty()
     }
 
+    pub(super) fn contains(&self, source: DeliveryId) -> bool {
+        self.entries.contains_key(&(source.sequence, source.consumer))
+    }
+
     /// Queues a message, replacing any earlier delivery of the same message. If the queue is full,
     /// the message is dropped and redelivered after `ack_wait`. No NAK is sent, because it would
     /// cause an immediate redelivery.

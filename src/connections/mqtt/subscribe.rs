@@ -6,16 +6,20 @@
 //! consumers' deliver subjects last, and the consumers keep their messages until then. A resumed
 //! session goes through the same steps for the filters whose retained messages it has not
 //! acknowledged.
+//!
+//! A member of a share with QoS 1 subscribes to live messages only when the share's consumers
+//! exist. A publisher's server could otherwise choose that member for a message that no consumer
+//! keeps, and the whole share would lose the message.
 
 use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
-use super::names::{begins_with_wildcard, level_above};
+use super::names::{begins_with_wildcard, level_above, share_id};
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Tracker};
 use super::receiver::{Filter, Receiver, put_retained};
 use super::record::{StoredOptions, is_internal, subscription_key};
 use super::retained::RetainedMessage;
 use super::retained_writes::WriteId;
 use super::sessions::{
-    Consumer, RequestedFilter, RestoredSubscription, Subscribe as SubscribeRequest,
+    Begun, Consumer, RequestedFilter, RestoredSubscription, Subscribe as SubscribeRequest,
     SubscribeOutcome, Work,
 };
 use super::source::Source;
@@ -26,6 +30,7 @@ use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
 use jetstream_api::intervention::Intervention;
+use nats_core::shares::ShareName;
 use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
@@ -34,7 +39,7 @@ use parser::mqtt::{
     PacketError, PacketId, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version,
     packet_type,
 };
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -129,10 +134,12 @@ impl ParsedFilter {
         subscription_key(self.group.as_deref(), &self.subject)
     }
 
-    /// Returns the sid and subject of each of the filter's subscriptions.
-    fn parts(&self) -> Vec<(String, String)> {
+    /// Returns the sid and subject of each of the filter's live subscriptions. A share has other
+    /// sids with consumers than without, so that a member can change its path without a gap.
+    fn parts(&self, is_stored: bool) -> Vec<(String, String)> {
         let sid = |sid: &str| match &self.group {
-            Some(group) => format!("{SHARED}{group}/{sid}"),
+            Some(group) if is_stored => format!("{SHARED}{group}/{sid}"),
+            Some(group) => format!("{SHARED}{group}/{sid} qos0"),
             None => sid.to_owned(),
         };
         let mut parts = vec![(sid(&self.subject), self.subject.clone())];
@@ -140,6 +147,18 @@ impl ParsedFilter {
             parts.push((sid(&above), subject.to_owned()));
         }
         parts
+    }
+
+    /// Returns the queue group of the live subscriptions.
+    fn queue(&self, is_stored: bool) -> Option<Vec<u8>> {
+        let group = self.group.as_deref()?;
+        let id = share_id(group, &self.subject);
+        Some(ShareName { name: group.as_bytes(), id: &id, is_stored }.encode())
+    }
+
+    fn new_filter(&self) -> Arc<Filter> {
+        let share = self.group.as_deref().map(|group| share_id(group, &self.subject));
+        Arc::new(Filter::new(begins_with_wildcard(&self.subject), share))
     }
 }
 
@@ -156,6 +175,8 @@ impl Connection {
         let mut codes = Vec::new();
         let mut requested = Vec::new();
         let mut wanted = Vec::new();
+        // The shares of this packet, which may have no live subscription yet.
+        let mut shares = BTreeMap::new();
         let refusal = |reason: Reason| match version {
             Version::V311 => REFUSED,
             Version::V5 => reason as u8,
@@ -214,7 +235,12 @@ impl Connection {
                 return self.refuse_packet(io, &PacketError::new(Reason::ProtocolError, text));
             }
 
-            let (own, is_new) = match self.subscribe_live(&parsed) {
+            let joining = shares.get(&parsed.key());
+            let found = match joining {
+                Some(earlier) => Ok((Arc::clone(earlier), false)),
+                None => self.find_or_subscribe(&parsed, qos > QoS::AtMostOnce),
+            };
+            let (own, is_new) = match found {
                 Ok(found) => found,
                 Err(error) => {
                     let (reason, text) = match error {
@@ -226,6 +252,9 @@ impl Connection {
                     continue;
                 }
             };
+            if parsed.group.is_some() {
+                shares.insert(parsed.key(), own.clone());
+            }
             let identifier = packet.identifier.unwrap_or(0);
             own.set(qos, filter.no_local, filter.retain_as_published, identifier);
             self.has_no_local |= filter.no_local;
@@ -306,33 +335,61 @@ impl Connection {
         }
     }
 
-    /// Subscribes to live messages. Returns the filter and whether it is new.
+    /// Returns the filter of a SUBSCRIBE, and whether it is new. A new filter subscribes to live
+    /// messages, unless it is a share that must wait for its consumers.
+    fn find_or_subscribe(
+        &mut self,
+        parsed: &ParsedFilter,
+        is_stored: bool,
+    ) -> Result<(Arc<Filter>, bool), SubscribeError> {
+        if let Some(filter) = self.find_filter(parsed)? {
+            return Ok((filter, false));
+        }
+        let filter = parsed.new_filter();
+        match &parsed.group {
+            Some(group) if is_stored => {
+                for (sid, subject) in parsed.parts(true) {
+                    let (subject, sid) = (subject.as_bytes(), sid.as_bytes());
+                    self.client.check_subscription(subject, Some(group.as_bytes()), sid, true)?;
+                }
+            }
+            _ => self.subscribe_live(parsed, &filter, is_stored)?,
+        }
+        Ok((filter, true))
+    }
+
+    /// Returns the filter if it has live subscriptions.
+    fn find_filter(&self, parsed: &ParsedFilter) -> Result<Option<Arc<Filter>>, SubscribeError> {
+        let find = |is_stored| self.live(&parsed.parts(is_stored).first()?.0);
+        match find(true).or_else(|| find(false)) {
+            // Compare the subjects too, because in a forged record a forbidden filter can have the
+            // sid of a permitted filter.
+            Some((sub, _)) if sub.subject() != parsed.subject.as_bytes() => {
+                Err(SubscribeError::Failed(format!("Invalid Subject {}", quote(&parsed.subject))))
+            }
+            found => Ok(found.map(|(_, filter)| filter)),
+        }
+    }
+
+    /// Subscribes to live messages. If `is_stored`, those with QoS 1 and 2 are left to consumers.
     fn subscribe_live(
         &mut self,
         parsed: &ParsedFilter,
-    ) -> Result<(Arc<Filter>, bool), SubscribeError> {
+        filter: &Arc<Filter>,
+        is_stored: bool,
+    ) -> Result<(), SubscribeError> {
         let Some(session) = self.session.clone() else {
             return Err(SubscribeError::Failed(String::new()));
         };
-        let parts = parsed.parts();
-        let existing = parts.first().and_then(|(sid, _)| self.live(sid));
-        if let Some((sub, filter)) = existing {
-            // Compare the subjects too, because in a forged record a forbidden filter can have the
-            // sid of a permitted filter.
-            if sub.subject() != parsed.subject.as_bytes() {
-                let text = format!("Invalid Subject {}", quote(&parsed.subject));
-                return Err(SubscribeError::Failed(text));
-            }
-            return Ok((filter, false));
+        if is_stored && parsed.group.is_none() {
+            filter.set_stored();
         }
-
-        let filter = Arc::new(Filter::new(begins_with_wildcard(&parsed.subject)));
         let mut made = Vec::new();
-        let queue = parsed.group.as_deref().map(str::as_bytes);
-        for (sid, subject) in &parts {
+        let queue = parsed.queue(is_stored);
+        for (sid, subject) in parsed.parts(is_stored) {
             let to = Destination::Mqtt(Box::new(Receiver::Live(session.clone(), filter.clone())));
             let (subject, sid) = (subject.as_bytes(), sid.as_bytes());
-            match self.client.add_subscription(subject, queue, sid, to, true) {
+            match self.client.add_subscription(subject, queue.as_deref(), sid, to, true) {
                 Ok(sub) => made.push(sub),
                 Err(error) => {
                     made.iter().for_each(|sub| self.client.end_subscription(sub));
@@ -340,7 +397,24 @@ impl Connection {
                 }
             }
         }
-        Ok((filter, true))
+        if is_stored {
+            filter.set_stored();
+        }
+        Ok(())
+    }
+
+    /// Leaves a filter's messages with QoS 1 and 2 to its consumers, which exist by now.
+    fn switch_to_consumers(
+        &mut self,
+        parsed: &ParsedFilter,
+        filter: &Arc<Filter>,
+    ) -> Result<(), SubscribeError> {
+        if parsed.group.is_some() && !filter.is_stored() {
+            self.subscribe_live(parsed, filter, true)?;
+            self.end_live(parsed, false);
+        }
+        filter.set_stored();
+        Ok(())
     }
 
     /// Returns the live subscription with this sid.
@@ -359,7 +433,19 @@ impl Connection {
         more: bool,
     ) {
         let Some(mut subscribing) = self.subscribing.take_if(|it| !it.is_resumed) else { return };
-        for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
+        let mut gone = Vec::new();
+        for (requested, mut granted) in subscribing.requested.iter_mut().zip(granted) {
+            let parsed =
+                ParsedFilter { subject: requested.subject.clone(), group: requested.group.clone() };
+            if granted.refused.is_none()
+                && !granted.consumers.is_empty()
+                && let Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) =
+                    self.switch_to_consumers(&parsed, &requested.filter)
+            {
+                granted.refused = Some(text);
+                self.end_filter(&parsed);
+                gone.push(parsed.key());
+            }
             if let Some(text) = granted.refused {
                 let subject = quote(&requested.subject);
                 log_error!(
@@ -371,17 +457,19 @@ impl Connection {
                     *code = if is_v5 { Reason::QuotaExceeded as u8 } else { REFUSED };
                 }
                 if requested.is_new {
-                    let group = requested.group.clone();
-                    let parsed = ParsedFilter { subject: requested.subject.clone(), group };
                     self.end_filter(&parsed);
                 }
                 continue;
             }
+            self.note_lowered(&requested.filter, &granted.consumers);
             self.subscribe_releases(&requested.filter, &granted.consumers);
             requested.consumers = granted.consumers;
             requested.snapshot = granted.snapshot;
         }
 
+        if !gone.is_empty() {
+            self.command(Work::Forget(gone));
+        }
         self.subscribing = Some(subscribing);
         self.reply_to_subscribe(io);
         if more {
@@ -389,6 +477,10 @@ impl Connection {
         } else {
             self.finish_subscribing(io);
         }
+    }
+
+    fn note_lowered(&mut self, filter: &Filter, consumers: &[Consumer]) {
+        self.has_lowered |= filter.qos() == QoS::AtMostOnce && !consumers.is_empty();
     }
 
     fn reply_to_subscribe(&mut self, io: &mut Io<'_>) {
@@ -519,9 +611,6 @@ impl Connection {
             io.hand_over_now();
         }
 
-        // These filters may have had consumers before their QoS was lowered.
-        let lowered = subscribing.requested.iter().filter(|a| !a.is_new && a.consumers.is_empty());
-        self.end_consumers(lowered.map(|requested| &requested.filter));
         for requested in subscribing.requested {
             if !self.holds_live {
                 requested.filter.set_new(false);
@@ -555,7 +644,7 @@ impl Connection {
 
     /// Subscribes to the stored PUBREL packets if a filter has QoS 2. The filter's retained
     /// messages also need stored PUBREL packets.
-    fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
+    pub(super) fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
         if self.has_releases || consumers.is_empty() || filter.qos() != QoS::ExactlyOnce {
             return;
         }
@@ -566,7 +655,7 @@ impl Connection {
     }
 
     /// Subscribes to the deliver subjects of a filter's consumers.
-    fn subscribe_consumers(
+    pub(super) fn subscribe_consumers(
         &mut self,
         filter: &Arc<Filter>,
         consumers: Vec<Consumer>,
@@ -597,33 +686,45 @@ impl Connection {
         }
     }
 
-    /// Ends the deliveries of these filters' consumers. This function visits all subscriptions, so
-    /// call it only once per packet.
-    fn end_consumers<'a>(&mut self, filters: impl Iterator<Item = &'a Arc<Filter>>) {
-        let filters: HashSet<_> = filters.map(Arc::as_ptr).collect();
+    /// Ends the deliveries of these filters' consumers, and returns the deliveries that must still
+    /// be completed. This function visits all subscriptions, so call it only once per packet.
+    fn end_consumers(&mut self, filters: &[Arc<Filter>]) -> Begun {
+        let mut begun = Begun::new();
+        let filters: HashSet<_> = filters.iter().map(Arc::as_ptr).collect();
         if !self.has_consumers || filters.is_empty() {
-            return;
+            return begun;
         }
+        let is_resumable = self.peer.as_ref().is_some_and(|peer| !peer.ends);
         for sub in self.shared().subscriptions() {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && filters.contains(&Arc::as_ptr(of))
             {
+                let mut deliveries = session.deliveries();
                 if sub.queue().is_some() {
                     // The group's consumer remains, and awaits the PUBACKs for the messages that
                     // the client has received.
-                    session.deliveries().shared.leave(consumer.hash);
+                    deliveries.shared.leave(consumer.hash);
+                } else if is_resumable && let Some(last) = deliveries.finish_begun(consumer.hash) {
+                    begun.insert(consumer.hash, last);
+                    continue;
                 } else {
-                    session.deliveries().abandon(consumer.hash);
+                    deliveries.abandon(consumer.hash);
                 }
+                drop(deliveries);
                 self.client.end_subscription(&sub);
             }
         }
+        begun
     }
 
     /// Ends the live subscriptions of a filter, and returns the filter if it had any.
     fn end_filter(&mut self, parsed: &ParsedFilter) -> Option<Arc<Filter>> {
+        self.end_live(parsed, true).or_else(|| self.end_live(parsed, false))
+    }
+
+    fn end_live(&mut self, parsed: &ParsedFilter, is_stored: bool) -> Option<Arc<Filter>> {
         let mut found = None;
-        for (sid, _) in parsed.parts() {
+        for (sid, _) in parsed.parts(is_stored) {
             if let Some((sub, filter)) = self.live(&sid) {
                 self.client.end_subscription(&sub);
                 found = Some(filter);
@@ -644,12 +745,21 @@ impl Connection {
         for RestoredSubscription { filter: subject, group, qos, options, consumers } in restored {
             self.has_consumers |= !consumers.is_empty();
             let parsed = ParsedFilter { subject, group };
-            match self.subscribe_live(&parsed) {
-                Ok((filter, _)) => {
+            let is_stored = qos > 0 || !consumers.is_empty();
+            let found = self.find_filter(&parsed).and_then(|found| match found {
+                Some(filter) => Ok(filter),
+                None => {
+                    let filter = parsed.new_filter();
+                    self.subscribe_live(&parsed, &filter, is_stored).map(|()| filter)
+                }
+            });
+            match found {
+                Ok(filter) => {
                     let StoredOptions { no_local, retain_as_published, identifier } = options;
                     let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
+                    self.note_lowered(&filter, &consumers);
                     self.subscribe_releases(&filter, &consumers);
                     let ParsedFilter { subject, group } = parsed;
                     let snapshot = retained.snapshots.get(&subject).copied();
@@ -677,7 +787,7 @@ impl Connection {
         if !gone.is_empty() {
             // Remove the refused subscriptions from the session. Otherwise their consumers would
             // keep collecting messages that are never delivered.
-            self.command(Work::Unsubscribe(gone));
+            self.command(Work::Forget(gone));
         }
         self.resume_retained(io, unfinished, retained.progress);
     }
@@ -754,7 +864,10 @@ impl Connection {
             ended.extend(found);
             filters.push(parsed.key());
         }
-        self.end_consumers(ended.iter());
+        let begun = self.end_consumers(&ended);
+        if !begun.is_empty() {
+            self.watch_ending(io);
+        }
 
         let packet_id = packet.packet_id;
         let requested = Vec::new();
@@ -774,18 +887,14 @@ impl Connection {
             return self.unsubscribed(io);
         }
         io.pause();
-        if !self.command(Work::Unsubscribe(filters)) {
+        if !self.command(Work::Unsubscribe(filters, begun)) {
             io.close(true);
         }
     }
 
     /// Sends UNSUBACK once the session record is updated.
     pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
-        // Send no UNSUBACK if `restore` requested the unsubscribe, because the client sent no
-        // UNSUBSCRIBE. In that case `subscribing` may belong to a SUBSCRIBE, and must be kept.
-        let Some(subscribing) = self.subscribing.take_if(|s| s.requested.is_empty()) else {
-            return;
-        };
+        let Some(subscribing) = self.subscribing.take() else { return };
         let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
         let SubscriptionChange { packet_id: id, codes, .. } = *subscribing;
         subscription_ack(io.reply(), packet_type::UNSUBACK, id, version, &codes);

@@ -13,6 +13,7 @@
 //!   wildcards treated as ordinary tokens: `foo.*` denies `foo.>`. If a wider subscription is
 //!   allowed, denied messages are filtered out at delivery; see [`super::delivery_filter`].
 
+use crate::shares::plain_name;
 use ::sublist::permission_list::{Entry, LimitError, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
     Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
@@ -291,7 +292,7 @@ impl Permissions {
 
     /// Whether a client may subscribe to a subject, as a member of `queue` unless that is empty.
     pub fn may_subscribe(&self, subject: &[u8], queue: &[u8]) -> bool {
-        self.subscribe_allow.as_ref().is_none_or(|allow| allow.allow(subject, queue))
+        self.subscribe_allow.as_ref().is_none_or(|allow| allow.allow(subject, plain_name(queue)))
             && !self.denies(subject, queue)
     }
 
@@ -341,7 +342,7 @@ impl Permissions {
     /// Returns whether the deny list matches a subject and queue group (empty for none). This check
     /// applies both to subscriptions and to messages that are being delivered.
     pub fn denies(&self, subject: &[u8], queue: &[u8]) -> bool {
-        self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
+        self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, plain_name(queue)))
             || self.hidden.iter().any(|hidden| is_subset_match(subject, hidden.as_bytes()))
     }
 

@@ -8,10 +8,12 @@ use super::Message;
 use super::links::{shadow_of, target};
 use crate::peers::Link;
 use crate::peers::mqtt::MqttReceiver;
+use crate::shares::plain_name;
 use crate::subscription::{Destination, Subscription};
 use ::sublist::{Subscription as _, steps};
 use cluster_links::forwarding::{Detours, Target};
 use cluster_links::leafnodes::rules::Groups;
+use std::borrow::Borrow;
 use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +112,7 @@ impl<'a> QueueLookups<'a> {
     fn permits(&self, link: &Link, member: &Subscription, message: &Message<'_>) -> bool {
         let import = shadow_of(member).map(|shadow| &shadow.import);
         let key = (link.id, import.map(|import| Arc::as_ptr(import).addr()));
-        let queue = member.queue().unwrap_or_default();
+        let queue = plain_name(member.queue().unwrap_or_default());
 
         let mut verdicts = self.verdicts.get_or_init(RefCell::default).borrow_mut();
         let Verdict { groups, members } = match verdicts.entry(key) {
@@ -133,11 +135,11 @@ impl<'a> QueueLookups<'a> {
 
 /// Finds an MQTT client of this server that has room in its window, from the slot `start` on.
 pub(super) fn device_with_room(
-    members: &[Arc<Subscription>],
+    members: &[impl Borrow<Arc<Subscription>>],
     start: usize,
 ) -> Option<(&Arc<Subscription>, &dyn MqttReceiver)> {
     let (before, after) = members.split_at_checked(start)?;
-    for member in after.iter().chain(before).take(MAX_SEARCHED_DEVICES) {
+    for member in after.iter().chain(before).take(MAX_SEARCHED_DEVICES).map(Borrow::borrow) {
         steps::add(1);
         if let Destination::Mqtt(receiver) = &member.to
             && !receiver.is_live()

@@ -17,6 +17,7 @@ use crate::latency::sampling::header_bytes;
 use crate::peers::ClientShared;
 use crate::peers::Link;
 use crate::server::ServerCore;
+use crate::shares::plain_name;
 use crate::subscription::Subscription;
 use ::sublist::{Matches, Subscription as _};
 use events::{Detail, Event, ServerTrace, TracedRequest};
@@ -312,7 +313,7 @@ impl Tracer {
             hop: String::new(),
             acc: if other { account.name.clone() } else { String::new() },
             sub: tracer.imported.clone().unwrap_or_else(|| text(subscription.subject())),
-            queue: subscription.queue().map(text).unwrap_or_default(),
+            queue: subscription.queue().map(plain_name).map(text).unwrap_or_default(),
             error: undelivered.map_or("", DeliveryFailure::text),
         });
     }

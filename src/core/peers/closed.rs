@@ -7,6 +7,7 @@
 
 use crate::peers::client::{ClientShared, Details};
 use crate::peers::token::UserToken;
+use crate::shares::plain_name;
 use crate::subscription::Subscription;
 use ::sublist::Subscription as _;
 use nats_base::closed::ClosedState;
@@ -131,7 +132,7 @@ impl<'a> ShownSubscription<'a> {
     pub fn of(subscription: &'a Subscription) -> ShownSubscription<'a> {
         ShownSubscription {
             subject: subscription.subject(),
-            queue: subscription.queue().unwrap_or_default(),
+            queue: plain_name(subscription.queue().unwrap_or_default()),
             sid: subscription.sid(),
             delivered: subscription.delivered(),
             max: subscription.max(),

@@ -171,6 +171,8 @@ pub struct Link {
     pub takes_origins: bool,
     /// The peer announces `link_extensions`: it runs this implementation, version 0.2 or later.
     pub has_extensions: bool,
+    /// The peer announces `mqtt_shares`: it knows the extended names of [shares](crate::shares).
+    pub knows_shares: bool,
     /// This server is the hub on a leafnode connection.
     pub hub: bool,
     /// The leaf cluster at the other end of a leafnode connection, or empty.

@@ -9,6 +9,7 @@ use data_encoding::BASE64;
 use nats_core::account::Account;
 use nats_core::delivery::Kind;
 use nats_core::internal::ReceivedMessage;
+use nats_core::shares::plain_name;
 use nats_core::subscription::{Destination, Subscription};
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> 
             Destination::Link(remote) => remote.link.kind == Kind::Leaf && remote.link.hub,
             _ => false,
         };
-        subscribes && queue.is_none_or(|q| s.queue() == Some(q))
+        subscribes && queue.is_none_or(|q| s.queue().map(plain_name) == Some(q))
     };
 
     if subject_has_wildcard(subject.as_bytes()) {

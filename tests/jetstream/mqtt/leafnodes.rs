@@ -9,10 +9,10 @@ use support::Server;
 use support::mqtt_wire::{Device, Hello};
 use support::wait_until;
 
-const HUB: &str = "jetstream { domain: hub, store_dir: store }";
+pub(super) const HUB: &str = "jetstream { domain: hub, store_dir: store }";
 
 /// Starts a server that accepts leafnodes, and returns it with its leafnode address.
-fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
+pub(super) fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
     let server = Server::start(&format!(
         "server_name: hub\nhttp: \"127.0.0.1:-1\"\nmqtt {{ listen: \"127.0.0.1:-1\"\n{mqtt} }}\n\
          leafnodes {{ listen: \"127.0.0.1:-1\" }}\n{others}"
@@ -23,7 +23,7 @@ fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
 }
 
 /// Starts a leafnode that is connected to the hub, with `login` in its URL.
-fn edge(hub: &(Server, SocketAddr), login: &str, mqtt: &str, others: &str) -> Server {
+pub(super) fn edge(hub: &(Server, SocketAddr), login: &str, mqtt: &str, others: &str) -> Server {
     let config = edge_config(hub.1, login, mqtt, others);
     let server = Server::start(&config);
     wait_for_hub(&server);

@@ -259,12 +259,11 @@ fn unacknowledged_messages_of_an_ended_subscription_free_their_window_slots() {
     let open = device.message();
     publisher.publish("b", 1, false, "waits");
     device.expect_nothing();
-    // Subscribe again with QoS 0, so that the retained message needs no acknowledgement.
-    device.send(packet(0x82, &[&[9, 9][..], &support::mqtt_wire::text("a"), &[0]].concat()));
-    let mut got: Vec<u8> = (0..3).map(|_| device.packet().expect("a packet").0).collect();
+    device.send(packet(0xa2, &[&[9, 9][..], &support::mqtt_wire::text("a")].concat()));
+    let mut got: Vec<u8> = (0..2).map(|_| device.packet().expect("a packet").0).collect();
     got.sort_unstable();
-    // The packets are the retained message, the queued message, and the SUBACK.
-    assert_eq!(got, [0x31, 0x32, 0x90]);
+    // The packets are the queued message and the UNSUBACK.
+    assert_eq!(got, [0x32, 0xb0]);
     // A late acknowledgement of the first message does no harm.
     device.acknowledge(&open);
     device.expect_nothing();

@@ -18,6 +18,7 @@ mod messages;
 mod monitoring;
 mod retained;
 mod sessions;
+mod shares;
 mod streams;
 mod transports;
 mod version5;

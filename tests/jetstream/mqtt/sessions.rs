@@ -204,7 +204,7 @@ fn a_leftover_qos_2_message_does_not_replace_a_new_one_with_the_same_packet_id()
 }
 
 #[test]
-fn a_pending_qos_2_message_of_a_removed_subscription_gets_a_pubrel_on_reconnect() {
+fn a_pending_qos_2_message_of_a_deleted_consumer_gets_a_pubrel_on_reconnect() {
     let server = start("ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("t", 2)]);
@@ -212,6 +212,10 @@ fn a_pending_qos_2_message_of_a_removed_subscription_gets_a_pubrel_on_reconnect(
     let held = device.message();
     device.unsubscribe(&["t"]);
     device.leave();
+    let mut wire = crate::client(&server, "");
+    let names = crate::api(&mut wire, "CONSUMER.NAMES.$MQTT_msgs", "");
+    let name = names["consumers"][0].as_str().expect("a consumer");
+    crate::api(&mut wire, &format!("CONSUMER.DELETE.$MQTT_msgs.{name}"), "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     assert_eq!(device.expect(0x62), held.id.to_be_bytes());
 }
@@ -233,10 +237,82 @@ fn unsubscribing_ends_a_filter_and_its_consumers() {
     }
     assert_eq!(device.receive().brief(), ("b", "b", 1));
     device.expect_nothing();
-    assert_eq!(device.subscribe(&[("b", 0)]), [0]);
-    consumers(0);
-    publisher.publish("b", 1, false, "0");
-    assert_eq!(device.message().brief(), ("b", "0", 0));
+}
+
+#[test]
+fn lowering_the_qos_to_0_keeps_the_backlog_and_its_order() {
+    for hello in [Hello::new("device"), Hello::v5("device", &[0x11, 0, 0, 9, 0])] {
+        let server = start("max_ack_pending: 2, ack_wait: 1h", "http: \"127.0.0.1:-1\"");
+        let mut device = Device::connect(&server, &hello);
+        device.subscribe(&[("t/#", 1)]);
+        let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+        let mut publish = |n: usize| publisher.publish("t/1", 1, false, &n.to_string());
+        (0..20).for_each(&mut publish);
+        let begun = [device.message(), device.message()];
+
+        assert_eq!(device.subscribe(&[("t/#", 0)]), [0]);
+        (20..30).for_each(&mut publish);
+        begun.iter().for_each(|message| device.acknowledge(message));
+        for n in 2..30 {
+            assert_eq!(device.message().brief(), ("t/1", n.to_string().as_str(), 0));
+        }
+
+        // The consumers end with the connection, and live messages then take their place.
+        let mut wire = crate::client(&server, "");
+        support::wait_until("all acknowledgements", || {
+            let info = crate::api(&mut wire, "STREAM.INFO.$MQTT_msgs", "");
+            (info["state"]["messages"] == 0).then_some(())
+        });
+        device.leave();
+        server.wait_for_monitor("/jsz", |jsz| jsz["consumers"] == 0);
+        let mut device = Device::connect(&server, &hello);
+        device.expect_nothing();
+        publish(30);
+        assert_eq!(device.message().brief(), ("t/1", "30", 0));
+    }
+}
+
+#[test]
+fn a_delivery_that_has_begun_is_completed_after_an_unsubscribe_and_a_reconnect() {
+    let hellos = [Hello::new("device"), Hello::v5("device", &[0x11, 0, 0, 9, 0])];
+    for (hello, qos) in hellos.iter().flat_map(|hello| [(hello, 1), (hello, 2)]) {
+        let server = start("ack_wait: 1h", "http: \"127.0.0.1:-1\"");
+        let mut device = Device::connect(&server, hello);
+        device.subscribe(&[("t/#", qos)]);
+        let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+        publisher.publish("t/1", qos, false, "begun");
+        let begun = device.message();
+        device.unsubscribe(&["t/#"]);
+        publisher.publish("t/1", qos, false, "while connected");
+        device.expect_nothing();
+        device.leave();
+        publisher.publish("t/1", qos, false, "while offline");
+
+        let mut device = Device::connect(&server, hello);
+        let resent = device.receive();
+        assert_eq!((resent.brief(), resent.id, resent.dup), (begun.brief(), begun.id, true));
+        // Only the consumer of PUBREL packets remains.
+        server.wait_for_monitor("/jsz", |jsz| jsz["consumers"] == qos - 1);
+        device.expect_nothing();
+    }
+}
+
+#[test]
+fn a_begun_delivery_is_not_resent_to_a_user_who_may_not_subscribe_to_it() {
+    let users = r#"http: "127.0.0.1:-1", authorization { users: [{ user: all, password: p },
+        { user: some, password: p, permissions: { subscribe: { deny: t } } }] }"#;
+    let server = start("", users);
+    let connect = |id, user| Device::connect(&server, &Hello::new(id).user(user, "p"));
+    let mut device = connect("device", "all");
+    device.subscribe(&[("t", 1)]);
+    connect("publisher", "all").publish("t", 1, false, "secret");
+    device.message();
+    device.unsubscribe(&["t"]);
+    device.leave();
+
+    let mut device = connect("device", "some");
+    server.wait_for_monitor("/jsz", |jsz| jsz["consumers"] == 0);
+    device.expect_nothing();
 }
 
 #[test]

@@ -58,6 +58,8 @@ def leave_sessions(port: int) -> Json:
     holder.subscribe("exact/#", 2)
     for n in range(1, 4):
         publisher.publish("jobs/1", 1, f"job{n}")
+    # The parent level has a consumer of its own.
+    publisher.publish("jobs", 1, "parent")
 
     # The first message is completed, so that the held ids are not those with which a new session begins.
     publisher.publish("exact/1", 2, "done")

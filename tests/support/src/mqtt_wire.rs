@@ -370,6 +370,32 @@ impl Device {
     }
 }
 
+/// Receives and acknowledges messages whose payloads are numbers, and asserts that the devices get
+/// exactly the `expected` numbers between them. Returns the messages of each device.
+#[track_caller]
+pub fn take_jobs(
+    devices: &mut [Device],
+    expected: impl Iterator<Item = usize>,
+) -> Vec<Vec<Message>> {
+    let expected: Vec<usize> = expected.collect();
+    let mut got = vec![Vec::new(); devices.len()];
+    crate::wait_until("all jobs", || {
+        for (device, got) in devices.iter_mut().zip(&mut got) {
+            for (first, body) in device.drain() {
+                let message = Message::of(first, &body, device.v5);
+                device.acknowledge(&message);
+                got.push(message);
+            }
+        }
+        (got.iter().flatten().count() >= expected.len()).then_some(())
+    });
+    let mut jobs: Vec<usize> =
+        got.iter().flatten().map(|it| it.payload.parse().expect("a number")).collect();
+    jobs.sort_unstable();
+    assert_eq!(jobs, expected);
+    got
+}
+
 /// Returns whether the connection has closed, cleanly or not.
 fn is_end(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof)

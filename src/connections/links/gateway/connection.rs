@@ -6,7 +6,7 @@
 
 use super::manager::{DialedGateway, Gateways, ReplyRoute};
 use crate::links::input::{self, LinkInput};
-use crate::links::interest::{InterestSender, subscribed};
+use crate::links::interest::InterestSender;
 use crate::links::remote::RemoteInterest;
 use crate::links::route::manager::TRACES_SINCE;
 use crate::links::state::{AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state};
@@ -178,7 +178,8 @@ impl Gateway {
         is_taken
     }
 
-    fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
+    fn new_link(&mut self, io: &Io<'_>, info: &Info) -> Arc<Link> {
+        self.link_state.knows_shares = info.mqtt_shares;
         let link_state = &self.link_state;
         let shown = LinkDetails {
             accepted: self.dialed.is_none(),
@@ -465,8 +466,7 @@ impl Gateway {
     pub fn notify(&mut self, io: &mut Io<'_>) {
         let Some((encoder, interest_sender)) = &mut self.local_interest else { return };
         interest_sender.notify(io, |out, account, change, _| {
-            let what = subscribed(change.like);
-            encoder.notify(out, &account.name, &what, change.counts, change.known)
+            encoder.notify(out, &account.name, &change.what, change.counts, change.known)
         });
     }
 
@@ -564,6 +564,7 @@ impl LinkInput for Gateway {
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let mut origin = Origin::link(Kind::Gateway, state.id, &queues);
+        origin.has_plain_names = !state.knows_shares;
         let mut message =
             input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
                 account.take_gateway_reply(|hash| server.gateway_to(hash), reply, message.subject)

@@ -194,6 +194,7 @@ impl Gateways {
             gateway_nrp: true,
             gateway_iom: true,
             link_extensions: true,
+            mqtt_shares: true,
             ..Info::default()
         }
     }

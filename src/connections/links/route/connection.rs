@@ -11,7 +11,7 @@
 use super::manager::{Cluster, DialedRoute, TRACES_SINCE, mode, thresholds};
 use crate::links::gateway::manager::ReplyRoute;
 use crate::links::input::{self, LinkInput};
-use crate::links::interest::{InterestSender, subscribed};
+use crate::links::interest::InterestSender;
 use crate::links::remote::RemoteInterest;
 use crate::links::state::{AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state};
 use crate::links::tls::certificate_decides;
@@ -261,8 +261,14 @@ impl Route {
         };
 
         let mut lines = Vec::new();
-        interest_sender.retract(wanted, |account, subscription| {
-            encoder.notify(&mut lines, &account.name, &subscribed(subscription), 0, true);
+        interest_sender.retract(wanted, |account, change| {
+            encoder.notify(
+                &mut lines,
+                &account.name,
+                &change.what,
+                change.counts.here(),
+                change.known,
+            )
         });
         self.link_state.send(io, &lines);
         interest_sender.follow_all(self.link_state.server.core(), wanted, |account| {
@@ -282,11 +288,10 @@ impl Route {
             return;
         };
         interest_sender.notify(io, |out, account, change, again| {
-            let what = subscribed(change.like);
             let count = change.counts.here();
             let encode =
                 if again { RouteInterestEncoder::repeat } else { RouteInterestEncoder::notify };
-            encode(encoder, out, &account.name, &what, count, change.known)
+            encode(encoder, out, &account.name, &change.what, count, change.known)
         });
     }
 
@@ -410,7 +415,13 @@ impl LinkInput for Route {
                 Err(e) => self.link_state.bad_json(io, &e),
             },
             Op::Info(json) => match Info::decode(json) {
-                Ok(info) => self.call_engine(io, |routes, id, now| routes.info(id, info, now)),
+                Ok(info) => {
+                    // A later INFO may describe another server.
+                    if self.established.is_none() {
+                        self.link_state.knows_shares = info.mqtt_shares;
+                    }
+                    self.call_engine(io, |routes, id, now| routes.info(id, info, now));
+                }
                 Err(e) => self.link_state.bad_json(io, &e),
             },
             // `A+` and `A-` apply only to gateways.
@@ -444,6 +455,7 @@ impl LinkInput for Route {
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin =
             Origin { cluster: message.origin, ..Origin::link(Kind::Router, state.id, &queues) };
+        origin.has_plain_names = !state.knows_shares;
         origin.detours = Detours::take(&mut origin.queues);
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let mut message =

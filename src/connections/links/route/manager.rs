@@ -174,6 +174,7 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
         lnocu: true,
         ln: true,
         link_extensions: true,
+        mqtt_shares: true,
         route_pool_size: cluster.pool_size.connections().unwrap_or(0),
         ..Info::default()
     };

@@ -32,6 +32,8 @@ pub(super) enum Purpose {
     LoadIds,
     /// Looking up the ack floor of the consumer with this hash.
     AckFloor(u64),
+    /// Looking up whether a consumer has completed its work. Holds its index in the `Retirement`.
+    Progress(usize),
     /// Removing the consumers or messages of a previous session.
     Remove,
     /// Waiting until a stream has received the messages that this server published earlier.

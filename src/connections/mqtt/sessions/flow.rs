@@ -8,10 +8,11 @@ use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
 use super::groups::GroupNames;
 use super::retained::RetainedMessages;
+use super::retirement::Retirement;
 use super::{
-    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Hosting, IdHash,
-    Job, Outcome, RequestedFilter, RestoredSubscription, Session, Subscribe, SubscribeOutcome,
-    Takeover, Task,
+    ApiResponse, Begun, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Hosting,
+    IdHash, Job, Outcome, RequestedFilter, RestoredSubscription, Session, Subscribe,
+    SubscribeOutcome, Takeover, Task,
 };
 use crate::mqtt::api::{self, code};
 use crate::mqtt::held_ids::{AckFloors, HeldIds, StoredIds};
@@ -20,7 +21,8 @@ use crate::mqtt::names::{
 };
 use crate::mqtt::pending_retained::Snapshot;
 use crate::mqtt::record::{
-    ConsumerSettings, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record, subscription_key,
+    ConsumerSettings, EndingConsumer, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record,
+    subscription_key,
 };
 use crate::mqtt::subscribe::hash as consumer_hash;
 use jetstream_api::config::DeliverPolicy;
@@ -94,10 +96,11 @@ pub(super) struct Flow {
     ids: StoredIds,
     floors: AckFloors,
     groups: GroupNames,
+    retirement: Retirement,
 }
 
 /// Returns the sids and subjects of a filter. A filter may have a second pair for the parent level.
-fn parts(filter: &str) -> Vec<(String, String)> {
+pub(super) fn parts(filter: &str) -> Vec<(String, String)> {
     let above = level_above(filter).map(|(sid, subject)| (sid, subject.to_owned()));
     [(filter.to_owned(), filter.to_owned())].into_iter().chain(above).collect()
 }
@@ -115,7 +118,7 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
 
 /// Whether the previous connection must have ended before this CONNECT is accepted.
 fn needs_takeover(connect: &Connect, record: &Record, now: u64) -> bool {
-    let has_deliveries = record.yields && !record.cons.is_empty();
+    let has_deliveries = record.yields && record.own_consumers().next().is_some();
     record.mqtt5.has_will || (has_deliveries && resumes(connect, record, now))
 }
 
@@ -154,6 +157,7 @@ impl Flow {
             ids: StoredIds::default(),
             floors: AckFloors::new(),
             groups: GroupNames::default(),
+            retirement: Retirement::default(),
         }
     }
 
@@ -269,6 +273,7 @@ impl Flow {
                 }
                 Err(failure) => self.fail(format!("looking up a shared subscription: {failure}")),
             },
+            Purpose::Progress(at) => self.retirement.replied(at, response),
             Purpose::Barrier => {}
             Purpose::Remove => {
                 if let Err(failure) = response
@@ -375,8 +380,10 @@ impl Flow {
             self.stage = JobPhase::Loaded;
             self.ask(context, Purpose::Load, api::load_session(self.hash, &domain));
             FlowStep::Continue
-        } else if let Some(request) = self.look_up_groups(context) {
-            self.ask(context, Purpose::GroupName(0), request);
+        } else if let Some(requests) = self.look_up_groups(context) {
+            for (at, request) in requests {
+                self.ask(context, Purpose::GroupName(at), request);
+            }
             FlowStep::Continue
         } else {
             match &self.job.work {
@@ -387,7 +394,13 @@ impl Flow {
                     self.retain(session, context)
                 }
                 Task::Subscribe(subscribe) => self.subscribe(&subscribe.clone(), session, context),
-                Task::Unsubscribe(filters) => self.unsubscribe(&filters.clone(), session, context),
+                Task::Unsubscribe(filters, begun) => {
+                    self.unsubscribe(&filters.clone(), &begun.clone(), session, context)
+                }
+                Task::Forget(filters) => {
+                    self.unsubscribe(&filters.clone(), &Begun::new(), session, context)
+                }
+                Task::Retire(names) => self.retire(&names.clone(), session, context),
                 Task::End { .. } | Task::Expire => self.end(session, context),
                 Task::Rest { expiry } => self.rest(*expiry, session, context),
                 Task::Yield { server, resumes } => {
@@ -410,11 +423,8 @@ impl Flow {
     }
 
     /// Begins to find the consumers of the job's shared subscriptions, if that is due.
-    fn look_up_groups(&mut self, context: &SessionContext) -> Option<api::Request> {
-        if self.stage != JobPhase::Loaded
-            || self.groups.has_begun()
-            || context.settings.session_domain.is_empty()
-        {
+    fn look_up_groups(&mut self, context: &SessionContext) -> Option<Vec<(usize, api::Request)>> {
+        if self.stage != JobPhase::Loaded || self.groups.has_begun() {
             return None;
         }
         let record = self.record.as_ref()?;
@@ -429,7 +439,8 @@ impl Flow {
             }
             _ => return None,
         };
-        self.groups.begin(consumers)
+        let requests = self.groups.begin(consumers, !context.settings.session_domain.is_empty());
+        (!requests.is_empty()).then_some(requests)
     }
 
     /// Takes the first step. Returns `None` if the job continues at once, with or without loading
@@ -445,7 +456,7 @@ impl Flow {
                 return Some(FlowStep::Evict(old, Some(connection)));
             }
             // Ignore commands from a connection that has lost its session.
-            Task::Subscribe(_) | Task::Unsubscribe(_) | Task::AckFloors(_)
+            Task::Subscribe(_) | Task::Unsubscribe(..) | Task::Forget(_) | Task::AckFloors(_)
                 if session.connection != Some(connection) =>
             {
                 return Some(FlowStep::Done);
@@ -547,10 +558,13 @@ impl Flow {
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
                 session.retained = None;
-                let retained = self.record.take().map(|it| it.retained).unwrap_or_default();
+                let Record { retained, ending, .. } = self.record.take().unwrap_or_default();
                 let present = self.present;
                 let ids = std::mem::take(&mut self.ids);
-                context.notify(connection, Outcome::Connected { present, restored, retained, ids });
+                context.notify(
+                    connection,
+                    Outcome::Connected { present, restored, ending, retained, ids },
+                );
                 FlowStep::Done
             }
         }
@@ -611,7 +625,7 @@ impl Flow {
 
     /// Removes all stored state of a session except its record.
     fn clear(&mut self, record: &Record, context: &mut SessionContext) {
-        for consumer in record.cons.values() {
+        for consumer in record.own_consumers() {
             let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
             self.ask(context, Purpose::Remove, request);
         }
@@ -819,16 +833,17 @@ impl Flow {
     }
 
     fn create_consumers(&mut self, subscribe: &Subscribe, context: &mut SessionContext) {
-        let Some(mut record) = self.record.take() else { return };
+        let Some(record) = self.record.take() else { return };
         let filters = &subscribe.filters;
         self.granted = vec![SubscribeOutcome::default(); filters.len()];
         let settings = context.settings.consumers;
         let max_ack_pending = settings.max_ack_pending.min(subscribe.receive_maximum);
         let shared = shared_consumers(&record, settings);
         let mut budget =
-            ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
+            ConsumerBudget::beside(record.own_consumers().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
-        let mut bytes = record.filter_bytes();
+        let ending_bytes: usize = record.ending.iter().map(|it| size(&it.sid)).sum();
+        let mut bytes = record.filter_bytes() + ending_bytes;
         let mut sids: BTreeSet<String> = BTreeSet::new();
         let release_consumer = self.hash.release_consumer();
 
@@ -866,10 +881,11 @@ impl Flow {
             }
 
             if wanted.qos == 0 {
+                // Keep the consumers of an earlier QoS, because replacing a subscription must lose
+                // no message [MQTT-3.8.4-4].
                 for (sid, _) in parts(&wanted.filter) {
-                    if let Some(old) = record.cons.remove(&sid) {
-                        let request = api::delete_consumer(MESSAGES, &old.durable_name);
-                        self.ask(context, Purpose::Nothing, request);
+                    if let Some(config) = record.cons.get(&sid) {
+                        self.verify(context, Some(at), sid, config.clone(), MESSAGES);
                     }
                 }
                 continue;
@@ -1074,6 +1090,7 @@ impl Flow {
     fn unsubscribe(
         &mut self,
         filters: &[String],
+        begun: &Begun,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> FlowStep {
@@ -1090,11 +1107,15 @@ impl Flow {
             for filter in filters {
                 let qos = record.subs.remove(filter).or_else(|| record.mqtt5.shared.remove(filter));
                 self.found.push(qos.is_some());
-                record.mqtt5.options.remove(filter);
+                let options = record.mqtt5.options.remove(filter).unwrap_or_default();
                 record.retained.snapshots.remove(filter);
                 for (sid, _) in parts(filter) {
-                    if let Some(consumer) = record.cons.remove(&sid) {
-                        let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
+                    let Some(config) = record.cons.remove(&sid) else { continue };
+                    if let Some(&last) = begun.get(&consumer_hash(&config.durable_name)) {
+                        let qos = qos.unwrap_or(0);
+                        record.ending.push(EndingConsumer { sid, config, last, qos, options });
+                    } else {
+                        let request = api::delete_consumer(MESSAGES, &config.durable_name);
                         self.ask(context, Purpose::Nothing, request);
                     }
                 }
@@ -1108,7 +1129,50 @@ impl Flow {
 
         session.sequence = self.sequence;
         self.found.resize(filters.len(), false);
-        context.notify(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
+        if matches!(self.job.work, Task::Unsubscribe(..)) {
+            context.notify(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
+        }
+        FlowStep::Done
+    }
+
+    /// Serves [`Task::Retire`]. The record is stored before the consumers are deleted, because a
+    /// subscription whose record names a deleted consumer would miss messages.
+    fn retire(
+        &mut self,
+        forced: &[String],
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> FlowStep {
+        let mut retired = Vec::new();
+        let may_continue = self.failure.is_none() && !self.has_moved(context);
+        match (self.stage, &mut self.record) {
+            (JobPhase::Loaded, Some(record)) if may_continue => {
+                let is_offline = session.connection.is_none();
+                for (at, request) in self.retirement.begin(record, forced, is_offline) {
+                    self.ask(context, Purpose::Progress(at), request);
+                }
+                self.stage = JobPhase::Prepared;
+                return FlowStep::Continue;
+            }
+            (JobPhase::Prepared, Some(record)) => {
+                if self.retirement.remove_from(record) {
+                    self.save(context);
+                    return FlowStep::Continue;
+                }
+            }
+            (JobPhase::Saved, _) if may_continue => {
+                session.sequence = self.sequence;
+                retired = self.retirement.take_retired();
+                for consumer in &retired {
+                    let request = api::delete_consumer(MESSAGES, &consumer.name);
+                    self.ask(context, Purpose::Nothing, request);
+                }
+            }
+            _ => {}
+        }
+        if let Some(connection) = session.connection {
+            context.notify(connection, Outcome::Retired(retired));
+        }
         FlowStep::Done
     }
 
@@ -1128,7 +1192,7 @@ impl Flow {
         for snapshot in record.retained.snapshots.values() {
             self.floors.remove(&snapshot.id);
         }
-        for config in record.cons.values() {
+        for config in record.own_consumers() {
             let consumer = consumer_hash(&config.durable_name);
             if self.floors.remove(&consumer).is_some() {
                 let request = api::consumer_info(MESSAGES, &config.durable_name);

@@ -19,6 +19,7 @@ mod flow;
 mod groups;
 mod migration;
 mod retained;
+mod retirement;
 mod streams;
 mod sweep;
 mod takeover;
@@ -36,7 +37,7 @@ use super::api::{ApiResponse, Failure, Request, code};
 use super::held_ids::{AckFloors, StoredIds};
 use super::names::IdHash;
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Update};
-use super::record::{ConsumerSettings, StoredOptions};
+use super::record::{ConsumerSettings, EndingConsumer, StoredOptions};
 use super::retained::RetainedMessage;
 use ahash::RandomState;
 use context::{Purpose, SessionContext};
@@ -44,7 +45,7 @@ use flow::Flow;
 use jetstream_api::config::ConsumerConfig;
 use jetstream_util::meter::{Charge, Meter};
 use jetstream_util::time::DateTime;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use streams::Streams;
 use sweep::Sweeps;
 use timers::Timers;
@@ -118,7 +119,12 @@ pub enum Work {
     /// that was wanted.
     Subscribe(Subscribe),
     /// The client unsubscribes from these filters. Answered by [`Outcome::Unsubscribed`].
-    Unsubscribe(Vec<String>),
+    Unsubscribe(Vec<String>, Begun),
+    /// The connection could not subscribe to these filters of the record. Not answered.
+    Forget(Vec<String>),
+    /// The connection asks to delete the consumers of ended subscriptions that have completed their
+    /// deliveries, and those with these names in any case. Answered by [`Outcome::Retired`].
+    Retire(Vec<String>),
     /// The connection has sent a batch of retained messages and is ready for more.
     TookRetained,
     /// The client has acknowledged all messages of the snapshots with these ids. Not answered.
@@ -129,6 +135,10 @@ pub enum Work {
     /// The connection has ended. Not answered.
     Leave(Leave),
 }
+
+/// The deliveries that have begun before an UNSUBSCRIBE: the last stream sequence, by the hash of
+/// the consumer.
+pub type Begun = BTreeMap<u64, u64>;
 
 /// A CONNECT.
 #[derive(Clone, Debug, Default)]
@@ -182,6 +192,8 @@ pub struct Leave {
     pub expiry: Option<u32>,
     /// The session has consumers, or may have.
     pub has_consumers: bool,
+    /// The session has consumers of ended subscriptions, or of subscriptions with QoS 0.
+    pub may_retire: bool,
     /// There may be messages with QoS 2 that were not released.
     pub has_staged: bool,
     /// The client has sent DISCONNECT.
@@ -223,6 +235,8 @@ pub enum Outcome {
         present: bool,
         /// The subscriptions of the resumed session.
         restored: Vec<RestoredSubscription>,
+        /// The consumers of its ended subscriptions.
+        ending: Vec<EndingConsumer>,
         /// The retained messages that the client has not acknowledged.
         retained: PendingRetained,
         /// The packet ids that its client may hold.
@@ -255,6 +269,8 @@ pub enum Outcome {
     },
     /// Whether there was a subscription, for each filter in order.
     Unsubscribed(Vec<bool>),
+    /// The consumers of ended subscriptions that are deleted now.
+    Retired(Vec<Consumer>),
     /// The ack floors that are known; `u64::MAX` for a consumer or snapshot that has ended.
     AckFloors(AckFloors),
 }
@@ -298,7 +314,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    fn of(config: &ConsumerConfig) -> Consumer {
+    pub(super) fn of(config: &ConsumerConfig) -> Consumer {
         Consumer {
             name: config.durable_name.clone(),
             delivery: config.deliver_subject.clone(),
@@ -385,7 +401,12 @@ struct Job {
 enum Task {
     Connect(Connect),
     Subscribe(Subscribe),
-    Unsubscribe(Vec<String>),
+    Unsubscribe(Vec<String>, Begun),
+    /// Serve a [`Work::Forget`].
+    Forget(Vec<String>),
+    /// Serve a [`Work::Retire`]. Without a connection, also delete the idle consumers of
+    /// subscriptions with QoS 0.
+    Retire(Vec<String>),
     /// Store [`Session::retained`].
     SaveRetained,
     /// Serve a [`Work::AckFloors`].
@@ -567,7 +588,9 @@ impl Sessions {
                 Task::Connect(connect)
             }
             Work::Subscribe(subscribe) => Task::Subscribe(subscribe),
-            Work::Unsubscribe(filters) => Task::Unsubscribe(filters),
+            Work::Unsubscribe(filters, begun) => Task::Unsubscribe(filters, begun),
+            Work::Forget(filters) => Task::Forget(filters),
+            Work::Retire(names) => Task::Retire(names),
             Work::AckFloors(consumers) => Task::AckFloors(consumers),
             Work::TookRetained => {
                 let session = self.sessions.get_mut(&hash);
@@ -659,6 +682,9 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         session.connection = None;
         session.interrupt_retained();
+        if leave.may_retire && !leave.ends {
+            session.jobs.push_front(Job { connection: 0, work: Task::Retire(Vec::new()) });
+        }
         let work = if leave.ends {
             Task::End { has_consumers: leave.has_consumers, has_staged: leave.has_staged }
         } else if leave.expiry.is_some() || session.has_expiry {

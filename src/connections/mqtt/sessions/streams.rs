@@ -176,8 +176,10 @@ impl Sessions {
         for session in self.sessions.values_mut() {
             let running = session.flow.take().map(|flow| flow.job);
             for job in running.into_iter().chain(session.jobs.drain(..)) {
-                if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) = job.work {
+                if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(..) = job.work {
                     self.context.notify(job.connection, Outcome::Failed(text.to_owned()));
+                } else if let (Task::Retire(_), Some(connection)) = (job.work, session.connection) {
+                    self.context.notify(connection, Outcome::Retired(Vec::new()));
                 }
             }
             session.evicting = None;

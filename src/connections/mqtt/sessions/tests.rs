@@ -683,7 +683,7 @@ fn each_filter_of_a_subscribe_is_accepted_or_refused_individually() {
     let filters = vec![old.clone(), RequestedFilter { filter: "new".to_owned(), ..old }];
     world.command(1, "sub", Work::Subscribe(Subscribe { filters, ..shared }));
     assert_eq!(refused(world.granted()), [false, true]);
-    let unsubscribe = Work::Unsubscribe(vec!["bar.>".to_owned(), "none".to_owned()]);
+    let unsubscribe = Work::Unsubscribe(vec!["bar.>".to_owned(), "none".to_owned()], Begun::new());
     world.command(1, "sub", unsubscribe);
     assert!(matches!(world.last(), Outcome::Unsubscribed(found) if found == [true, false]));
     world.subscribe(1, "sub", &[("baz", 1)]);
@@ -1350,9 +1350,11 @@ fn forged_fields_of_a_session_record_never_reach_jetstream() {
         match job {
             "resume" | "clean" => world.connect(2, "sub", job == "clean"),
             "subscribe" => world.subscribe(1, "sub", &[("a", 2), ("b", 1)]),
-            "unsubscribe" => {
-                world.command(1, "sub", Work::Unsubscribe(vec!["a".into(), "b".into()]))
-            }
+            "unsubscribe" => world.command(
+                1,
+                "sub",
+                Work::Unsubscribe(vec!["a".into(), "b".into()], Begun::new()),
+            ),
             _ => _ = world.replace_server(settings()),
         }
         let done = json!([world.streams.requested, world.streams.consumers]).to_string();

@@ -9,7 +9,9 @@ use super::groups::plain_name;
 use super::{ApiResponse, Failure, IdHash, Settings};
 use crate::mqtt::api::{self, Request, code};
 use crate::mqtt::names::{MESSAGES, PREFIX, RELEASES};
-use crate::mqtt::record::{Record, SHARED_CONSUMER_PREFIX, UNIQUE_ID_LEN};
+use crate::mqtt::record::{
+    PARENT_SUFFIX, Record, SHARED_CONSUMER_PREFIX, UNIQUE_ID_LEN, WHOLE_FILTER,
+};
 use jetstream_api::config::ConsumerConfig;
 use parser::line::has_no_separator;
 use std::collections::{BTreeSet, VecDeque};
@@ -160,7 +162,7 @@ impl ConsumerSweep {
             // may reuse it.
             Ok(Some(message)) if self.stream == MESSAGES => {
                 let Ok(record) = Record::decode(&message.payload(), hash) else { return };
-                for consumer in record.cons.values() {
+                for consumer in record.own_consumers() {
                     unowned.remove(&consumer.durable_name);
                 }
             }
@@ -191,7 +193,14 @@ impl ConsumerSweep {
         // the domain suffix exists. The suffixed name would be the next name in the sorted list,
         // and makes the plain consumer obsolete.
         let is_replaced = self.names.front().is_some_and(|next| plain_name(next) == name);
-        let is_abandoned = is_replaced || !self.owners.shared.contains(plain_name(name));
+        // A consumer of version 0.4 serves a parent level until that has a consumer of its own,
+        // which would be one of the next two names.
+        let parent = format!("{}{PARENT_SUFFIX}", plain_name(name));
+        let serves_parent = *config.description != *WHOLE_FILTER
+            && self.owners.shared.contains(&parent)
+            && !self.names.iter().take(2).any(|next| plain_name(next) == parent);
+        let is_owned = serves_parent || self.owners.shared.contains(plain_name(name));
+        let is_abandoned = is_replaced || !is_owned;
         let configured = settings.consumers.inactive_threshold;
         let wanted = if is_abandoned && configured == 0 { ABANDONED_THRESHOLD } else { configured };
         if config.inactive_threshold == wanted || (is_abandoned && self.owners.has_failed) {

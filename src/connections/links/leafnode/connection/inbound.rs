@@ -319,6 +319,7 @@ impl Leaf {
             headers: connect.headers && server.core().info().headers,
             protocol: connect.protocol,
             has_extensions: connect.link_extensions,
+            knows_shares: connect.mqtt_shares,
             cluster: connect.cluster.clone(),
             server_id: connect.server_id.clone(),
             server_name: connect.name.clone(),

@@ -9,6 +9,7 @@ use cluster_links::gateways::replies::routed_reply;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::reserved::Sender;
 use nats_core::delivery::{OwnedMessage, reaches_consumer_leader};
+use nats_core::shares::plain_name;
 use nats_core::subscription::is_too_deep;
 use parser::compat::quote::quote_bytes;
 
@@ -25,11 +26,12 @@ impl Leaf {
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
         let out = &established.rules.out;
+        let name = what.queue.map(plain_name);
         if subject_has_wildcard(what.subject) {
-            if !out.allow_joining(what.subject, what.queue) {
+            if !out.allow_joining(what.subject, name) {
                 return;
             }
-        } else if !out.allow_interest(what.subject, what.queue) {
+        } else if !out.allow_interest(what.subject, name) {
             if out.allow_interest(what.subject, None) {
                 // Only the queue group is denied. The Go server also keeps the connection open in
                 // this case.
@@ -150,7 +152,8 @@ impl LinkInput for Leaf {
         let is_trusted = established.link.is_dialed_hub();
         let is_routed_reply = is_trusted && routed_reply(message.subject).is_some();
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
-        if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
+        let names: SmallVec<[&[u8]; 4]> = queues.iter().copied().map(plain_name).collect();
+        if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &names) {
             let responses = established.link.responses.as_ref();
             // `allow_responses` may still permit the message. Look up the subject without its
             // routing prefix, because a response may come with or without that prefix.
@@ -217,6 +220,7 @@ impl LinkInput for Leaf {
             spoke: !established.link.hub,
             cluster: &established.link.cluster,
             mapped: is_mapped,
+            has_plain_names: !state.knows_shares,
             client: Some(&self.shared),
             ..Origin::link(Kind::Leaf, state.id, &queues)
         };

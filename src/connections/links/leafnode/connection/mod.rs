@@ -18,7 +18,8 @@ use super::manager::{DialedLeaf, Leafnodes};
 use crate::client::changes::{Verdict, validate};
 use crate::client::login::limits_of;
 use crate::links::input::{self, LinkInput};
-use crate::links::interest::{InterestSender, subscribed};
+use crate::links::interest::InterestSender;
+use crate::links::plain_groups::Announcement;
 use crate::links::remote::RemoteInterest;
 use crate::links::route::manager::{TRACES_SINCE, mode, thresholds};
 use crate::links::state::{
@@ -33,6 +34,7 @@ use crate::websocket::dial::{DialLayer, Request};
 use crate::websocket::frames::Framing;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
+use ::sublist::tally::Counts;
 use cluster_links::compression::Mode;
 use cluster_links::leafnodes::UNNAMED_ORIGIN;
 use cluster_links::leafnodes::handshake::{Delay, loop_text, validate_connect, validate_info};
@@ -58,6 +60,7 @@ use nats_core::peers::ClientShared;
 use nats_core::peers::filter;
 use nats_core::peers::link::{Link, LinkDetails};
 use nats_core::server::{ServerCore, millis};
+use nats_core::shares::plain_name;
 use parking_lot::Mutex;
 use parser::compat::json_read::SubjectLists;
 use parser::encode;
@@ -110,6 +113,8 @@ struct EstablishedLeaf {
     mappings: Option<Arc<Mappings>>,
     rules: rules::Rules,
     encoder: LeafInterestEncoder,
+    /// Encodes the interest of shares. It has no rules, because those apply to the plain names.
+    share_encoder: LeafInterestEncoder,
     interest_sender: InterestSender,
     /// This server's loop detection subject for the account.
     mark: Arc<[u8]>,
@@ -138,6 +143,7 @@ struct AccountBinding {
     headers: bool,
     protocol: i64,
     has_extensions: bool,
+    knows_shares: bool,
     cluster: String,
     server_id: String,
     server_name: String,
@@ -420,6 +426,7 @@ impl Leaf {
             version: VERSION.to_owned(),
             proto: crate::links::route::manager::LINK_PROTOCOL,
             link_extensions: true,
+            mqtt_shares: true,
             git_commit: git_commit().to_owned(),
             go: RUNTIME.to_owned(),
             host: acceptor.host.clone(),
@@ -600,6 +607,7 @@ impl Leaf {
             uncompressed: self.negotiated_compression.unwrap_or(Mode::Off).name(),
             ..LinkDetails::new(self.link_state.peer, bound.server_id, bound.server_name)
         };
+        self.link_state.knows_shares = bound.knows_shares;
         let link = Arc::new(Link {
             headers: bound.headers,
             traces: bound.protocol >= TRACES_SINCE,
@@ -634,6 +642,12 @@ impl Leaf {
         self.link_state.register(io, &link);
         let encoder =
             LeafInterestEncoder::new(hub, bound.isolated, &link.cluster, rules.told.clone());
+        let share_encoder = LeafInterestEncoder::new(
+            hub,
+            bound.isolated,
+            &link.cluster,
+            rules::Subjects::default(),
+        );
         let mut interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(server.core(), &account);
@@ -653,6 +667,7 @@ impl Leaf {
             mappings,
             rules,
             encoder,
+            share_encoder,
             interest_sender,
             mark,
             origin,
@@ -735,16 +750,23 @@ impl Leaf {
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
         let Some(established) = &mut self.established else { return };
-        let EstablishedLeaf { encoder, interest_sender, origin, .. } = &mut **established;
+        let EstablishedLeaf { encoder, share_encoder, rules, interest_sender, origin, .. } =
+            &mut **established;
         let interest = &self.interest;
         interest_sender.notify(io, |out, _, change, _| {
-            let what = subscribed(change.like);
+            let Announcement { what, counts, known } = change;
             let own = if *what.origin == **origin {
                 interest.weight(what.subject, what.queue, what.origin)
             } else {
                 0
             };
-            encoder.notify(out, &what, change.counts, own, change.known)
+            let name = what.queue.map(plain_name);
+            if name == what.queue {
+                return encoder.notify(out, &what, counts, own, known);
+            }
+            let is_allowed = rules.told.allow_interest(what.subject, name);
+            let counts = if is_allowed { counts } else { Counts::default() };
+            share_encoder.notify(out, &what, counts, own, known)
         });
     }
 

@@ -155,6 +155,7 @@ impl Leaf {
             remote_account: options.local_account.clone(),
             protocol: crate::links::route::manager::LINK_PROTOCOL,
             link_extensions: true,
+            mqtt_shares: true,
             ..LeafConnect::default()
         };
         if let Err(error) = self.sign(&mut connect, &info.nonce) {
@@ -249,6 +250,7 @@ impl Leaf {
             headers: first.headers && server.core().info().headers,
             protocol: first.proto,
             has_extensions: first.link_extensions,
+            knows_shares: first.mqtt_shares,
             cluster: first.cluster.clone(),
             server_id: first.server_id.clone(),
             server_name: first.server_name.clone(),
