@@ -4,6 +4,7 @@ use std::path::Path;
 use support::{Server, Wire};
 
 mod accounts;
+mod bounds;
 mod configuration;
 mod consumers;
 mod durability;

@@ -95,6 +95,11 @@ impl Server {
         Server::start_after(&format!("trap '' XFSZ; ulimit -f {}", bytes / 512), config)
     }
 
+    /// Starts a server that may allocate at most that many bytes, where the system enforces that.
+    pub fn start_with_memory(bytes: usize, config: &str) -> Server {
+        Server::start_after(&format!("ulimit -d {}", bytes / 1024), config)
+    }
+
     /// Starts a server from a shell that first runs the command `first`.
     fn start_after(first: &str, config: &str) -> Server {
         let mut command = Command::new("sh");
