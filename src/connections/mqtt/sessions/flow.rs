@@ -1155,7 +1155,8 @@ impl Flow {
                 return FlowStep::Continue;
             }
             (JobPhase::Prepared, Some(record)) => {
-                if self.retirement.remove_from(record) {
+                let has_changed = self.retirement.remove_from(record);
+                if has_changed {
                     self.save(context);
                     return FlowStep::Continue;
                 }
