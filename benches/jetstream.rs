@@ -9,12 +9,10 @@
 
 mod support;
 
-use std::fmt::Write as _;
-use std::io::Write;
+use loadgen::{Connection, Fallible, write_publish};
 use std::thread;
 use std::time::{Duration, Instant};
-
-use support::{Client, Fallible, Server, stream};
+use support::{Server, is_wanted, stream};
 
 const PAYLOAD: &str = "0123456789abcdef";
 
@@ -46,7 +44,7 @@ fn deliveries(
 ) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
+    let mut client = server.client()?;
     let retained = format!(r#","retention":"{retention}""#);
     client.requests(1, std::iter::once(stream("S", &storage(), &retained)))?;
     // A consumer delivers only to a subscription on its exact deliver subject.
@@ -58,54 +56,48 @@ fn deliveries(
         format!("SUB {} {}\r\n", subject(body), at + 1)
     };
     let subscriptions: String = consumers.iter().enumerate().map(listen).collect();
-    let mut reader = Client::open(server.address, &subscriptions)?;
+    let mut reader = Connection::open(&server.address.to_string())?;
+    reader.execute(subscriptions)?;
     client.requests(64, consumers.iter().cloned())?;
     let expected = messages * each;
     let acknowledges = retention != "limits";
     let (cpu, began) = (server.cpu(), Instant::now());
     let reading = thread::spawn(move || -> Fallible<()> {
-        if acknowledges {
-            reader.acknowledge(expected)?;
-            return reader.flush();
-        }
+        let mut acks = Vec::new();
         for _ in 0..expected {
-            reader.message()?;
+            let reply = reader.message()?.reply;
+            if acknowledges {
+                write_publish(&mut acks, reply, b"+ACK");
+            }
+            if !reader.has_message() {
+                reader.transport.send(acks.drain(..))?;
+            }
         }
-        Ok(())
+        reader.execute(acks)
     });
-    let mut batch = String::new();
+    let mut batch = Vec::new();
     for number in 0..messages {
-        write!(batch, "PUB S.{} {}\r\n{PAYLOAD}\r\n", number % 1000, PAYLOAD.len())?;
+        write_publish(&mut batch, format_args!("S.{}", number % 1000), PAYLOAD.as_bytes());
         if batch.len() > 64 << 10 {
-            client.stream.write_all(batch.as_bytes())?;
-            batch.clear();
+            client.transport.send(batch.drain(..))?;
         }
     }
-    client.stream.write_all(batch.as_bytes())?;
+    client.transport.send(batch)?;
     reading.join().map_err(|_| "the reader failed")??;
     // When this request is answered, the acknowledgements have been processed.
-    client.requests(1, std::iter::once(("$JS.API.STREAM.INFO.S".to_owned(), String::new())))?;
+    client.request("$JS.API.STREAM.INFO.S", "")?;
     report(label, "delivery", &server, cpu, began, expected);
     Ok(())
 }
 
-/// Sequential acknowledged publishes to a file stream.
-fn lone_publishes(messages: usize) -> Fallible<()> {
-    let dir = tempfile::tempdir()?;
-    let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
-    client.requests(1, std::iter::once(stream("S", "file", "")))?;
-    let (cpu, began) = (server.cpu(), Instant::now());
-    let mut times = Vec::with_capacity(messages);
-    for _ in 0..messages {
-        let sent = Instant::now();
-        client.requests(1, std::iter::once(("S.x".to_owned(), PAYLOAD.to_owned())))?;
-        times.push(sent.elapsed());
+/// Runs a workload of `loadgen` on a new server, if the workload is wanted.
+fn shared_workload(label: &str, workload: &str) -> Fallible<()> {
+    if is_wanted(label) {
+        let dir = tempfile::tempdir()?;
+        let server = Server::start(dir.path())?;
+        let address = server.address.to_string();
+        println!("{label}: {}", support::measure(&[server], &address, workload)?);
     }
-    times.sort_unstable();
-    let median = times[messages / 2].as_secs_f64() * 1e6;
-    report("publish/inflight=1", "message", &server, cpu, began, messages);
-    println!("publish/inflight=1: median {median:.0} us");
     Ok(())
 }
 
@@ -113,7 +105,7 @@ fn lone_publishes(messages: usize) -> Fallible<()> {
 fn bucket(keys: usize, operations: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
+    let mut client = server.client()?;
     let config = r#","max_msgs_per_subject":1,"discard":"new","allow_direct":true"#;
     client.requests(1, std::iter::once(stream("S", &storage(), config)))?;
     let value = PAYLOAD.repeat(8);
@@ -130,41 +122,12 @@ fn bucket(keys: usize, operations: usize) -> Fallible<()> {
     Ok(())
 }
 
-/// Many clients take one message at a time from a work queue.
-fn work_queue(clients: usize, messages: usize) -> Fallible<()> {
-    let dir = tempfile::tempdir()?;
-    let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
-    let config = r#","retention":"workqueue""#;
-    client.requests(1, std::iter::once(stream("S", &storage(), config)))?;
-    client.requests(1, std::iter::once(consumer("c", r#""ack_policy":"explicit""#)))?;
-    client.requests(1024, (0..messages).map(|_| ("S.x".to_owned(), PAYLOAD.to_owned())))?;
-    let mut workers = (0..clients)
-        .map(|number| Client::open(server.address, &format!("SUB worker.{number} 1\r\n")))
-        .collect::<Fallible<Vec<_>>>()?;
-    let next = |number| format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.c worker.{number} 1\r\n1\r\n");
-    let (cpu, began) = (server.cpu(), Instant::now());
-    for (number, worker) in workers.iter_mut().enumerate() {
-        worker.stream.write_all(next(number).as_bytes())?;
-    }
-    for taken in 0..messages {
-        let number = taken % clients;
-        let message = workers[number].message()?;
-        let ack = format!("PUB {} 4\r\n+ACK\r\n", message.reply);
-        // After its last message, a worker sends only the acknowledgement and no new pull request.
-        let more = if taken + clients < messages { next(number) } else { String::new() };
-        workers[number].stream.write_all((ack + &more).as_bytes())?;
-    }
-    report(&format!("work_queue/clients={clients}"), "message", &server, cpu, began, messages);
-    Ok(())
-}
-
 /// Lagging clients, each at a different position in a file stream, fetch 200 messages at a time.
 fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
     const BATCH: usize = 200;
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
+    let mut client = server.client()?;
     client.requests(1, std::iter::once(stream("S", "file", "")))?;
     let value = PAYLOAD.repeat(8);
     client
@@ -175,14 +138,14 @@ fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
         consumer(&format!("c{number}"), &format!(r#"{policy},"ack_policy":"none""#))
     };
     client.requests(1, (0..consumers).map(place))?;
-    let mut reader = Client::open(server.address, "SUB late 1\r\n")?;
+    let mut reader = Connection::subscribed(&server.address.to_string(), "late")?;
     let next = |number| {
         let body = format!(r#"{{"batch":{BATCH}}}"#);
         format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.c{number} late {}\r\n{body}\r\n", body.len())
     };
     let each = messages / consumers / BATCH * BATCH;
     let (cpu, began) = (server.cpu(), Instant::now());
-    reader.stream.write_all((0..consumers).map(next).collect::<String>().as_bytes())?;
+    reader.transport.send((0..consumers).map(next).collect::<String>())?;
     let mut taken = vec![0_usize; consumers];
     for _ in 0..each * consumers {
         let reply = reader.message()?.reply;
@@ -190,7 +153,7 @@ fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
         let number: usize = name.ok_or("a message without its consumer")?.parse()?;
         taken[number] += 1;
         if taken[number].is_multiple_of(BATCH) && taken[number] < each {
-            reader.stream.write_all(next(number).as_bytes())?;
+            reader.transport.send(next(number))?;
         }
     }
     let label = format!("lagging/consumers={consumers}");
@@ -202,7 +165,7 @@ fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
 fn idle_consumers(count: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
+    let mut client = server.client()?;
     client.requests(1, std::iter::once(stream("S", "file", "")))?;
     let (before, began) = (server.resident(), Instant::now());
     let config = r#""ack_policy":"explicit""#;
@@ -232,7 +195,7 @@ fn idle_consumers(count: usize) -> Fallible<()> {
 fn many_streams(count: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
-    let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
+    let mut client = server.client()?;
     let began = Instant::now();
     client.requests(64, (0..count).map(|number| stream(&format!("S{number}"), "file", "")))?;
     let made = began.elapsed().as_secs_f64();
@@ -251,11 +214,7 @@ fn many_streams(count: usize) -> Fallible<()> {
 }
 
 fn main() -> Fallible<()> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let brief = arguments.iter().any(|argument| argument == "--test");
-    let parts: Vec<&String> = arguments.iter().filter(|a| !a.starts_with("--")).collect();
-    let wanted =
-        |label: &str| parts.is_empty() || parts.iter().any(|part| label.contains(part.as_str()));
+    let brief = support::is_brief();
     let (messages, many, idle, streams) =
         if brief { (2_000, 10, 100, 20) } else { (200_000, 1_000, 20_000, 10_000) };
     let push = |subject: &str, policy: &str, filter: &str| {
@@ -278,7 +237,7 @@ fn main() -> Fallible<()> {
     {
         let run = |label: &str, consumers: &[(String, String)], messages: usize, each: usize| {
             let label = format!("deliveries/{retention}/{label}");
-            if wanted(&label) {
+            if is_wanted(&label) {
                 deliveries(&label, retention, consumers, messages, each)
             } else {
                 Ok(())
@@ -294,24 +253,23 @@ fn main() -> Fallible<()> {
             run(&label, &numbered(many, policy, false), messages / many, many)?;
         }
     }
-    if wanted("publish/inflight=1") {
-        lone_publishes(messages / 10)?;
-    }
-    if wanted("bucket") {
+    let lone_publishes = format!("jspub inflight=1 size=16 msgs={}", messages / 10);
+    shared_workload("publish/inflight=1", &lone_publishes)?;
+    let workers = "jsfetch retention=workqueue conns=100 batch=1 size=16";
+    let work_queue = format!("{workers} storage={} msgs={}", storage(), messages / 4);
+    shared_workload("work_queue/clients=100", &work_queue)?;
+    if is_wanted("bucket") {
         bucket(messages / 10, messages)?;
     }
-    if wanted("work_queue") {
-        work_queue(100, messages / 4)?;
-    }
     for consumers in [1, 30] {
-        if wanted(&format!("lagging/consumers={consumers}")) {
+        if is_wanted(&format!("lagging/consumers={consumers}")) {
             lagging(consumers, 15 * messages, 5 * messages)?;
         }
     }
-    if wanted("idle_consumers") {
+    if is_wanted("idle_consumers") {
         idle_consumers(idle)?;
     }
-    if wanted("streams") {
+    if is_wanted("streams") {
         many_streams(streams)?;
     }
     Ok(())

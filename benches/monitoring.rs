@@ -15,6 +15,7 @@ use criterion::measurement::WallTime;
 use criterion::{
     BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
 };
+use loadgen::Connection;
 use nats_base::config::options::Options;
 use nats_base::config::options::listen::Port;
 use nats_base::logging::{ConnectionKind, ConnectionLabel, Logger};
@@ -30,23 +31,9 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Connects a client and sends `text`.
-fn connect(address: SocketAddr, text: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(address).expect("a connection");
-    let text = format!("CONNECT {{\"verbose\":false}}\r\n{text}PING\r\n");
-    stream.write_all(text.as_bytes()).expect("sent");
-    let mut reader = BufReader::new(stream.try_clone().expect("a handle"));
-    let mut line = String::new();
-    while line != "PONG\r\n" {
-        line.clear();
-        reader.read_line(&mut line).expect("an answer");
-    }
-    stream
-}
-
 struct Running {
     server: Arc<Server>,
-    _clients: Vec<TcpStream>,
+    _clients: Vec<Connection>,
 }
 
 impl Drop for Running {
@@ -81,8 +68,8 @@ impl Running {
         let server = Server::new(Arc::new(options), Arc::new(Logger::new())).expect("a server");
         server.start().expect("it starts");
         let address = server.core().address().expect("it listens");
-        let _clients =
-            (0..clients).map(|n| connect(address, &format!("SUB foo.{n} 1\r\n"))).collect();
+        let connect = |n| Connection::subscribed(&address.to_string(), &format!("foo.{n}"));
+        let _clients = (0..clients).map(|n| connect(n).expect("a client")).collect();
         Running { server, _clients }
     }
 }
@@ -128,8 +115,6 @@ const BYSTANDERS: usize = 1_000;
 const MESSAGES: usize = 1_500_000;
 /// Clients that are listed in `crowd`.
 const CROWD: usize = 50_000;
-/// Messages that are sent at once.
-const BURST: usize = 500;
 /// All monitoring endpoints.
 const ENDPOINTS: [&str; 17] = [
     "/",
@@ -163,26 +148,10 @@ fn poll(address: SocketAddr, stop: &AtomicBool) {
     }
 }
 
-/// Sends messages from `publisher` to `subscriber`, and returns how long the delivery took.
-fn deliver(publisher: &mut TcpStream, subscriber: &mut TcpStream) -> Duration {
-    let burst = b"PUB measured 16\r\n0123456789abcdef\r\n".repeat(BURST);
-    // The size of each delivered message.
-    let message = b"MSG measured 7 16\r\n0123456789abcdef\r\n".len();
-    let began = Instant::now();
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for _ in 0..MESSAGES / BURST {
-                publisher.write_all(&burst).expect("sent");
-            }
-        });
-        let mut left = MESSAGES * message;
-        let mut block = vec![0; 256 * 1024];
-        while left > 0 {
-            // The bytes may include a PING from the server.
-            left = left.saturating_sub(subscriber.read(&mut block).expect("messages"));
-        }
-    });
-    began.elapsed()
+/// Sends messages between two new clients, and returns how long the delivery took.
+fn deliver(address: SocketAddr) -> Duration {
+    let load = loadgen::prepare(&address.to_string(), &format!("pubsub msgs={MESSAGES}"));
+    load.and_then(|load| load.run(&[])).expect("all messages arrive").time
 }
 
 /// Measures messages while another thread repeats an action until it is stopped.
@@ -192,15 +161,11 @@ fn beside(
     address: SocketAddr,
     store_queue: impl FnOnce(&AtomicBool) + Send,
 ) {
-    let mut publisher = connect(address, "");
-    let mut subscriber = connect(address, "SUB measured 7\r\n");
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| store_queue(&stop));
         group.bench_function(name, |b| {
-            b.iter_custom(|times| {
-                (0..times).map(|_| deliver(&mut publisher, &mut subscriber)).sum()
-            });
+            b.iter_custom(|times| (0..times).map(|_| deliver(address)).sum());
         });
         stop.store(true, Ordering::Relaxed);
     });
@@ -244,19 +209,9 @@ fn subscriptions(c: &mut Criterion) {
     const SUBSCRIPTIONS: usize = 1_000_000;
     let running = Running::start(0);
     let address = running.server.core().address().expect("it listens");
-    let mut client = TcpStream::connect(address).expect("a connection");
-    let mut text = "CONNECT {\"verbose\":false}\r\n".to_owned();
-    for n in 0..SUBSCRIPTIONS {
-        text.push_str(&format!("SUB foo.{}.{n} {n}\r\n", n % 1000));
-    }
-    text.push_str("PING\r\n");
-    client.write_all(text.as_bytes()).expect("sent");
-    let mut reader = BufReader::new(client.try_clone().expect("a handle"));
-    let mut line = String::new();
-    while line != "PONG\r\n" {
-        line.clear();
-        reader.read_line(&mut line).expect("an answer");
-    }
+    let mut client = Connection::open(&address.to_string()).expect("a connection");
+    let commands = (0..SUBSCRIPTIONS).map(|n| format!("SUB foo.{}.{n} {n}\r\n", n % 1000));
+    client.execute(String::from_iter(commands)).expect("the subscriptions");
     let monitoring = running.server.services().monitor_address().expect("monitoring");
     let mut stream = BufReader::new(TcpStream::connect(monitoring).expect("a connection"));
     let mut group = c.benchmark_group("subscriptions");

@@ -10,16 +10,16 @@
 
 mod support;
 
+use loadgen::{Device, Fallible, Session, Transport};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rig::reserved_address;
 use socket2::{Domain, Socket, Type};
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, Server};
+use support::{Server, is_wanted};
 
 /// Devices that connect at the same time.
 const MAX_CONNECTING: usize = 100;
@@ -39,64 +39,29 @@ fn start(dir: &Path) -> Fallible<Server> {
     Server::launch(dir, address, &config)
 }
 
-fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let body = parts.concat();
-    let (mut out, mut len) = (vec![first], body.len());
-    while len >= 128 {
-        out.push((len % 128) as u8 | 128);
-        len /= 128;
-    }
-    out.push(len as u8);
-    [out, body].concat()
-}
-
-/// A client that is connected, with a clean session.
-fn connect(address: SocketAddr, id: usize) -> Fallible<TcpStream> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
-    let id = format!("{id:08}");
-    stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\x02\0\0\0\x08", id.as_bytes()]))?;
-    let mut response = [0; 4];
-    stream.read_exact(&mut response)?;
-    if response == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
-}
-
 /// Connects the devices with these numbers, each with a persistent session and a subscription to
-/// its own topic. `known` says that the server already has their sessions. Returns the connections
-/// of the devices below `kept`; the others disconnect.
+/// its own topic. Returns the devices below `kept`; the others disconnect.
 fn connect_devices(
     address: SocketAddr,
     numbers: Range<usize>,
     source: Ipv4Addr,
     Fleet { qos, kept, .. }: Fleet,
-    known: bool,
-) -> Fallible<Vec<TcpStream>> {
-    let mut streams = Vec::new();
-    for n in numbers {
+    session: Session,
+) -> Fallible<Vec<Device>> {
+    let mut devices = Vec::new();
+    for number in numbers {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((source, 0)).into())?;
         socket.connect(&address.into())?;
-        let mut stream = TcpStream::from(socket);
-        let id = format!("{n:08}");
-        stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\0\0\0\0\x08", id.as_bytes()]))?;
-        let mut response = [0; 5];
-        stream.read_exact(&mut response[..4])?;
-        if response[..4] != [0x20, 2, u8::from(known), 0] {
-            return Err(format!("{id}: CONNACK {response:?}").into());
+        let mut device = Device::connect(Transport::over(socket.into())?, number, session)?;
+        if session == Session::New {
+            device.subscribe(&format!("device/{number:08}"), qos)?;
         }
-        if !known {
-            let topic = format!("device/{id}");
-            stream.write_all(&packet(0x82, &[&[0, 1, 0, 15], topic.as_bytes(), &[qos]]))?;
-            stream.read_exact(&mut response)?;
-            if response != [0x90, 3, 0, 1, qos] {
-                return Err(format!("{id}: SUBACK {response:?}").into());
-            }
-        }
-        if n < kept {
-            streams.push(stream);
+        if number < kept {
+            devices.push(device);
         }
     }
-    Ok(streams)
+    Ok(devices)
 }
 
 /// Devices with one subscription each.
@@ -119,11 +84,11 @@ impl Fleet {
     /// Connects all devices, [`MAX_CONNECTING`] at a time. Each thread has a loopback address of
     /// its own: above 14,000 connections from one address, Linux searches longer for a free port
     /// than the server takes for a session.
-    fn connect(self, address: SocketAddr, known: bool) -> Fallible<Vec<TcpStream>> {
+    fn connect(self, address: SocketAddr, session: Session) -> Fallible<Vec<Device>> {
         let each = self.count.div_ceil(MAX_CONNECTING);
         let start = |(first, host): (usize, u8)| {
             let (numbers, source) = (first..self.count.min(first + each), [127, 0, 1, host].into());
-            thread::spawn(move || connect_devices(address, numbers, source, self, known))
+            thread::spawn(move || connect_devices(address, numbers, source, self, session))
         };
         let threads: Vec<_> = (0..self.count).step_by(each).zip(1..).map(start).collect();
         let mut all = Vec::new();
@@ -137,11 +102,11 @@ impl Fleet {
 /// Resident KiB for each connection of the fleet, after it has been idle for `rest`.
 fn idle(server: &Server, fleet: Fleet, rest: Duration) -> Fallible<f64> {
     // The first client makes the server create its streams.
-    drop(connect(server.address, fleet.count)?);
+    Device::connect(Transport::connect(&server.address.to_string())?, fleet.count, Session::Clean)?;
     let before = server.resident() as f64;
-    let streams = fleet.connect(server.address, false)?;
+    let devices = fleet.connect(server.address, Session::New)?;
     thread::sleep(rest);
-    Ok((server.resident() as f64 - before) / streams.len() as f64)
+    Ok((server.resident() as f64 - before) / devices.len() as f64)
 }
 
 /// Measures how long sessions with one QoS 1 subscription each take to be created, and to be
@@ -150,15 +115,15 @@ fn sessions(count: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let (server, fleet) = (start(dir.path())?, Fleet::new(count, 1)?);
     let began = Instant::now();
-    let streams = fleet.connect(server.address, false)?;
+    let devices = fleet.connect(server.address, Session::New)?;
     let (took, cpu) = (began.elapsed().as_secs_f64(), server.cpu());
     println!("{count} sessions: connected in {took:.1} s, {cpu:.1} s of CPU; {} stay", fleet.kept);
     let stopped = Instant::now();
     server.stop()?;
     let server = start(dir.path())?;
-    drop(streams);
+    drop(devices);
     let ready = stopped.elapsed().as_secs_f64();
-    let _streams = fleet.connect(server.address, true)?;
+    let _devices = fleet.connect(server.address, Session::Resumed)?;
     let (back, cpu) = (stopped.elapsed().as_secs_f64(), server.cpu());
     println!(
         "{count} sessions: ready {ready:.1} s and all back {back:.1} s after SIGTERM, {cpu:.1} s of CPU"
@@ -167,11 +132,7 @@ fn sessions(count: usize) -> Fallible<()> {
 }
 
 fn main() -> Fallible<()> {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|a| a != "--bench").collect();
-    let brief = arguments.iter().any(|argument| argument == "--test");
-    let wanted: Vec<&String> = arguments.iter().filter(|a| !a.starts_with("--")).collect();
-    let is_wanted =
-        |name: &str| wanted.is_empty() || wanted.iter().any(|part| name.contains(*part));
+    let brief = support::is_brief();
     for qos in [0, 1] {
         let name = format!("idle/qos{qos}");
         if is_wanted(&name) {

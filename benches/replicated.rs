@@ -13,9 +13,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use loadgen::Fallible;
 use rig::reserved_address;
 use serde_json::Value;
-use support::{Client, Fallible, Server, stream};
+use support::{Server, stream};
 use tempfile::TempDir;
 
 const PAYLOAD_BYTES: usize = 128;
@@ -47,8 +48,8 @@ impl Cluster {
         cluster.start_all()?;
         // Stream placement needs the statistics of all three servers, which arrive after the
         // election.
-        let mut client = cluster.client(0)?;
-        client.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+        let mut client = cluster.servers[0].client()?;
+        client.transport.socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         until("a first stream", || client.requests(1, [replicated("S")].into_iter()).is_ok())?;
         Ok(cluster)
     }
@@ -93,21 +94,14 @@ impl Cluster {
         waited.map_err(|error| format!("{error}: {}", last.unwrap_or_default()).into())
     }
 
-    fn client(&self, at: usize) -> Fallible<Client> {
-        let mut client = Client::open(self.places[at].clients, "SUB inbox 1\r\n")?;
-        client.flush()?;
-        Ok(client)
-    }
-
     fn cpu(&self) -> f64 {
         self.servers.iter().map(Server::cpu).sum()
     }
 
     /// The server that leads the stream `S`.
     fn leader(&self) -> Fallible<usize> {
-        let mut client = self.client(0)?;
-        client.stream.write_all(b"PUB $JS.API.STREAM.INFO.S inbox 0\r\n\r\n")?;
-        let info: Value = serde_json::from_slice(&client.message()?.payload)?;
+        let reply = self.servers[0].client()?.request("$JS.API.STREAM.INFO.S", "")?;
+        let info: Value = serde_json::from_slice(&reply.payload)?;
         let name = info["cluster"]["leader"].as_str().and_then(|name| name.strip_prefix('n'));
         Ok(name.ok_or("the stream has no leader")?.parse()?)
     }
@@ -143,13 +137,8 @@ fn message(stream: &str) -> (String, String) {
 
 /// Returns the median latency of a single publish to the leader.
 fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
-    let mut client = cluster.client(cluster.leader()?)?;
-    let mut times = Vec::with_capacity(count);
-    for _ in 0..count {
-        let sent = Instant::now();
-        client.requests(1, [message("S")].into_iter())?;
-        times.push(sent.elapsed());
-    }
+    let mut client = cluster.servers[cluster.leader()?].client()?;
+    let mut times = client.requests(1, std::iter::repeat_n(message("S"), count))?;
     times.sort_unstable();
     Ok(times[count / 2])
 }
@@ -159,7 +148,7 @@ fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
 fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<String> {
     let mut cluster = Cluster::start()?;
     let alone = lone_publish(&cluster, publishes)?;
-    let (mut client, began) = (cluster.client(0)?, Instant::now());
+    let (mut client, began) = (cluster.servers[0].client()?, Instant::now());
     client.requests(64, (0..count).map(|number| replicated(&format!("S{number}"))))?;
     client.requests(64, (0..count).map(|number| durable(&format!("S{number}"))))?;
     let created = began.elapsed();
@@ -192,9 +181,9 @@ fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
     let mut waits = Vec::new();
     for _ in 0..rounds {
         let leader = cluster.leader()?;
-        let mut client = cluster.client((leader + 1) % 3)?;
+        let mut client = cluster.servers[(leader + 1) % 3].client()?;
         client.requests(1, [message("S")].into_iter())?;
-        client.stream.set_read_timeout(Some(Duration::from_millis(20)))?;
+        client.transport.socket.set_read_timeout(Some(Duration::from_millis(20)))?;
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
         let mut acknowledged = began;
         cluster.servers[leader].signal(signal)?;
@@ -224,11 +213,9 @@ fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
 }
 
 fn main() -> Fallible<()> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let brief = arguments.iter().any(|argument| argument == "--test");
-    let parts: Vec<&String> = arguments.iter().filter(|a| !a.starts_with("--")).collect();
+    let brief = support::is_brief();
     let run = |name: &str, bench: &dyn Fn() -> Fallible<String>| -> Fallible<()> {
-        if parts.is_empty() || parts.iter().any(|part| name.contains(part.as_str())) {
+        if support::is_wanted(name) {
             println!("{name:<24} {}", bench()?);
         }
         Ok(())

@@ -7,10 +7,9 @@
 
 mod beside;
 mod scaling;
-#[path = "../support/mod.rs"]
-mod support;
 
 use jetstream_api::admission::{Cause, Receiver};
+use loadgen::Fallible;
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::options::Options;
 use nats_base::logging::Logger;
@@ -21,8 +20,6 @@ use nats_server::server::Server;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The number of messages that a publisher sends together, and the maximum number of unacknowledged
 /// messages.

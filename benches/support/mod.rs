@@ -1,17 +1,36 @@
-//! A server process and a small blocking client, for the benches.
+//! Server processes and command lines for the benches. The client and the workloads are in
+//! `loadgen`.
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
+use loadgen::{Connection, Fallible, Outcome};
 use rig::ServerProcess;
-use std::fmt::Write as _;
-use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// Whether the bench only has to show that it works.
+pub fn is_brief() -> bool {
+    // Cargo passes `--bench` when it measures.
+    let is_given = |flag| std::env::args().any(|argument| argument == flag);
+    is_given("--test") || !is_given("--bench")
+}
+
+/// Whether the command line has a part of this scenario's name, or selects no scenario.
+pub fn is_wanted(name: &str) -> bool {
+    let parts = Vec::from_iter(std::env::args().skip(1).filter(|it| !it.starts_with('-')));
+    parts.is_empty() || parts.iter().any(|part| name.contains(part.as_str()))
+}
+
+/// Runs a workload of `loadgen`, and measures the use of these servers.
+pub fn measure(servers: &[Server], address: &str, workload: &str) -> Fallible<Outcome> {
+    let mut pids = Vec::from_iter(servers.iter().map(|server| server.process.pid()));
+    // Only Linux has the files that tell the use.
+    pids.retain(|_| cfg!(target_os = "linux"));
+    loadgen::prepare(address, workload)?.run(&pids)
+}
 
 pub struct Server {
     process: ServerProcess,
@@ -81,12 +100,14 @@ impl Server {
             .map_or(Ok(()), |status| Err(format!("the server has ended: {status}").into()))
     }
 
-    /// The user and system time in seconds.
+    /// A new client that can send requests.
+    pub fn client(&self) -> Fallible<Connection> {
+        Connection::requester(&self.address.to_string())
+    }
+
+    /// The user and system time in seconds, or 0 if the system does not tell.
     pub fn cpu(&self) -> f64 {
-        let path = format!("/proc/{}/stat", self.process.pid());
-        let stat = std::fs::read_to_string(path).unwrap_or_default();
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
-        fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
+        loadgen::cpu_seconds(&[self.process.pid()]).unwrap_or(0.0)
     }
 
     /// Resident KiB, or 0 if the process has ended.
@@ -103,116 +124,6 @@ impl Server {
         self.signal("TERM")?;
         self.process.wait()?;
         Ok(())
-    }
-}
-
-/// A message without its header.
-pub struct Message {
-    pub reply: String,
-    pub payload: Vec<u8>,
-}
-
-pub struct Client {
-    pub stream: TcpStream,
-    reader: BufReader<TcpStream>,
-}
-
-impl Client {
-    pub fn open(address: SocketAddr, subscriptions: &str) -> Fallible<Client> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
-        let reader = BufReader::with_capacity(1 << 20, stream.try_clone()?);
-        let mut client = Client { stream, reader };
-        let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
-        write!(client.stream, "CONNECT {options}\r\n{subscriptions}PING\r\n")?;
-        while client.line()? != "PONG" {}
-        Ok(client)
-    }
-
-    pub fn line(&mut self) -> Fallible<String> {
-        let mut line = String::new();
-        if self.reader.read_line(&mut line)? == 0 {
-            return Err("closed".into());
-        }
-        Ok(line.trim_end().to_owned())
-    }
-
-    pub fn message(&mut self) -> Fallible<Message> {
-        loop {
-            let line = self.line()?;
-            if line == "PING" {
-                self.stream.write_all(b"PONG\r\n")?;
-            }
-            let mut fields: Vec<&str> = line.split(' ').collect();
-            let has_header = fields[0] == "HMSG";
-            if fields[0] != "MSG" && !has_header {
-                continue;
-            }
-            let size: usize = fields.pop().unwrap_or_default().parse()?;
-            let header = if has_header { fields.pop().unwrap_or_default().parse()? } else { 0 };
-            let reply = fields.get(3).copied().unwrap_or_default().to_owned();
-            let mut payload = vec![0; size + 2];
-            self.reader.read_exact(&mut payload)?;
-            return Ok(Message { reply, payload: payload.split_off(header) });
-        }
-    }
-
-    /// Sends requests with a bounded number in flight, and fails on any error.
-    pub fn requests(
-        &mut self,
-        window: usize,
-        requests: impl Iterator<Item = (String, String)>,
-    ) -> Fallible<()> {
-        let (mut waiting, mut batch) = (0, String::new());
-        for (subject, body) in requests {
-            write!(batch, "PUB {subject} inbox {}\r\n{body}\r\n", body.len())?;
-            waiting += 1;
-            if waiting == window {
-                self.stream.write_all(batch.as_bytes())?;
-                batch.clear();
-                while waiting > window / 2 {
-                    self.respond()?;
-                    waiting -= 1;
-                }
-            }
-        }
-        self.stream.write_all(batch.as_bytes())?;
-        for _ in 0..waiting {
-            self.respond()?;
-        }
-        Ok(())
-    }
-
-    /// Receives the given number of messages, and acknowledges each.
-    pub fn acknowledge(&mut self, messages: usize) -> Fallible<()> {
-        let mut acks = String::new();
-        for _ in 0..messages {
-            write!(acks, "PUB {} 4\r\n+ACK\r\n", self.message()?.reply)?;
-            if self.reader.buffer().is_empty() {
-                self.stream.write_all(acks.as_bytes())?;
-                acks.clear();
-            }
-        }
-        self.stream.write_all(acks.as_bytes())?;
-        Ok(())
-    }
-
-    /// Returns when the server has read everything that was sent.
-    pub fn flush(&mut self) -> Fallible<()> {
-        self.stream.write_all(b"PING\r\n")?;
-        while self.line()? != "PONG" {}
-        Ok(())
-    }
-
-    pub fn respond(&mut self) -> Fallible<()> {
-        let response = String::from_utf8(self.message()?.payload)?;
-        // A reply without a payload is a status: no responders.
-        if response.trim().is_empty() || response.contains("\"error\"") {
-            Err(response.into())
-        } else {
-            Ok(())
-        }
     }
 }
 

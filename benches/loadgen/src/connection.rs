@@ -1,19 +1,30 @@
 //! A client of the NATS protocol.
 
 use crate::load::{Fallible, Latencies, pipeline};
-use crate::transport::{TIMEOUT, Transport};
+use crate::transport::{Address, TIMEOUT, Transport};
+use serde_json::{Value, json};
+use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+/// A blocking connection that has logged in.
 pub struct Connection {
+    /// For commands that the caller encodes itself.
     pub transport: Transport,
+    /// A prefix of reply subjects that no other client uses.
+    pub inbox: String,
 }
 
+/// A message from the server.
 pub struct Message {
+    /// The subject.
     pub subject: String,
+    /// The reply subject, or empty.
     pub reply: String,
+    /// The header block, or empty.
     pub header: Vec<u8>,
+    /// The payload.
     pub payload: Vec<u8>,
 }
 
@@ -25,7 +36,11 @@ impl Message {
 
     /// Whether this reply is a status, or an error of the JetStream API.
     pub fn is_error(&self) -> bool {
-        self.status().is_some() || self.payload.starts_with(br#"{"error""#)
+        // An acknowledgement begins with its error. A response of the API begins with its type.
+        let has_error = || self.payload.windows(9).any(|bytes| bytes == br#""error":{"#);
+        self.status().is_some()
+            || self.payload.starts_with(br#"{"error""#)
+            || (self.payload.starts_with(br#"{"type""#) && has_error())
     }
 
     /// Returns the message's text for use as an error.
@@ -35,37 +50,61 @@ impl Message {
 }
 
 /// Appends a `PUB`. `to` is the subject, optionally followed by the reply subject.
-pub fn write_publish(out: &mut Vec<u8>, to: impl std::fmt::Display, payload: &[u8]) {
+pub fn write_publish(out: &mut Vec<u8>, to: impl Display, payload: &[u8]) {
     write!(out, "PUB {to} {}\r\n", payload.len()).expect("a vector takes every write");
     out.extend_from_slice(payload);
     out.extend_from_slice(b"\r\n");
 }
 
 /// A subject that no other client uses.
-pub fn new_inbox() -> String {
+pub(crate) fn new_inbox() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!("_INBOX.{}.{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 impl Connection {
+    /// Connects to an address as the command `loadgen` takes it.
     pub fn open(address: &str) -> Fallible<Connection> {
-        let mut connection = Connection { transport: Transport::connect(address)? };
+        let mut options =
+            json!({ "verbose": false, "protocol": 1, "headers": true, "no_responders": true });
+        if let Some((user, password)) = Address::parse(address).login {
+            (options["user"], options["pass"]) = (user.into(), password.into());
+        }
+        Connection::open_with(address, &options)
+    }
+
+    /// Connects with these options in `CONNECT`, for example to the port of leafnodes.
+    pub fn open_with(address: &str, options: &Value) -> Fallible<Connection> {
+        let mut connection =
+            Connection { transport: Transport::connect(address)?, inbox: new_inbox() };
         connection.line()?;
-        let options = r#"{"verbose":false,"protocol":1,"headers":true,"no_responders":true}"#;
-        connection.transport.send(format!("CONNECT {options}\r\n"))?;
-        connection.flush()?;
+        connection.transport.secure(&Address::parse(address))?;
+        connection.execute(format!("CONNECT {options}\r\n"))?;
+        Ok(connection)
+    }
+
+    /// Connects and subscribes to `<inbox>.*`, as [`Connection::requests`] needs.
+    pub fn requester(address: &str) -> Fallible<Connection> {
+        let mut connection = Connection::open(address)?;
+        connection.execute(format!("SUB {}.* 1\r\n", connection.inbox))?;
         Ok(connection)
     }
 
     /// Connects and subscribes with the id 1. `subject` may be followed by a queue group.
     pub fn subscribed(address: &str, subject: &str) -> Fallible<Connection> {
         let mut connection = Connection::open(address)?;
-        connection.transport.send(format!("SUB {subject} 1\r\n"))?;
-        connection.flush()?;
+        connection.execute(format!("SUB {subject} 1\r\n"))?;
         Ok(connection)
     }
 
-    /// Waits until the server has processed all that was sent.
+    /// Sends commands, and waits until the server has processed them.
+    pub fn execute(&mut self, commands: impl AsRef<[u8]>) -> Fallible<()> {
+        self.transport.send(commands)?;
+        self.flush()
+    }
+
+    /// Waits until the server has processed all that was sent. Drops the messages that arrive
+    /// meanwhile.
     pub fn flush(&mut self) -> Fallible<()> {
         self.transport.send("PING\r\n")?;
         while self.line()? != "PONG" {}
@@ -79,6 +118,7 @@ impl Connection {
         received.starts_with(b"MSG ") || received.starts_with(b"HMSG ")
     }
 
+    /// Waits for the next message.
     pub fn message(&mut self) -> Fallible<Message> {
         loop {
             let line = self.line()?;
@@ -110,31 +150,50 @@ impl Connection {
         }
     }
 
-    /// Sends `count` requests with `window` in flight. The connection must be subscribed to
-    /// `<inbox>.*`. A status or an error of the JetStream API ends the run.
+    /// Sends a request, and returns its reply. A status or an error of the JetStream API is an
+    /// error.
+    pub fn request(&mut self, subject: &str, body: impl AsRef<[u8]>) -> Fallible<Message> {
+        let mut out = Vec::new();
+        write_publish(&mut out, format_args!("{subject} {}.0", self.inbox), body.as_ref());
+        self.transport.send(out)?;
+        self.reply()
+    }
+
+    /// Sends requests, each a subject and a body, with at most `window` in flight. A status or an
+    /// error of the JetStream API ends the run.
     pub fn requests(
         &mut self,
-        inbox: &str,
-        (count, window): (usize, usize),
-        subjects: &[String],
-        payload: &[u8],
+        window: usize,
+        mut requests: impl ExactSizeIterator<Item = (impl Display, impl AsRef<[u8]>)>,
     ) -> Fallible<Latencies> {
-        let mut out = Vec::new();
+        let (count, mut out) = (requests.len(), Vec::new());
         let send = |connection: &mut Connection, numbers: std::ops::Range<usize>| {
+            let inbox = &connection.inbox;
             out.clear();
-            for number in numbers {
-                let subject = &subjects[number % subjects.len()];
-                write_publish(&mut out, format_args!("{subject} {inbox}.{number}"), payload);
+            for (number, (subject, body)) in numbers.zip(&mut requests) {
+                write_publish(&mut out, format_args!("{subject} {inbox}.{number}"), body.as_ref());
             }
             connection.transport.send(&out)
         };
         pipeline(self, (count, window), send, |connection| {
-            let reply = connection.message()?;
-            if reply.is_error() {
-                return Err(reply.to_error().into());
-            }
-            Ok(reply.subject.rsplit('.').next().unwrap_or_default().parse()?)
+            Ok(connection.reply()?.subject.rsplit('.').next().unwrap_or_default().parse()?)
         })
+    }
+
+    /// Sends `count` requests with one payload to the subjects in turn.
+    pub(crate) fn repeat_requests(
+        &mut self,
+        (count, window): (usize, usize),
+        subjects: &[String],
+        payload: &[u8],
+    ) -> Fallible<Latencies> {
+        self.requests(window, (0..count).map(|n| (&subjects[n % subjects.len()], payload)))
+    }
+
+    /// Waits for the next message, which must be neither a status nor an error of the JetStream API.
+    pub(crate) fn reply(&mut self) -> Fallible<Message> {
+        let reply = self.message()?;
+        if reply.is_error() { Err(reply.to_error().into()) } else { Ok(reply) }
     }
 
     /// Returns the next line that is not a `PING`.

@@ -127,8 +127,8 @@ impl Streams<'_> {
 
     /// Creates [`STREAM`] with `count` messages, and returns its subjects.
     fn fill(&self, count: usize) -> Fallible<Vec<String>> {
-        let (subjects, (mut publisher, inbox)) = (self.create(STREAM)?, self.requester()?);
-        publisher.requests(&inbox, (count, 1024), &subjects, &payload(self.size))?;
+        let (subjects, mut publisher) = (self.create(STREAM)?, self.requester()?);
+        publisher.repeat_requests((count, 1024), &subjects, &payload(self.size))?;
         Ok(subjects)
     }
 
@@ -143,9 +143,8 @@ impl Streams<'_> {
         Ok(next)
     }
 
-    fn requester(&self) -> Fallible<(Connection, String)> {
-        let inbox = new_inbox();
-        Ok((Connection::subscribed(self.address, &format!("{inbox}.*"))?, inbox))
+    fn requester(&self) -> Fallible<Connection> {
+        Connection::requester(self.address)
     }
 }
 
@@ -160,9 +159,9 @@ pub fn publish(arguments: &Arguments) -> Fallible<Load> {
     let mut load = Load::new(each * count * publishers);
     for subjects in create_all(count, &|name| streams.create(name))? {
         for _ in 0..publishers {
-            let (mut publisher, inbox) = streams.requester()?;
+            let mut publisher = streams.requester()?;
             let (subjects, payload) = (subjects.clone(), payload(streams.size));
-            load.add_timed(move || publisher.requests(&inbox, (each, window), &subjects, &payload));
+            load.add_timed(move || publisher.repeat_requests((each, window), &subjects, &payload));
         }
     }
     Ok(load)
@@ -178,10 +177,10 @@ pub fn keys(arguments: &Arguments) -> Fallible<Load> {
     streams.create(STREAM)?;
 
     let keys: Vec<String> = (0..streams.messages).map(|key| format!("{STREAM}.{key}")).collect();
-    let (mut publisher, inbox) = streams.requester()?;
+    let mut publisher = streams.requester()?;
     let value = payload(streams.size);
     let mut load = Load::new(keys.len());
-    load.add_timed(move || publisher.requests(&inbox, (keys.len(), window), &keys, &value));
+    load.add_timed(move || publisher.repeat_requests((keys.len(), window), &keys, &value));
     Ok(load)
 }
 
@@ -196,7 +195,8 @@ pub fn objects(arguments: &Arguments) -> Fallible<Load> {
     let each = streams.messages / writers;
     let mut load = Load::new(each * writers);
     for number in 0..writers {
-        let (connection, inbox) = streams.requester()?;
+        let connection = streams.requester()?;
+        let inbox = connection.inbox.clone();
         let mut writer = ObjectWriter {
             connection,
             reply: format!("{inbox}.0"),
@@ -258,23 +258,20 @@ impl ObjectWriter {
 }
 
 fn receive_acks(connection: &mut Connection, count: usize) -> Fallible<()> {
-    for _ in 0..count {
-        let ack = connection.message()?;
-        if ack.is_error() {
-            return Err(ack.to_error().into());
-        }
-    }
-    Ok(())
+    (0..count).try_for_each(|_| connection.reply().map(drop))
 }
 
 pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
-    let (streams, workers) = (Streams::new(arguments)?, arguments.count("conns", 1)?);
+    let settings = json!({ "retention": arguments.take("retention", "limits".to_owned())? });
+    let streams = Streams { settings, ..Streams::new(arguments)? };
+    let workers = arguments.count("conns", 1)?;
     let (batch, each) = (arguments.count("batch", 500)?, streams.messages / workers);
     streams.fill(streams.messages)?;
     let next = streams.create_consumer(STREAM)?;
     let mut load = Load::new(each * workers);
     for _ in 0..workers {
-        let (mut worker, inbox) = streams.requester()?;
+        let mut worker = streams.requester()?;
+        let inbox = worker.inbox.clone();
         let (pull, mut out) = (format!("{next} {inbox}.0"), Vec::new());
         load.add(move || {
             for done in (0..each).step_by(batch) {
@@ -324,7 +321,8 @@ pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
         streams.create_consumer(name)
     })?;
     for (queue, next) in pull_subjects.iter().enumerate() {
-        let (worker, inbox) = streams.requester()?;
+        let worker = streams.requester()?;
+        let inbox = worker.inbox.clone();
         let pull = format!("{next} {inbox}.0");
         let own: Vec<usize> = (0..count).filter(|job| targets[*job] == queue).collect();
         let schedule = schedule.clone();
@@ -332,7 +330,8 @@ pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
     }
 
     // The acknowledgements have their own connection, so that the publisher never waits for one.
-    let (mut acks, inbox) = streams.requester()?;
+    let mut acks = streams.requester()?;
+    let inbox = acks.inbox.clone();
     load.add(move || receive_acks(&mut acks, count));
 
     let mut publisher = Connection::open(streams.address)?;
@@ -382,7 +381,8 @@ fn work(
 pub fn ordered(arguments: &Arguments) -> Fallible<Load> {
     let streams = Streams::new(arguments)?;
     streams.fill(streams.messages)?;
-    let (mut reader, inbox) = streams.requester()?;
+    let mut reader = streams.requester()?;
+    let inbox = reader.inbox.clone();
     let (address, count) = (arguments.address.clone(), streams.messages);
     let mut load = Load::new(count);
     load.add(move || {
@@ -406,8 +406,8 @@ pub fn direct_get(arguments: &Arguments) -> Fallible<Load> {
     let each = streams.messages / readers;
     let mut load = Load::new(each * readers);
     for _ in 0..readers {
-        let ((mut reader, inbox), gets) = (streams.requester()?, gets.clone());
-        load.add_timed(move || reader.requests(&inbox, (each, 1), &gets, b""));
+        let (mut reader, gets) = (streams.requester()?, gets.clone());
+        load.add_timed(move || reader.repeat_requests((each, 1), &gets, b""));
     }
     Ok(load)
 }

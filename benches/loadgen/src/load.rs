@@ -1,35 +1,34 @@
 //! The arguments of a scenario, and the measurement of its clients.
 
-use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::str::FromStr;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Any error ends a benchmark.
 pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// How long each request of a client has waited for its reply.
 pub type Latencies = Vec<Duration>;
 
-pub struct Arguments {
+pub(crate) struct Arguments {
     pub address: String,
-    pub pids: Vec<u32>,
     /// The options that the scenario has not taken yet.
     options: RefCell<BTreeMap<String, String>>,
 }
 
 impl Arguments {
-    pub fn parse(address: &str, pids: &str, options: &[String]) -> Fallible<Arguments> {
-        let split = |option: &String| match option.split_once('=') {
+    pub fn parse<'a>(address: &str, options: impl Iterator<Item = &'a str>) -> Fallible<Arguments> {
+        let split = |option: &str| match option.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
             None => Err(format!("{option:?} is not key=value")),
         };
         Ok(Arguments {
             address: address.to_owned(),
-            pids: pids.split(',').map(str::parse).collect::<Result<_, _>>()?,
-            options: RefCell::new(options.iter().map(split).collect::<Result<_, _>>()?),
+            options: RefCell::new(options.map(split).collect::<Result<_, _>>()?),
         })
     }
 
@@ -59,20 +58,24 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn new(operations: usize) -> Load {
+    pub(crate) fn new(operations: usize) -> Load {
         Load { operations, clients: Vec::new() }
     }
 
-    pub fn add(&mut self, client: impl FnOnce() -> Fallible<()> + Send + 'static) {
+    pub(crate) fn add(&mut self, client: impl FnOnce() -> Fallible<()> + Send + 'static) {
         self.add_timed(|| client().map(|()| Vec::new()));
     }
 
-    pub fn add_timed(&mut self, client: impl FnOnce() -> Fallible<Latencies> + Send + 'static) {
+    pub(crate) fn add_timed(
+        &mut self,
+        client: impl FnOnce() -> Fallible<Latencies> + Send + 'static,
+    ) {
         self.clients.push(Box::new(client));
     }
 
-    /// Runs each client on a thread of its own. The first failure ends the run.
-    pub fn run(self, pids: &[u32]) -> Fallible<Value> {
+    /// Runs each client on a thread of its own. The first failure ends the run. `pids` are the
+    /// servers whose use of processors and memory is added up.
+    pub fn run(self, pids: &[u32]) -> Fallible<Outcome> {
         let (sender, results) = mpsc::channel();
         let (cpu_before, began) = (cpu_seconds(pids)?, Instant::now());
         for client in self.clients {
@@ -84,20 +87,46 @@ impl Load {
         for result in results {
             latencies.extend(result?);
         }
-        let (seconds, cpu) = (began.elapsed().as_secs_f64(), cpu_seconds(pids)? - cpu_before);
+        let (time, cpu_seconds) = (began.elapsed(), cpu_seconds(pids)? - cpu_before);
+        let (operations, resident_kib) = (self.operations, resident_kib(pids)?);
         latencies.sort_unstable();
-        let micros = |percent: usize| {
-            latencies.get(latencies.len() * percent / 100).map(|it| it.as_secs_f64() * 1e6)
-        };
-        Ok(json!({
-            "operations": self.operations, "seconds": seconds, "cpu_seconds": cpu,
-            "resident_kib": resident_kib(pids)?, "p50_us": micros(50), "p99_us": micros(99),
-        }))
+        Ok(Outcome { operations, time, cpu_seconds, resident_kib, latencies })
     }
 }
 
-/// User and system time, which `proc_pid_stat(5)` gives in hundredths of a second.
-fn cpu_seconds(pids: &[u32]) -> Fallible<f64> {
+/// What a run of a [`Load`] has measured.
+pub struct Outcome {
+    /// The workload says what an operation is.
+    pub operations: usize,
+    /// The time until the last client has finished.
+    pub time: Duration,
+    /// The user and system time of the servers.
+    pub cpu_seconds: f64,
+    /// The resident memory of the servers at the end.
+    pub resident_kib: u64,
+    /// Sorted.
+    latencies: Latencies,
+}
+
+impl Outcome {
+    /// Returns a percentile below 100, or `None` if no client has waited for replies.
+    pub fn latency(&self, percent: usize) -> Option<Duration> {
+        self.latencies.get(self.latencies.len() * percent / 100).copied()
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let operations = self.operations as f64;
+        let rate = operations / self.time.as_secs_f64();
+        let micros = self.cpu_seconds * 1e6 / operations;
+        write!(out, "{rate:>10.0} a second, {micros:.3} µs of CPU each")?;
+        self.latency(50).map_or(Ok(()), |median| write!(out, ", median latency {median:.0?}"))
+    }
+}
+
+/// The user and system time of processes. `proc_pid_stat(5)` gives it in hundredths of a second.
+pub fn cpu_seconds(pids: &[u32]) -> Fallible<f64> {
     let mut ticks = 0.0;
     for pid in pids {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;

@@ -1,4 +1,4 @@
-//! The scenario of MQTT 3.1.1: one publisher, and subscribers that acknowledge what they get.
+//! A client of MQTT 3.1.1, and its scenario: one publisher, and subscribers that acknowledge what they get.
 
 use crate::load::{Arguments, Fallible, Load, payload, pipeline};
 use crate::transport::Transport;
@@ -28,16 +28,37 @@ fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-struct Device(Transport);
+/// The session that a device asks for, and expects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Session {
+    /// A session that ends with the connection.
+    Clean,
+    /// A persistent session that the server does not have yet.
+    New,
+    /// A persistent session that the server must have.
+    Resumed,
+}
+
+/// A blocking MQTT connection.
+pub struct Device(Transport);
 
 impl Device {
-    /// Connects with a clean session and without keep-alive.
-    fn connect(address: &str, number: usize) -> Fallible<Device> {
-        let mut device = Device(Transport::connect(address)?);
-        let id = format!("{number:08}");
-        device.0.send(packet(CONNECT, &[b"\0\x04MQTT\x04\x02\0\0\0\x08", id.as_bytes()]))?;
-        device.expect(CONNACK, &[0, 0])?;
+    /// Logs in without keep-alive. The client id is `number`, with eight digits.
+    pub fn connect(transport: Transport, number: usize, session: Session) -> Fallible<Device> {
+        let (mut device, id) = (Device(transport), format!("{number:08}"));
+        let flags = u8::from(session == Session::Clean) << 1;
+        device
+            .0
+            .send(packet(CONNECT, &[b"\0\x04MQTT\x04", &[flags, 0, 0, 0, 8], id.as_bytes()]))?;
+        device.expect(CONNACK, &[u8::from(session == Session::Resumed), 0])?;
         Ok(device)
+    }
+
+    /// Subscribes, and fails unless the server grants this QoS.
+    pub fn subscribe(&mut self, filter: &str, qos: u8) -> Fallible<()> {
+        let length = u16::try_from(filter.len())?.to_be_bytes();
+        self.0.send(packet(SUBSCRIBE, &[&[0, 1], &length, filter.as_bytes(), &[qos]]))?;
+        self.expect(SUBACK, &[0, 1, qos])
     }
 
     /// The first byte and the body of the next packet.
@@ -88,13 +109,14 @@ pub fn flow(arguments: &Arguments) -> Fallible<Load> {
         return Err("qos is 0 or 1".into());
     }
     let mut load = Load::new(count * usize::max(subscribers, 1));
+    let connect =
+        |number| Device::connect(Transport::connect(&arguments.address)?, number, Session::Clean);
     for number in 1..=subscribers {
-        let mut subscriber = Device::connect(&arguments.address, number)?;
-        subscriber.0.send(packet(SUBSCRIBE, &[&[0, 1], TOPIC, &[qos]]))?;
-        subscriber.expect(SUBACK, &[0, 1, qos])?;
+        let mut subscriber = connect(number)?;
+        subscriber.subscribe(str::from_utf8(&TOPIC[2..])?, qos)?;
         load.add(move || subscriber.receive(qos, count));
     }
-    let mut publisher = Device::connect(&arguments.address, 0)?;
+    let mut publisher = connect(0)?;
     let payload = payload(arguments.take("size", 16)?);
     if qos == 0 {
         load.add(move || {

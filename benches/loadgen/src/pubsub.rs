@@ -2,7 +2,7 @@
 
 use crate::connection::{Connection, new_inbox, write_publish};
 use crate::load::{Arguments, Fallible, Load, payload, random_numbers};
-use crate::transport::{CHUNK_BYTES, TIMEOUT};
+use crate::transport::{Address, CHUNK_BYTES, TIMEOUT};
 use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,14 +10,17 @@ use std::time::{Duration, Instant};
 
 const SUBJECT: &str = "load.subject";
 
-/// The size of a `MSG` on [`SUBJECT`] for the subscription 1.
-fn delivery_bytes(size: usize) -> usize {
-    format!("MSG {SUBJECT} 1 {size}\r\n").len() + size + 2
+/// The size of a `MSG` for the subscription 1.
+fn delivery_bytes(subject: &str, size: usize) -> usize {
+    format!("MSG {subject} 1 {size}\r\n").len() + size + 2
 }
 
 /// Waits until the server at `from` knows the current subscriptions of `to`. Interest propagates in
 /// order, so the arrival of a new subscription implies all earlier ones.
 fn wait_for_interest(from: &str, to: &str) -> Fallible<()> {
+    if Address::parse(from).server == Address::parse(to).server {
+        return Ok(());
+    }
     let (subject, began) = (new_inbox(), Instant::now());
     let (mut publisher, mut probe) =
         (Connection::open(from)?, Connection::subscribed(to, &subject)?);
@@ -30,9 +33,15 @@ fn wait_for_interest(from: &str, to: &str) -> Fallible<()> {
     Err(format!("messages from {from} do not reach {to}").into())
 }
 
-fn add_publisher(load: &mut Load, address: &str, size: usize, count: usize) -> Fallible<()> {
+fn add_publisher(
+    load: &mut Load,
+    address: &str,
+    subject: &str,
+    size: usize,
+    count: usize,
+) -> Fallible<()> {
     let (mut publisher, mut one) = (Connection::open(address)?, Vec::new());
-    write_publish(&mut one, SUBJECT, &payload(size));
+    write_publish(&mut one, subject, &payload(size));
     load.add(move || publisher.transport.flood(&one, count).and_then(|()| publisher.flush()));
     Ok(())
 }
@@ -43,10 +52,12 @@ pub fn fan_out(arguments: &Arguments) -> Fallible<Load> {
     let (size, each) =
         (arguments.take("size", 16)?, arguments.take("msgs", 2_000_000)? / publishers);
     let to = arguments.take("to", arguments.address.clone())?;
+    let subject = arguments.take("subject", SUBJECT.to_owned())?;
+    let seen_as = arguments.take("seen_as", subject.clone())?;
     let mut load = Load::new(each * publishers * usize::max(subscribers, 1));
     for _ in 0..subscribers {
-        let mut subscriber = Connection::subscribed(&to, SUBJECT)?;
-        let mut missing = each * publishers * delivery_bytes(size);
+        let mut subscriber = Connection::subscribed(&to, &seen_as)?;
+        let mut missing = each * publishers * delivery_bytes(&seen_as, size);
         load.add(move || {
             while missing > 0 {
                 missing = missing.saturating_sub(subscriber.transport.discard()?);
@@ -56,7 +67,7 @@ pub fn fan_out(arguments: &Arguments) -> Fallible<Load> {
     }
     wait_for_interest(&arguments.address, &to)?;
     for _ in 0..publishers {
-        add_publisher(&mut load, &arguments.address, size, each)?;
+        add_publisher(&mut load, &arguments.address, &subject, size, each)?;
     }
     Ok(load)
 }
@@ -68,7 +79,7 @@ pub fn queue(arguments: &Arguments) -> Fallible<Load> {
     let members = (0..arguments.count("subs", 4)?).map(join).collect::<Fallible<Vec<_>>>()?;
     let sockets = members.iter().map(|member| member.transport.socket.try_clone());
     let sockets = Arc::new(sockets.collect::<Result<Vec<_>, _>>()?);
-    let (received, total) = (Arc::new(AtomicUsize::new(0)), count * delivery_bytes(size));
+    let (received, total) = (Arc::new(AtomicUsize::new(0)), count * delivery_bytes(SUBJECT, size));
     let mut load = Load::new(count);
     for mut member in members {
         let (received, sockets) = (received.clone(), sockets.clone());
@@ -87,7 +98,7 @@ pub fn queue(arguments: &Arguments) -> Fallible<Load> {
         });
     }
     wait_for_interest(&arguments.address, &to)?;
-    add_publisher(&mut load, &arguments.address, size, count)?;
+    add_publisher(&mut load, &arguments.address, SUBJECT, size, count)?;
     Ok(load)
 }
 
@@ -110,10 +121,9 @@ pub fn request_reply(arguments: &Arguments) -> Fallible<Load> {
         Ok(())
     });
     for _ in 0..requesters {
-        let inbox = new_inbox();
-        let mut requester = Connection::subscribed(&arguments.address, &format!("{inbox}.*"))?;
+        let mut requester = Connection::requester(&arguments.address)?;
         let (subjects, payload) = ([SUBJECT.to_owned()], payload(size));
-        load.add_timed(move || requester.requests(&inbox, (each, window), &subjects, &payload));
+        load.add_timed(move || requester.repeat_requests((each, window), &subjects, &payload));
     }
     wait_for_interest(&arguments.address, &to)?;
     wait_for_interest(&to, &arguments.address)?;
@@ -146,8 +156,7 @@ fn many_subscriptions(
     const LAST: &[u8] = b"the last message";
     let mut subscriber = Connection::subscribed(&arguments.address, "last")?;
     let lines = filters.zip(2..).map(|(filter, id): (_, u64)| format!("SUB {filter} {id}\r\n"));
-    subscriber.transport.send(lines.collect::<String>())?;
-    subscriber.flush()?;
+    subscriber.execute(lines.collect::<String>())?;
     let (count, payload, mut out) = (arguments.count("msgs", 1_000_000)?, payload(16), Vec::new());
     for random in random_numbers().take(count) {
         write_publish(&mut out, subject(random), &payload);
