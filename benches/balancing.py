@@ -18,8 +18,8 @@ import sys
 import tempfile
 import time
 
+import requester
 import servers
-import wire
 
 SERVERS = 5
 SOAK_STREAMS = 4
@@ -63,7 +63,7 @@ def fill(running, streams, messages):
         client.publish(f"T{n // messages}", os.urandom(SIZE), n, message_id=n)
 
     for send, count in ((create, streams), (add_consumer, streams), (publish, streams * messages)):
-        with wire.Connection(running.address, TIMEOUT) as client:
+        with requester.Connection(running.address, TIMEOUT) as client:
             client.for_each(send.__name__, range(count), send, in_flight=32)
 
 
@@ -72,11 +72,11 @@ def ask(running, call, body=b"", until=lambda report: True):
     accepted = []
 
     def accepts(message):
-        if (report := wire.api_result(message)) and until(report):
+        if (report := requester.api_result(message)) and until(report):
             accepted.append(report)
         return bool(accepted)
 
-    with wire.Connection(running.address, TIMEOUT, {"user": "admin", "pass": "secret"}) as system:
+    with requester.Connection(running.address, TIMEOUT, "admin", "secret") as system:
         system.for_each(call, [0], lambda number: system.publish(f"$JS.API.META.{call}", body, number), accepts)
     return accepted[0]
 

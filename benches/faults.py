@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the same fault schedules on this server and on the Go server, and writes FAULTS.md.
 
-Each server gets its own ext4 file system on a loop device, so the script needs root, mkfs.ext4 and mount.
+Each server gets its own ext4 file system on a loop device, so the script needs root, mkfs.ext4 and mount. It also needs nats-py.
 The exit code is 1 if this server has lost, duplicated or diverged, or if a replica of this server could not be read.
 """
 
@@ -24,8 +24,8 @@ import subprocess
 import threading
 import time
 
+import requester
 import servers
-import wire
 
 HERE = pathlib.Path(__file__).resolve().parent
 BUILD = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target"))
@@ -89,18 +89,22 @@ class Client:
     def request(self, subject, body=b"", message_id=None):
         """Returns the result, or None after an error or two seconds of silence."""
         deadline, replies = time.monotonic() + 2, []
-        # A connection raises SystemExit when the server closes it.
-        with contextlib.suppress(OSError, SystemExit):
-            self.connection = self.connection or wire.Connection(self.addresses[0], PATIENCE_SECONDS)
+        with contextlib.suppress(*requester.ERRORS):
+            self.connection = self.connection or requester.Connection(self.addresses[0], 2)
             self.connection.publish(subject, body, 0, message_id)
             while not replies and time.monotonic() < deadline:
                 replies = self.connection.receive(0.1)
-        if replies and (result := wire.api_result(replies[0])):
+        if replies and (result := requester.api_result(replies[0])):
             return result
-        self.connection = None
+        self.close()
         self.addresses.rotate()
-        time.sleep(wire.PAUSE_AFTER_REFUSAL_SECONDS)
+        time.sleep(requester.PAUSE_AFTER_REFUSAL_SECONDS)
         return None
+
+    def close(self):
+        if self.connection:
+            self.connection.close()
+        self.connection = None
 
 
 def wait_for(what, attempt):
@@ -142,8 +146,9 @@ class Run:
         ended, client = threading.Event(), Client(self.running.clients)
 
         def publish():
-            while not ended.wait(PUBLISH_INTERVAL_SECONDS):
-                self.publish_next(client)
+            with contextlib.closing(client):
+                while not ended.wait(PUBLISH_INTERVAL_SECONDS):
+                    self.publish_next(client)
 
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             publisher = pool.submit(publish)
@@ -207,17 +212,17 @@ class Run:
             return False
 
         def accepts(reply):
-            if result := wire.api_result(reply):
+            if result := requester.api_result(reply):
                 messages[result["message"]["seq"]] = fingerprint(base64.b64decode(result["message"].get("data", "")))
                 return True
-            return not reply.header and json.loads(reply.body)["error"]["err_code"] == NO_MESSAGE_FOUND
+            return not reply.headers and json.loads(reply.data)["error"]["err_code"] == NO_MESSAGE_FOUND
 
         def get(sequence):
             reader.publish("$JS.API.STREAM.MSG.GET.S", {"seq": sequence}, sequence)
 
         messages = {}
         wait_for("a replica cannot lead", leads)
-        with wire.Connection(self.running.clients[number], PATIENCE_SECONDS) as reader:
+        with requester.Connection(self.running.clients[number], PATIENCE_SECONDS) as reader:
             reader.for_each(f"reading n{number}", range(1, self.info()["state"]["last_seq"] + 1), get, accepts, in_flight=16)
         return messages if self.leader() == number else self.read_replica(number)
 
@@ -338,6 +343,7 @@ def measure(binary, jetstream, replicas, schedule, runs):
                 outcome.add(run.acknowledged, [run.read_replica(number) for number in run.all])
             except Unavailable as reason:
                 outcome.unavailable.append(str(reason))
+            run.client.close()
     return outcome
 
 

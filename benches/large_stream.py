@@ -23,8 +23,8 @@ import tempfile
 import threading
 import time
 
+import requester
 import servers
-import wire
 
 SIZE = 16 * 1024
 # The name that the load generator gives it.
@@ -51,7 +51,7 @@ def wait_for(running, number, what, holds, timeout):
     while not ((state := replica(running, number)) and holds(state[0])):
         if running.processes[number].poll() is not None or time.monotonic() - began > timeout:
             running.fail(number, f"did not get {what}; its messages, last sequence and bytes are {state}")
-        if time.monotonic() - reported > wire.PROGRESS_SECONDS:
+        if time.monotonic() - reported > requester.PROGRESS_SECONDS:
             reported = time.monotonic()
             print(f"  n{number} has {state[0] if state else 0} messages after {reported - began:.0f} s")
         time.sleep(0.1)
@@ -93,7 +93,7 @@ def refill(running, options, count):
         while not finished.wait(max(0, 1 / options.rate - latencies[-1])) and time.monotonic() < until:
             publish()
 
-    with wire.Connection(running.address, options.timeout) as connection, concurrent.futures.ThreadPoolExecutor() as pool:
+    with requester.Connection(running.address, options.timeout) as connection, concurrent.futures.ThreadPoolExecutor() as pool:
         # What the filling has left to write must not slow the baseline.
         os.sync()
         publish()

@@ -25,8 +25,8 @@ import sys
 import time
 import uuid
 
+import requester
 import servers
-import wire
 
 OF_A_STREAM = 100
 IN_USE = 100
@@ -64,7 +64,7 @@ def leaders_of(connection, numbers):
         connection.publish(f"$JS.API.CONSUMER.INFO.{name(number)}", b"", number)
 
     def note_leader(message):
-        if leader := (wire.api_result(message) or {}).get("cluster", {}).get("leader"):
+        if leader := (requester.api_result(message) or {}).get("cluster", {}).get("leader"):
             leaders[message.subject] = leader
         return leader
 
@@ -84,7 +84,7 @@ def deliver_to(connection, numbers, patience):
     def is_the_message(message):
         if message.reply:
             connection.publish(message.reply, b"+ACK")
-        return message.body == body
+        return message.data == body
 
     return connection.for_each("delivered", numbers, send, is_the_message, patience=patience)[0]
 
@@ -103,7 +103,7 @@ class Run:
 
     def connect(self):
         """Each phase connects anew, because the one before may have stopped the server."""
-        return wire.Connection(self.running.address, self.options.timeout)
+        return requester.Connection(self.running.address, self.options.timeout)
 
     def create(self):
         def stream(number):
@@ -136,7 +136,7 @@ class Run:
 
         def is_complete(message):
             stream = int(message.subject.rpartition(".")[2])
-            listed = (wire.api_result(message) or {}).get("consumers") or []
+            listed = (requester.api_result(message) or {}).get("consumers") or []
             return len(listed) == len(self.consumers[stream * OF_A_STREAM :][:OF_A_STREAM])
 
         for call in ("CONSUMER.NAMES", "CONSUMER.LIST"):

@@ -10,13 +10,14 @@ Three figures with slashes are those of the three servers.
 import argparse
 import concurrent.futures
 import resource
+import socket
 import sys
 import time
 
 import servers
-import wire
 
 CONNECT, CONNACK, PUBLISH_QOS_1, PUBACK, SUBSCRIBE, SUBACK = 0x10, 0x20, 0x32, 0x40, 0x82, 0x90
+PROGRESS_SECONDS = 10
 PACKET_ID = b"\0\1"
 REPLY_SECONDS = 60
 ATTEMPTS = 5
@@ -57,7 +58,8 @@ class Session:
         """A busy server may refuse, and then a device would try again."""
         while True:
             try:
-                self.socket = wire.dial(self.address, REPLY_SECONDS)
+                self.socket = socket.create_connection(self.address.split(":"), REPLY_SECONDS)
+                self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 # No flags, so the session is kept; no keep-alive, so the client need not ping.
                 self.send(CONNECT, text("MQTT") + b"\4\0\0\0" + text(f"device{self.number}"))
                 self.expect(CONNACK, 0)
@@ -83,7 +85,7 @@ def for_each(what, sessions, job, in_flight):
     pool, done = concurrent.futures.ThreadPoolExecutor(in_flight), 0
     try:
         for done, _ in enumerate(pool.map(job, sessions), 1):
-            if time.monotonic() - reported > wire.PROGRESS_SECONDS:
+            if time.monotonic() - reported > PROGRESS_SECONDS:
                 reported = time.monotonic()
                 print(f"  {what}: {done} of {len(sessions)} after {reported - began:.0f} s")
     except OSError as error:

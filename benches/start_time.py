@@ -20,8 +20,8 @@ import sys
 import time
 
 import large_stream
+import requester
 import servers
-import wire
 from large_stream import SIZE, STREAM
 
 
@@ -40,7 +40,7 @@ def publish(running, options, numbers, subject_of):
     def send(number):
         connection.publish(subject_of(number), body, number, ttl=options.ttl)
 
-    with wire.Connection(running.address, options.timeout) as connection:
+    with requester.Connection(running.address, options.timeout) as connection:
         return connection.for_each("published", numbers, send, in_flight=512, patience=options.timeout)[0]
 
 
@@ -57,7 +57,7 @@ def fill(running, options):
 
     if options.ttl:
         config.update(name=STREAM, subjects=[f"{STREAM}.>"], allow_msg_ttl=True)
-        with wire.Connection(running.address, options.timeout) as connection:
+        with requester.Connection(running.address, options.timeout) as connection:
             connection.for_each("created", [0], lambda it: connection.publish(f"$JS.API.STREAM.CREATE.{STREAM}", config, it))
         seconds = publish(running, options, range(count), subject_of)
     else:
@@ -75,7 +75,7 @@ def use(running, timeout):
     def get(number):
         connection.publish(f"$JS.API.STREAM.MSG.GET.{STREAM}", {"last_by_subj": f"{STREAM}.0"}, number)
 
-    with wire.Connection(running.address, timeout) as connection:
+    with requester.Connection(running.address, timeout) as connection:
         connection.for_each("got", [0], get, patience=timeout)
         connection.for_each("published", [1], lambda it: connection.publish(f"{STREAM}.0", b"x", it), patience=timeout)
 
