@@ -3,8 +3,6 @@
 //! With `NATS_PEER_BIN` and `NATS_PEERS` they run on mixed clusters, or on Go servers alone
 //! (docs/replacing.md).
 
-mod seeded;
-
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -324,6 +324,33 @@ impl Deployment for Processes {
         Ok(Some(content.clone()))
     }
 
+    /// Each replica leads in turn, and serves its messages.
+    fn compare_replicas(&mut self, stream: &str) -> Result<(), String> {
+        let mut holders = Vec::from_iter(0..self.topology.setup.servers);
+        holders.retain(|server| self.state(*server, stream).is_some());
+        if holders.len() < 2 {
+            return Ok(());
+        }
+
+        let mut contents = Vec::new();
+        for &server in &holders {
+            let (cluster, n) = self.topology.locate(server);
+            cluster.make_leader(stream, n);
+            contents.push(self.read(server, stream)?.1);
+            // The servers also move leaders by themselves.
+            if self.leader(stream) != Some(server) {
+                return Err(format!("s{server} has not stayed the leader"));
+            }
+        }
+        let differs = |sequence: &&u64| {
+            let mut pairs = contents.windows(2);
+            pairs.any(|pair| pair[0].messages.get(sequence) != pair[1].messages.get(sequence))
+        };
+        let sequence = contents.iter().flat_map(|it| it.messages.keys()).find(differs);
+        sequence
+            .map_or(Ok(()), |it| Err(format!("the servers {holders:?} differ in sequence {it}")))
+    }
+
     fn consumer_infos(&mut self, server: usize, stream: &str) -> Vec<Value> {
         let replicas = self.replicas(server, "A").unwrap_or_default();
         let own = replicas.iter().filter(|it| it["name"] == stream);

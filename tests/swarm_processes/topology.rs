@@ -104,8 +104,10 @@ impl Topology {
         if setup.sync_interval {
             jetstream += "sync_interval: 2s\n";
         }
-        if setup.encrypted {
-            jetstream += "key: secret\n";
+        // Each server has its own key, and the fourth server does not encrypt.
+        let cipher = [Some("chacha"), Some("aes"), Some("chacha"), None][server % 4];
+        if let Some(cipher) = cipher.filter(|_| setup.encrypted) {
+            jetstream += &format!("key: secret{server}\ncipher: {cipher}\n");
         }
 
         let mut extra = format!(

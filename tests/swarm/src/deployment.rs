@@ -154,6 +154,11 @@ pub trait Deployment {
     fn state(&mut self, server: usize, stream: &str) -> Option<State>;
     /// Reads the replica of a stream on a running server; `Ok(None)` if the server has no replica.
     fn content(&mut self, server: usize, stream: &str) -> Result<Option<Content>, String>;
+    /// Compares all messages of a stream's replicas, if `content` cannot read a follower. This may
+    /// move the stream's leader, so the runner calls it only after the last check.
+    fn compare_replicas(&mut self, _stream: &str) -> Result<(), String> {
+        Ok(())
+    }
     /// The infos of a stream's consumers in `/jsz` of a running server, followers included. A
     /// deployment that returns none leaves the replicas of consumers uncompared.
     fn consumer_infos(&mut self, _server: usize, _stream: &str) -> Vec<Value> {

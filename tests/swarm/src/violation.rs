@@ -29,8 +29,8 @@ pub enum Kind {
     WrongContent,
     /// A get has returned the wrong message, or has not found a message that must stay.
     WrongRead,
-    /// A consumer has delivered a message outside its filters or beyond its `max_deliver`, or
-    /// another message than the model has predicted.
+    /// A consumer has delivered a message outside its filters, beyond its `max_deliver` or out of
+    /// the order of its key, or another message than the model has predicted.
     WrongDelivery,
     /// A consumer has delivered a message after it had confirmed the acknowledgement.
     Redelivered,

@@ -8,11 +8,6 @@
 //! `worker` takes messages as they come. Their consumer `late` takes the second producer's messages
 //! only at the end, so that the streams always hold unacknowledged messages between removed
 //! messages.
-//!
-//! [`Workload::with_all_features`] adds the clients of [`features`], and compares all [`replicas`].
-
-mod features;
-mod replicas;
 
 use super::{Client, Cluster, eventually};
 use data_encoding::BASE64;
@@ -61,18 +56,11 @@ struct History {
     delivered: BTreeMap<Consumer, BTreeMap<u64, String>>,
     /// The values of the counter by their acknowledged revisions.
     counted: BTreeMap<u64, u64>,
-    features: features::History,
-    /// How often other things were done or checked.
-    counts: BTreeMap<&'static str, usize>,
     /// The cases of each rule that was broken.
     violations: BTreeMap<String, Vec<String>>,
 }
 
 impl History {
-    fn count(&mut self, what: &'static str, count: usize) {
-        *self.counts.entry(what).or_default() += count;
-    }
-
     fn violate(&mut self, rule: String, case: impl ToString) {
         self.violations.entry(rule).or_default().push(case.to_string());
     }
@@ -99,7 +87,6 @@ pub struct Workload {
     clients: Vec<JoinHandle<()>>,
     queues: &'static [Queue],
     replicas: usize,
-    has_features: bool,
 }
 
 impl Workload {
@@ -111,15 +98,6 @@ impl Workload {
     /// Like `start`, with an interest stream and a work queue, and with that many replicas.
     pub fn with_all_retentions(cluster: &Cluster, replicas: usize) -> Workload {
         Workload::start_with(cluster, &QUEUES, replicas)
-    }
-
-    /// Like `with_all_retentions`, with three replicas and the clients of [`features`].
-    pub fn with_all_features(cluster: &Cluster) -> Workload {
-        let mut steps = Workload::create(cluster, &QUEUES, 3);
-        steps.extend(features::create(cluster));
-        let mut workload = Workload::spawn(cluster, steps, &QUEUES, 3);
-        workload.has_features = true;
-        workload
     }
 
     fn start_with(cluster: &Cluster, queues: &'static [Queue], replicas: usize) -> Workload {
@@ -163,23 +141,12 @@ impl Workload {
             let (servers, shared) = (servers.clone(), shared.clone());
             std::thread::spawn(move || run(&servers, first, pace, step, &shared))
         });
-        Workload { clients: clients.collect(), shared, queues, replicas, has_features: false }
-    }
-
-    /// See [`features::update_config`].
-    pub fn update_config(&self, cluster: &Cluster) {
-        features::update_config(&mut cluster.client(cluster.other_than(&[])), &self.shared);
-    }
-
-    /// The mirrors and sources of [`Workload::with_all_features`], each with its origin.
-    pub fn copies(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
-        features::COPIES.iter().map(|copy| (copy.stream, copy.origin))
+        Workload { clients: clients.collect(), shared, queues, replicas }
     }
 
     /// The names of the streams.
     pub fn streams(&self) -> impl Iterator<Item = &'static str> + use<> {
-        let others = self.has_features.then(features::streams).into_iter().flatten();
-        self.queues.iter().map(|queue| queue.stream).chain([COUNTER]).chain(others)
+        self.queues.iter().map(|queue| queue.stream).chain([COUNTER])
     }
 
     fn consumers(&self) -> impl Iterator<Item = Consumer> + use<> {
@@ -236,10 +203,6 @@ impl Workload {
         let (commands, counter) = (payloads(&mut client, "ORDERS"), payloads(&mut client, COUNTER));
         self.check_stored(&commands, &counter);
         self.drain("worker", &mut client);
-        if self.has_features {
-            features::wait_for_copies(&mut client, &self.shared);
-            replicas::check(cluster, self.streams(), &self.shared);
-        }
         self.wait_until_replicas_are_equal(cluster, false);
         self.drain("late", &mut client);
         self.check_delivered(&commands);
@@ -345,9 +308,6 @@ impl Drop for Workload {
             history.consumed.values().map(BTreeSet::len).sum::<usize>(),
             history.counted.len(),
         );
-        for (what, count) in &history.counts {
-            eprintln!("checked: {count} {what}");
-        }
         for (rule, cases) in &history.violations {
             let first = &cases[..cases.len().min(8)];
             eprintln!("violation: {rule}: {} times, first {}", cases.len(), first.join(", "));
@@ -358,14 +318,9 @@ impl Drop for Workload {
 fn create_stream(client: &mut Client, name: &str, subject: &str, retention: &str, replicas: usize) {
     let config = json!({ "name": name, "subjects": [subject], "num_replicas": replicas,
         "retention": retention, "duplicate_window": 3_600_000_000_000_u64 });
-    create_with(client, &config);
-}
-
-fn create_with(client: &mut Client, config: &Value) {
-    let name = config["name"].as_str().expect("a name");
     // A new meta leader may not have heard of all servers yet.
     eventually(name, || {
-        let created = client.try_api(&format!("STREAM.CREATE.{name}"), config)?;
+        let created = client.try_api(&format!("STREAM.CREATE.{name}"), &config)?;
         if created["error"].is_null() { Ok(()) } else { Err(created.to_string()) }
     });
 }

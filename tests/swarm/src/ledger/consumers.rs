@@ -33,6 +33,9 @@ pub(super) struct Consumer {
     /// When the first of those requests was sent.
     pub first_request: Option<Time>,
     pub deliveries: BTreeMap<MessageId, Delivery>,
+    /// For each subject, the message that a worker has last received for the first time since the
+    /// last check.
+    pub latest_of_subject: BTreeMap<String, MessageId>,
     /// The highest sequence that a worker has received.
     highest_delivered: u64,
     /// The messages that the consumer had yet to deliver when it delivered a later message.
@@ -183,6 +186,8 @@ impl Ledger {
         self.stored(stream, id, sequence, now)?;
         verify_header_block(stream, &self.messages[id], message)?;
 
+        self.verify_order_of_key(asset, id, sequence)?;
+
         let highest = self.consumer(asset).highest_delivered;
         if sequence > highest {
             let passed = self.owed_in_order(stream, name, highest..sequence, now);
@@ -232,6 +237,42 @@ impl Ledger {
             );
         }
         Ok(Some(id))
+    }
+
+    /// Checks that a consumer with order per key has waited for the worker to finish the previous
+    /// message of the subject.
+    fn verify_order_of_key(&mut self, asset: &str, id: MessageId, sequence: u64) -> Checked {
+        let (name, _) = asset.split_once('.').expect("STREAM.NAME");
+        let subject = self.messages[id].subject.clone();
+        let consumer = self.consumer(asset);
+        if consumer.deliveries.contains_key(&id) {
+            return Ok(());
+        }
+        let Some(previous) = consumer.latest_of_subject.insert(subject, id) else { return Ok(()) };
+        let is_finished = consumer.deliveries[&previous].finished.is_some();
+        let must_wait = consumer.doubted_until.is_none()
+            && consumer.is_certain()
+            && consumer.configs.seen.len() == 1
+            && consumer.configs.always(|rules| rules.orders_keys && rules.is_reliable);
+
+        // The removal of the previous message also frees its subject.
+        let (stream, previous) = (&self.streams[name], &self.messages[previous]);
+        let is_kept = previous.stream() == name
+            && previous.time_to_live().is_none()
+            && stream.removals.is_empty()
+            && stream.doubts.is_empty()
+            && stream.configs.always(|rules| {
+                rules.removes_beyond() == (u64::MAX, u64::MAX)
+                    && rules.removes_beyond_per_subject() == u64::MAX
+                    && rules.max_age == Duration::from_nanos(u64::MAX)
+            });
+        require!(
+            is_finished || !must_wait || !is_kept || previous.is_schedule(),
+            WrongDelivery,
+            name,
+            "{asset} has delivered sequence {sequence} while its subject has an unfinished message"
+        );
+        Ok(())
     }
 
     /// Records an acknowledgement or a termination before it is sent. A delete marker has no id.

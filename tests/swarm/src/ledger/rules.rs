@@ -166,6 +166,8 @@ pub(crate) struct ConsumerRules {
     pub is_reliable: bool,
     /// The first deliveries follow the order of the stream.
     pub keeps_order: bool,
+    /// A message is delivered only when no other message of its subject is unacknowledged.
+    pub orders_keys: bool,
     /// The number of replicas; 0 means the same number as the stream.
     pub replicas: u64,
     pub is_in_memory: bool,
@@ -197,6 +199,7 @@ impl ConsumerRules {
             needs_no_acks: config["ack_policy"] == "none",
             is_reliable: is_explicit && max_deliver == u64::MAX,
             keeps_order: config["metadata"]["max_ack_pending_per_subject"].is_null(),
+            orders_keys: config["metadata"]["max_ack_pending_per_subject"] == "1",
             replicas: if is_ephemeral { 1 } else { replicas },
             is_in_memory: config["mem_storage"] == true,
             is_ephemeral,

@@ -102,6 +102,20 @@ fn the_ledger_expects_exactly_the_messages_that_stream_limits_retain() {
 }
 
 #[test]
+fn a_consumer_with_order_per_key_must_wait_for_the_previous_message_unless_that_may_be_removed() {
+    let ordered = json!({ "durable_name": "c", "ack_policy": "explicit",
+        "metadata": { "max_ack_pending_per_subject": "1" } });
+    for (config, expected) in
+        [(json!({}), Some(Kind::WrongDelivery)), (json!({ "max_msgs": 100 }), None)]
+    {
+        let mut history = History::new(config, Some(ordered.clone()));
+        assert_eq!([history.deliver(0, 3), history.deliver(0, 4)], [None, None]);
+        history.ledger.finished("A.c", Some(0), second(4));
+        assert_eq!([history.deliver(1, 5), history.deliver(2, 5)], [None, expected]);
+    }
+}
+
+#[test]
 fn an_unanswered_purge_may_or_may_not_have_happened() {
     for (outcome, if_full, if_empty) in [
         (Outcome::Confirmed, Some(Kind::Kept), None),

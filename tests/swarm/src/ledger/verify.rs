@@ -504,6 +504,7 @@ fn accept_consumer(consumer: &mut Consumer, info: Option<&Value>, now: Time) {
     consumer.configs.may_vanish = consumer.configs.ever(|rules| rules.is_ephemeral);
     consumer.is_new = false;
     consumer.losers.clear();
+    consumer.latest_of_subject.clear();
     consumer.ended_with_process = None;
     if consumer.doubted_until == Some(NEXT_CHECK) {
         consumer.doubted_until = Some(now);

@@ -434,11 +434,18 @@ impl Runner<'_> {
         Ok(content)
     }
 
-    /// Ends a run: deleting all streams must leave no files and no usage behind.
+    /// Ends a run: the replicas must be equal, and deleting all streams must leave no files
+    /// and no usage behind.
     pub(super) fn delete_everything(&mut self) -> Checked {
         self.lockstep.is_active = false;
         for (_, mut worker) in std::mem::take(&mut self.workers) {
             self.close_inbox(&mut worker);
+        }
+        for name in self.ledger.stream_names() {
+            self.eventually(|runner| {
+                let outcome = runner.deployment.compare_replicas(&name);
+                outcome.map_err(|text| Violation::new(Kind::ReplicasDiffer, &name, text))
+            })?;
         }
         self.eventually(|runner| {
             for name in runner.ledger.stream_names() {
