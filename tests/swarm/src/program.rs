@@ -69,6 +69,13 @@ pub struct Setup {
     pub extra_delay: u64,
     /// The longest time of a disk job, in milliseconds on top of the usual 4 ms.
     pub extra_job_time: u64,
+    /// How many milliseconds the clock of each server is ahead. The model needs exact times, so only
+    /// programs whose clients race have this setting.
+    pub clocks_ahead: Vec<u64>,
+    /// Like a Go server, the server `s0` speaks none of the protocols that we have added.
+    pub has_go_peer: bool,
+    /// A server has another number of shards after each restart.
+    pub changes_shards: bool,
     /// A snapshot replaces a RAFT log after this many entries; 0 for the default.
     pub compact_after: u64,
     /// Elections take about a second instead of the default 4 to 9 seconds.
@@ -306,6 +313,16 @@ pub enum Fault {
     PowerLoss,
     /// A power loss in the middle of a disk call.
     PowerLossInWrite,
+    /// A power loss after the operating system has written back some files and directories.
+    PartialWriteBack,
+    /// A kill and an immediate start, followed by a power loss in the disk call with the number
+    /// `choice`.
+    PowerLossInRecovery,
+    /// A kill and an immediate start, during which no file can grow.
+    StartOnFullDisk,
+    /// A kill, after which the journal and the marks of the RAFT logs disappear. A Go server, which
+    /// does not read those files, must still find everything.
+    KillWithoutJournal,
     /// The process is frozen.
     Pause,
     /// The server loses all its routes.
@@ -333,10 +350,15 @@ pub enum Fault {
     Wipe,
     /// A stop or a kill, after which two nearby bits of a message block change.
     FlipBit,
+    /// Like `FlipBit`, while the server runs. A kill follows, so that no cache hides the damage from
+    /// the next check.
+    FlipBitInUse,
     /// A stop or a kill, after which a message block or an index disappears.
     RemoveFile,
     /// A stop or a kill, after which a message block or an index is truncated to nothing.
     EmptyFile,
+    /// A power loss, after which a bit changes near the end of the journal, or of each RAFT log.
+    DamagedLog,
     /// A clean restart, during which the operator copies the directory of an unreplicated stream.
     CopyDirectory,
     /// A clean restart, during which the operator puts that copy back.
@@ -345,12 +367,16 @@ pub enum Fault {
 
 impl Fault {
     /// Every kind of fault.
-    pub const ALL: [Fault; 22] = [
+    pub const ALL: [Fault; 28] = [
         Fault::Stop,
         Fault::LameDuck,
         Fault::Kill,
         Fault::PowerLoss,
         Fault::PowerLossInWrite,
+        Fault::PartialWriteBack,
+        Fault::PowerLossInRecovery,
+        Fault::StartOnFullDisk,
+        Fault::KillWithoutJournal,
         Fault::Pause,
         Fault::Isolate,
         Fault::CutLink,
@@ -364,8 +390,10 @@ impl Fault {
         Fault::Observer,
         Fault::Wipe,
         Fault::FlipBit,
+        Fault::FlipBitInUse,
         Fault::RemoveFile,
         Fault::EmptyFile,
+        Fault::DamagedLog,
         Fault::CopyDirectory,
         Fault::OlderDirectory,
     ];

@@ -52,12 +52,16 @@ const OPERATIONS: [Operation; 22] = [
 ];
 
 /// The faults, each with its weight. `true` marks the faults that need a cluster.
-const FAULTS: [(Fault, usize, bool); 21] = [
+const FAULTS: [(Fault, usize, bool); 27] = [
     (Fault::Stop, 3, false),
     (Fault::LameDuck, 1, true),
     (Fault::Kill, 3, false),
     (Fault::PowerLoss, 3, false),
     (Fault::PowerLossInWrite, 1, false),
+    (Fault::PartialWriteBack, 2, false),
+    (Fault::PowerLossInRecovery, 1, false),
+    (Fault::StartOnFullDisk, 1, false),
+    (Fault::KillWithoutJournal, 1, false),
     (Fault::Pause, 3, true),
     (Fault::Isolate, 2, true),
     (Fault::CutLink, 4, true),
@@ -71,8 +75,10 @@ const FAULTS: [(Fault, usize, bool); 21] = [
     (Fault::Observer, 1, true),
     (Fault::Wipe, 1, false),
     (Fault::FlipBit, 1, false),
+    (Fault::FlipBitInUse, 1, true),
     (Fault::RemoveFile, 2, false),
     (Fault::EmptyFile, 1, false),
+    (Fault::DamagedLog, 2, true),
     (Fault::OlderDirectory, 1, false),
 ];
 
@@ -135,13 +141,16 @@ fn generate_in(seed: u64, style: Option<Style>) -> Program {
     generator.choose_faults();
     generator.spares_data =
         generator.style == Style::Lockstep && !generator.faults.is_empty() && !generator.one_in(6);
-    let setup = generator.choose_setup(seed);
+    let mut setup = generator.choose_setup(seed);
     generator.create_assets();
 
     if setup.lockstep {
         generator.add_lockstep_phases();
     } else {
         generator.add_racing_phases();
+    }
+    if generator.servers > 1 {
+        generator.choose_differences(&mut setup);
     }
     Program { setup, steps: generator.steps }
 }
@@ -296,10 +305,12 @@ impl Generator {
     }
 
     fn choose_setup(&mut self, seed: u64) -> Setup {
+        // With a `sync_interval`, many more files have unsynced writes.
+        let writes_back = self.faults.contains(&Fault::PartialWriteBack);
         let mut setup = Setup {
             servers: self.servers,
             seed,
-            sync_interval: self.one_in(8) && !self.spares_data,
+            sync_interval: self.one_in(if writes_back { 2 } else { 8 }) && !self.spares_data,
             encrypted: self.one_in(8),
             short_turns: self.one_in(4),
             small_caches: self.one_in(3),
@@ -318,6 +329,28 @@ impl Generator {
             setup.fast_elections = self.one_in(if silences { 5 } else { 2 });
         }
         setup
+    }
+
+    /// Lets the servers of a cluster differ from each other.
+    fn choose_differences(&mut self, setup: &mut Setup) {
+        setup.changes_shards = self.one_in(3);
+        if self.style == Style::Racing {
+            match self.below(4) {
+                0 => setup.clocks_ahead = self.choose_clocks(),
+                1 => setup.has_go_peer = true,
+                _ => {}
+            }
+        }
+    }
+
+    /// Either all clocks differ a little, or one clock is so far ahead that the servers correct it.
+    fn choose_clocks(&mut self) -> Vec<u64> {
+        if self.one_in(2) {
+            return (0..self.servers).map(|_| self.below(400)).collect();
+        }
+        let mut clocks = vec![0; self.servers];
+        clocks[self.below(self.servers as u64) as usize] = 100_000;
+        clocks
     }
 
     fn choose_operations(&mut self) {
@@ -1078,14 +1111,16 @@ impl Generator {
         use Fault::*;
         let mut kind = self.pick(&self.faults.clone());
         let is_replicated = self.streams.values().all(|config| config["num_replicas"] != 1);
-        let is_damage = matches!(kind, Wipe | FlipBit | RemoveFile | EmptyFile);
+        let is_damage =
+            matches!(kind, Wipe | FlipBit | FlipBitInUse | RemoveFile | EmptyFile | DamagedLog);
         if self.spares_data && (kind == OlderDirectory || (is_damage && !is_replicated)) {
             kind = self.pick(&[PowerLossInWrite, FailedCall]);
         }
-        let stops = matches!(
-            kind,
-            Stop | Kill | PowerLoss | Wipe | FlipBit | RemoveFile | EmptyFile | OlderDirectory
-        );
+        let stops = matches!(kind, Stop | Kill | PowerLoss | PartialWriteBack | KillWithoutJournal)
+            || matches!(
+                kind,
+                Wipe | FlipBit | RemoveFile | EmptyFile | DamagedLog | OlderDirectory
+            );
         let mut fault = FaultStep {
             kind,
             after: self.pick(if stops { &[0, 0, 20, 100] } else { &[0, 0, 0, 20] }),
@@ -1114,13 +1149,26 @@ impl Generator {
 
         match fault.kind {
             Stop | Kill | PowerLoss | FullDisk if self.one_in(5) => fault.on = "all".to_owned(),
+            // An intact replica would repair what the recovery of another replica has lost.
+            PartialWriteBack | PowerLossInRecovery | StartOnFullDisk | KillWithoutJournal => {
+                fault.choice = self.below(200);
+                if self.one_in(2) {
+                    fault.on = "all".to_owned();
+                }
+            }
+            DamagedLog => {
+                fault.choice = self.below(1_000_000);
+                if self.one_in(2) {
+                    return self.damage_log_in_outage(fault);
+                }
+            }
             Pause => fault.choice = self.below(60),
             // Prefer an early disk call, because most operations make only a few.
             PowerLossInWrite | FailedCall => {
                 let calls = self.pick(&[4, 12, 60]);
                 fault.choice = self.below(calls);
             }
-            ReadError | MissingDirectory | FlipBit | RemoveFile | EmptyFile => {
+            ReadError | MissingDirectory | FlipBit | FlipBitInUse | RemoveFile | EmptyFile => {
                 fault.stream = self.any_stream().to_owned();
                 fault.choice = self.below(1_000_000);
             }
@@ -1175,6 +1223,25 @@ impl Generator {
             self.steps.push(Step::Wait { millis });
             self.nest(Generator::fault);
         }
+    }
+
+    /// Damages a log while all servers are down. The damaged server starts first, together with a
+    /// server that has missed the latest entries, so those two could elect a leader that lacks them.
+    fn damage_log_in_outage(&mut self, damage: FaultStep) {
+        const LAG: u64 = 1_000;
+        let damaged = self.below(self.servers as u64) as usize;
+        let fault = |kind, on, after, millis| {
+            Step::Fault(FaultStep { kind, on, after, millis, ..damage.clone() })
+        };
+        let others_return = self.pick(&[2_000, 12_000]);
+        let lagging = format!("s{}", (damaged + 1) % self.servers);
+        self.steps.extend([
+            fault(Fault::Kill, lagging, 0, LAG + 300),
+            fault(Fault::DamagedLog, format!("s{damaged}"), LAG, 300),
+            fault(Fault::PowerLoss, "all".to_owned(), LAG, others_return),
+        ]);
+        self.nest(Generator::publish);
+        self.steps.push(Step::Wait { millis: LAG });
     }
 
     /// Copies the directory of a stream, and lets the stream change. Returns the stream.

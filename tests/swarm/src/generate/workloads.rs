@@ -76,7 +76,13 @@ const MIXED: Workload = Workload {
     consumers: &[0, 1, 1, 2, 3],
     likely: &[],
     operations: &[],
-    faults: &[Fault::Stop, Fault::Kill, Fault::PowerLoss],
+    faults: &[
+        Fault::Stop,
+        Fault::Kill,
+        Fault::PowerLoss,
+        Fault::PartialWriteBack,
+        Fault::DamagedLog,
+    ],
 };
 
 /// Workers share out the subjects of a work queue.
@@ -258,6 +264,8 @@ const ARCHIVE: Workload = Workload {
     faults: &[
         Fault::PowerLoss,
         Fault::PowerLossInWrite,
+        Fault::PartialWriteBack,
+        Fault::PowerLossInRecovery,
         Fault::FullDisk,
         Fault::ReadError,
         Fault::ReadError,
@@ -279,7 +287,14 @@ const FULL_DISKS: Workload =
 /// The replicas of an archive lose files, and repair each other.
 const REPAIRS: Workload = Workload {
     cluster_percent: 100,
-    faults: &[Fault::FlipBit, Fault::FlipBit, Fault::RemoveFile, Fault::EmptyFile, Fault::Wipe],
+    faults: &[
+        Fault::FlipBit,
+        Fault::FlipBitInUse,
+        Fault::RemoveFile,
+        Fault::EmptyFile,
+        Fault::Wipe,
+        Fault::DamagedLog,
+    ],
     ..ARCHIVE
 };
 

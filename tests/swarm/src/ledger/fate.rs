@@ -600,8 +600,9 @@ impl<'a> Judge<'a> {
         let (stream, message) = (&self.ledger.streams[name], &self.ledger.messages[id]);
         let is_past = |start: Time, age: Duration| start.saturating_add(age) <= self.now;
         let ttl = message.time_to_live().unwrap_or(Duration::MAX);
-        let is_possible = is_past(message.sent, ttl)
-            || stream.configs.ever(|it| is_past(message.sent, it.max_age));
+        let earliest = message.sent.saturating_sub(self.ledger.clock_skew);
+        let is_possible =
+            is_past(earliest, ttl) || stream.configs.ever(|it| is_past(earliest, it.max_age));
 
         // A time to live overrides `max_age`. A mirror or source that does not allow message TTLs
         // ignores it.

@@ -268,6 +268,8 @@ pub(crate) struct Ledger {
     is_standalone: bool,
     /// The servers have a `sync_interval`.
     syncs_late: bool,
+    /// How far the times that two servers use may be apart.
+    clock_skew: Duration,
     messages: Vec<Published>,
     streams: BTreeMap<String, Stream>,
     /// The first message after the last check.
@@ -298,7 +300,10 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn new(setup: &Setup) -> Ledger {
+        // The servers correct a clock that differs by more than a minute.
+        let uncorrected = setup.clocks_ahead.iter().copied().filter(|millis| *millis <= 60_000);
         let mut ledger = Ledger {
+            clock_skew: Duration::from_millis(uncorrected.max().unwrap_or(0)),
             is_standalone: setup.servers == 1,
             syncs_late: setup.sync_interval,
             has_been_rough: !setup.lockstep,

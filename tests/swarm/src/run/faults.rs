@@ -75,6 +75,7 @@ impl Runner<'_> {
         let (fault, stream) = (step.kind, step.stream.as_str());
         let is_damage = match fault {
             Fault::Wipe | Fault::FlipBit | Fault::RemoveFile | Fault::EmptyFile => true,
+            Fault::FlipBitInUse | Fault::DamagedLog => true,
             // A server that has yet to open the stream creates a new directory, and reports the loss.
             Fault::MissingDirectory => {
                 self.deployment.accepts_clients(server)
@@ -117,11 +118,20 @@ impl Runner<'_> {
         let (loss, event, until) = match fault {
             Fault::Stop => (Loss::Memory, "restart", now),
             Fault::LameDuck => (Loss::Memory, "restart", end),
-            Fault::Kill => (Loss::Buffers, "kill", now),
-            Fault::PowerLoss => (Loss::PageCache, "power loss", now),
-            Fault::PowerLossInWrite => (Loss::PageCache, "power loss", end),
+            Fault::Kill | Fault::KillWithoutJournal => (Loss::Buffers, "kill", now),
+            Fault::StartOnFullDisk => {
+                self.ledger.add_event("full disk");
+                (Loss::Buffers, "kill", now)
+            }
+            Fault::PowerLoss | Fault::PartialWriteBack => (Loss::PageCache, "power loss", now),
+            Fault::PowerLossInWrite | Fault::PowerLossInRecovery => {
+                (Loss::PageCache, "power loss", end)
+            }
+            // The journal has the latest writes of all streams, consumers and logs.
+            Fault::DamagedLog => (Loss::Disk, "damaged log", now),
             Fault::Wipe => (Loss::Disk, "wipe", now),
             Fault::FlipBit => (Loss::Files(stream), "flipped bit", now),
+            Fault::FlipBitInUse => (Loss::Files(stream), "flipped bit", end),
             Fault::RemoveFile | Fault::EmptyFile => (Loss::Files(stream), "missing file", now),
             Fault::CopyDirectory => {
                 self.faults.copies.insert(stream.to_owned(), server);
@@ -152,14 +162,17 @@ impl Runner<'_> {
     fn end_fault(&mut self, server: usize) {
         let Some((fault, _)) = self.faults.active.remove(&server) else { return };
         self.deployment.note(&format!("  {fault:?} of s{server} ends"));
-        // With `LameDuck` and `PowerLossInWrite`, the server is stopped when the fault ends, which
-        // may be a little later than planned. So record the loss at the actual time.
+        // Some faults stop the server when they end, which may be a little later than planned. So
+        // record the loss at the actual time.
         match fault {
             _ if server >= self.servers => {}
             Fault::LameDuck => {
                 self.ledger.lose(server, Loss::Memory, "restart", self.deployment.now())
             }
-            Fault::PowerLossInWrite => {
+            Fault::FlipBitInUse => {
+                self.ledger.lose(server, Loss::Buffers, "kill", self.deployment.now())
+            }
+            Fault::PowerLossInWrite | Fault::PowerLossInRecovery => {
                 self.ledger.lose(server, Loss::PageCache, "power loss", self.deployment.now())
             }
             _ => {}

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};
-use swarm::{Fault, Kind, KnownDefect, Program, Tally, Violation, generate, shrink};
+use swarm::{Fault, Kind, KnownDefect, Program, Setup, Tally, Violation, generate, shrink};
 
 const USUAL_SEEDS: Range<u64> = 22..44;
 
@@ -141,6 +141,44 @@ fn each_fault_is_injected_and_breaks_no_rule() {
             assert_eq!(simulate(&program, &mut tally).0, Ok(()), "seed {}", program.setup.seed);
         }
     }
+}
+
+/// Searches further seeds, because few of the usual seeds race in a cluster.
+#[test]
+#[ignore = "long"]
+fn servers_with_different_clocks_or_protocols_break_no_rule() {
+    let kinds: [fn(&Setup) -> bool; 3] = [
+        |setup| setup.clocks_ahead.iter().any(|millis| (1..60_000).contains(millis)),
+        |setup| setup.clocks_ahead.iter().any(|millis| *millis > 60_000),
+        |setup| setup.has_go_peer,
+    ];
+    for is_wanted in kinds {
+        let programs = (USUAL_SEEDS.end..).map(generate).filter(|it| is_wanted(&it.setup));
+        for program in programs.take(2) {
+            assert_eq!(violation_of(&program), None, "seed {}", program.setup.seed);
+        }
+    }
+}
+
+/// Meanwhile, clients publish, acknowledge, and swap the values of a bucket.
+#[test]
+#[ignore = "long"]
+fn replicas_catch_up_and_agree_when_each_server_is_killed_under_load() {
+    let program = r#"
+        setup servers=3 compact_after=8 fast_elections=true
+        stream name="A" config={"num_replicas":3}
+        stream name="B" config={"num_replicas":3,"max_msgs_per_subject":3}
+        consumer name="A.c" config={"ack_wait":1000000000}
+        work consumer="A.c" answers=["ack_sync","ack_sync","nak"]
+        publish subject="A.*" count=120 every=100 headers={"Nats-Msg-Id":"a"}
+        publish subject="B.*" count=120 every=100 headers={"Nats-Expected-Last-Subject-Sequence":"last"}
+        fault kind="kill" on="s0" after=500 millis=3000
+        fault kind="kill" on="s1" after=4500 millis=3000
+        fault kind="kill" on="s2" after=8500 millis=3000
+    "#;
+    let (outcome, log) = simulate(&program.parse().expect("a program"), &mut Tally::default());
+    assert_eq!(outcome, Ok(()));
+    assert!(log.contains("stream 'A > A': caught up with its leader"), "{log}");
 }
 
 #[test]

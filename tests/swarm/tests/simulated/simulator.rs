@@ -4,7 +4,7 @@ use cluster::shard::test_cluster::{Profile, TestCluster};
 use cluster::shard::{Compaction, Scrub, ServerShard, Settings};
 use cluster_raft::Parameters;
 use jetstream_api::guarantees::Commit;
-use jetstream_disk::{Disk, OpenMode, SimDisk};
+use jetstream_disk::{Disk, JOURNAL_DIR, OpenMode, SimDisk};
 use jetstream_store::file::encryption::Cipher;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::keys::Keys;
@@ -12,7 +12,7 @@ use jetstream_store::memory_budget::MemoryBudget;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use swarm::{
@@ -21,6 +21,9 @@ use swarm::{
 };
 
 const ACCOUNT: &str = "A";
+const STORE: &str = "/js";
+/// The directory of the RAFT logs.
+const LOGS: &str = "/js/$SYS/_js_";
 /// Where a directory is kept while a fault makes it appear missing.
 const UNMOUNTED: &str = "/unmounted";
 const USUAL_JOB: Duration = Duration::from_millis(4);
@@ -35,6 +38,7 @@ pub struct Simulator {
     cluster: TestCluster,
     /// The longest time of a job on a disk without a fault.
     job_time: Duration,
+    changes_shards: bool,
     starts: Vec<usize>,
     /// The server of each subscription that has not ended.
     subscriptions: BTreeMap<Subscription, usize>,
@@ -103,7 +107,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn stream_dir(stream: &str) -> PathBuf {
-    Path::new("/js").join(ACCOUNT).join("streams").join(stream)
+    Path::new(STORE).join(ACCOUNT).join("streams").join(stream)
 }
 
 impl Simulator {
@@ -125,8 +129,15 @@ impl Simulator {
             },
             ..Profile::default()
         };
-        let profiles = vec![profile; setup.servers];
+        let mut profiles = vec![profile; setup.servers];
+        profiles[0].is_like_go = setup.has_go_peer;
         let mut cluster = TestCluster::started(profiles, cluster_settings(setup), setup.seed << 16);
+        // Restart each server with its clock, because a running server would see a step.
+        for (server, millis) in setup.clocks_ahead.iter().enumerate() {
+            cluster.stop(server);
+            cluster.clocks_ahead.insert(server, Duration::from_millis(*millis));
+            cluster.start(server);
+        }
         while setup.servers > 1 && cluster.meta_leader().is_none() {
             cluster.run_for(Duration::from_millis(100));
         }
@@ -145,6 +156,7 @@ impl Simulator {
             distort: |_| {},
             cluster,
             job_time,
+            changes_shards: setup.changes_shards,
             starts: vec![0; setup.servers],
             subscriptions: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -162,8 +174,11 @@ impl Simulator {
     fn start(&mut self, server: usize) {
         self.note(&format!("  s{server} starts"));
         self.starts[server] += 1;
-        self.cluster.profiles[server].id_suffix =
-            ID_SUFFIXES[self.starts[server] % ID_SUFFIXES.len()];
+        let profile = &mut self.cluster.profiles[server];
+        profile.id_suffix = ID_SUFFIXES[self.starts[server] % ID_SUFFIXES.len()];
+        if self.changes_shards {
+            profile.shards = 1 + profile.shards % 3;
+        }
         self.cluster.start(server);
     }
 
@@ -236,6 +251,53 @@ impl Simulator {
         disk.sync_all();
     }
 
+    /// Flips a bit near the end of the journal's files, or of the blocks of all RAFT logs.
+    fn damage_logs(&mut self, server: usize, choice: u64) {
+        const TAIL_BYTES: u64 = 1_500;
+        let (disk, mut random) = (self.cluster.disk(server).clone(), Random::new(choice));
+        let mut files = disk.file_paths();
+        if choice.is_multiple_of(2) {
+            files.retain(|path| path.starts_with(Path::new(STORE).join(JOURNAL_DIR)));
+        } else {
+            files.retain(|it| it.starts_with(LOGS) && it.extension() == Some("blk".as_ref()));
+        }
+        for path in files {
+            let length = jetstream_disk::written_len(&disk.read(&path).expect("the disk works"));
+            let position = length.saturating_sub(1 + random.below(TAIL_BYTES) as usize);
+            disk.flip_bit(&path, position, random.below(8) as u8);
+            self.note(&format!("  byte {position} of {length} changes in {}", path.display()));
+        }
+    }
+
+    /// Syncs about half of the files and directories.
+    fn write_back(&self, server: usize, choice: u64) {
+        let (disk, mut random) = (self.cluster.disk(server), Random::new(choice));
+        let files = disk.file_paths();
+        let dirs = BTreeSet::from_iter(files.iter().flat_map(|file| file.ancestors().skip(1)));
+        for file in files.iter().filter(|_| random.below(2) == 0) {
+            disk.open(file, OpenMode::Read).and_then(|it| it.sync_data()).expect("the disk works");
+        }
+        for dir in dirs.into_iter().filter(|_| random.below(2) == 0) {
+            disk.sync_dir(dir).expect("the disk works");
+        }
+    }
+
+    fn remove_journal(&self, server: usize) {
+        let disk = self.cluster.disk(server);
+        jetstream_disk::remove_dir_if_exists(disk, &Path::new(STORE).join(JOURNAL_DIR))
+            .expect("the disk works");
+        for path in disk.file_paths().iter().filter(|path| path.ends_with("mark.idx")) {
+            disk.remove_file(path).expect("the disk works");
+        }
+        disk.sync_all();
+    }
+
+    /// Makes the disk crash after that many further calls.
+    fn plan_crash(&self, server: usize, calls: u64) {
+        let disk = self.cluster.disk(server);
+        disk.set_fault(disk.calls() + calls, jetstream_disk::Fault::Crash);
+    }
+
     fn unmount(&mut self, server: usize, stream: &str) {
         let (disk, dir) = (self.cluster.synced_disk(server), stream_dir(stream).join("msgs"));
         if disk.exists(&dir) {
@@ -276,7 +338,8 @@ impl Deployment for Simulator {
     fn advance(&mut self, duration: Duration) {
         self.cluster.run_for(duration);
         for (server, fault) in self.faults.clone() {
-            if fault == Fault::PowerLossInWrite && self.cluster.disk(server).is_crashed() {
+            let plans_crash = matches!(fault, Fault::PowerLossInWrite | Fault::PowerLossInRecovery);
+            if plans_crash && self.cluster.disk(server).is_crashed() {
                 self.kill(server, true);
             }
         }
@@ -352,9 +415,28 @@ impl Deployment for Simulator {
             }
             Fault::Kill => self.kill(server, false),
             Fault::PowerLoss => self.kill(server, true),
-            Fault::PowerLossInWrite => {
-                let disk = self.cluster.disk(server);
-                disk.set_fault(disk.calls() + choice, jetstream_disk::Fault::Crash);
+            Fault::PowerLossInWrite => self.plan_crash(server, choice),
+            Fault::PartialWriteBack => {
+                self.write_back(server, choice + server as u64);
+                self.kill(server, true);
+            }
+            Fault::PowerLossInRecovery => {
+                self.kill(server, false);
+                self.plan_crash(server, choice);
+                self.start(server);
+            }
+            Fault::StartOnFullDisk => {
+                self.kill(server, false);
+                self.cluster.disk(server).fill_up();
+                self.start(server);
+            }
+            Fault::KillWithoutJournal => {
+                self.kill(server, false);
+                self.remove_journal(server);
+            }
+            Fault::DamagedLog => {
+                self.kill(server, true);
+                self.damage_logs(server, choice);
             }
             Fault::Pause => self.cluster.pause(server),
             Fault::Isolate => self.cluster.cut_off(server, true),
@@ -387,6 +469,10 @@ impl Deployment for Simulator {
                 }
                 self.damage_file(server, fault, stream, choice / 3);
             }
+            Fault::FlipBitInUse => {
+                self.cluster.synced_disk(server);
+                self.damage_file(server, Fault::FlipBit, stream, choice);
+            }
             Fault::CopyDirectory => {
                 self.stop(server);
                 self.copies.insert(stream.to_owned(), self.cluster.disk(server).fork(0));
@@ -405,6 +491,8 @@ impl Deployment for Simulator {
         match fault {
             Fault::LameDuck => self.stop(server),
             Fault::PowerLossInWrite if self.cluster.runs(server) => self.kill(server, true),
+            Fault::PowerLossInRecovery => self.kill(server, true),
+            Fault::FlipBitInUse => self.kill(server, false),
             // A resumed server may read its connections in any order, so usually let it read its
             // clients first.
             Fault::Pause if !choice.is_multiple_of(4) => {
@@ -417,7 +505,9 @@ impl Deployment for Simulator {
             Fault::LoseMessages => self.cluster.transit().loss = 0,
             Fault::SlowLink => _ = self.cluster.transit().bandwidth.remove(&server),
             Fault::SlowDisk => _ = self.cluster.transit().job_time.insert(server, self.job_time),
-            Fault::FullDisk => self.cluster.disk(server).set_capacity(None),
+            Fault::FullDisk | Fault::StartOnFullDisk => {
+                self.cluster.disk(server).set_capacity(None)
+            }
             Fault::ReadError | Fault::FailedCall => {
                 if let Some(path) = self.cluster.disk(server).end_outage() {
                     self.note(&format!("  a call for {} has failed", path.display()));
@@ -534,7 +624,7 @@ impl Deployment for Simulator {
     fn asset_files(&mut self, server: usize) -> Vec<String> {
         let paths = self.cluster.disk(server).file_paths().into_iter();
         let paths = paths.map(|path| path.to_string_lossy().into_owned());
-        let is_log = |path: &str| path.starts_with("/js/$SYS/_js_/") && path.contains("-R");
+        let is_log = |path: &str| path.starts_with(LOGS) && path.contains("-R");
         paths.filter(|path| path.starts_with("/js/A/streams/") || is_log(path)).collect()
     }
 }
