@@ -86,7 +86,7 @@ pub(super) fn budget_for(whole_bytes: usize) -> crate::memory_budget::MemoryBudg
 impl FileStore {
     /// Returns the index file that the store would write now.
     fn index_content(&self) -> super::index_db::IndexFile {
-        super::index_db::IndexFile::of(&self.totals, &self.blocks, &self.subjects)
+        self.current_index_file()
     }
 }
 
@@ -181,7 +181,7 @@ impl Rig {
     /// First and last sequence of every block with messages.
     pub(super) fn spans(&mut self) -> Vec<(u64, u64)> {
         let blocks = self.store().blocks.iter().filter(|block| !block.is_empty());
-        blocks.map(|block| (block.first.seq, block.last.seq)).collect()
+        blocks.map(|block| (block.first().seq, block.last().seq)).collect()
     }
 
     /// Drops everything that is loaded.
@@ -193,8 +193,8 @@ impl Rig {
 
     /// Returns the first sequences of the loaded blocks.
     pub(super) fn loaded(&mut self) -> Vec<u64> {
-        let blocks = self.store().blocks.iter().filter(|block| block.loaded.is_some());
-        blocks.map(|block| block.first.seq).collect()
+        let blocks = self.store().blocks.iter().filter(|block| block.cached().loaded().is_some());
+        blocks.map(|block| block.first().seq).collect()
     }
 
     /// Advances time until every eligible block is compacted and compressed.
