@@ -1,10 +1,10 @@
-//! Message TTLs while one server's clock is far ahead, with the usual faults. `SEEDS=200..300`
+//! Message TTLs while one server's clock is far ahead, with the usual outages. `SEEDS=200..300`
 //! chooses the seeds.
 //!
 //! Whichever servers have led, the replicas are equal at the end. A message that has expired by all
 //! clocks is gone, and a message that has expired by no clock is present.
 
-use super::faults::Faults;
+use super::outages::Outages;
 use super::{Coverage, ROUND, ROUNDS, explaining, settings};
 use crate::shard::tests::script::header;
 use crate::shard::tests::test_cluster::TestCluster;
@@ -16,20 +16,20 @@ const SKEW: Duration = Duration::from_secs(100);
 /// A TTL that does not expire by any server's clock.
 const LONG: &str = "1h";
 
-fn run(seed: u64, coverage: &mut Coverage) {
+fn run(seed: u64, _: &mut Coverage) {
     let mut random = Random::new(seed);
     let mut cluster = TestCluster::with(3, settings(&mut random), seed << 16);
     cluster.take_down(2);
     cluster.clocks_ahead.insert(2, SKEW);
     cluster.start(2);
     cluster.converge();
-    let mut faults = Faults::choose(3, Random::new(random.next()));
-    let storage = if faults.spares_memory() { "memory" } else { "file" };
+    let mut outages = Outages::choose(3, Random::new(random.next()));
+    let storage = if outages.spares_memory { "memory" } else { "file" };
     cluster.add_stream(json!({ "storage": storage, "allow_msg_ttl": true }));
     let inbox = cluster.subscribe(0, &format!("R.{LONG}.*"));
 
     explaining(seed, &mut cluster, |cluster| {
-        faults.begin(cluster);
+        outages.begin(cluster);
         for round in 0..ROUNDS {
             let server = random.below(3) as usize;
             let ttl = ["1s", "90s", LONG][random.below(3) as usize];
@@ -38,10 +38,10 @@ fn run(seed: u64, coverage: &mut Coverage) {
                 let lines = format!("Nats-TTL: {ttl}");
                 cluster.publish(server, "s.a", &reply, &header(&lines), &reply);
             }
-            faults.strike(cluster, coverage);
+            outages.strike(cluster);
             cluster.run_for(ROUND);
         }
-        faults.heal(cluster);
+        outages.heal(cluster);
         // The replicas must agree while the clocks still disagree about some messages.
         cluster.content("S");
 

@@ -1,10 +1,10 @@
 //! Keys that expire and schedules that fall due, with writes aimed at those deadlines, clocks that
-//! differ, and the usual faults. `SEEDS=200..300` chooses the seeds.
+//! differ, and the usual outages. `SEEDS=200..300` chooses the seeds.
 //!
 //! Strong reads must show that no value expires early, and that no expired value returns. A
 //! schedule that has replaced a due schedule must exist at the end.
 
-use super::faults::Faults;
+use super::outages::Outages;
 use super::{Coverage, ROUND, ROUNDS, explaining, settings};
 use crate::shard::tests::operator::header_of;
 use crate::shard::tests::script::{SECOND, header};
@@ -158,11 +158,11 @@ fn run(seed: u64, coverage: &mut Coverage) {
     let mut cluster = TestCluster::with(3, settings(&mut random), seed << 16);
     cluster.clocks_ahead = (0..3).map(|server| (server, random.duration(MAX_SKEW))).collect();
     cluster.seconds(2);
-    let mut faults = Faults::choose(3, Random::new(random.next()));
-    faults.choose_sync_interval(seed, &mut cluster);
+    let mut outages = Outages::choose(3, Random::new(random.next()));
+    outages.choose_sync_interval(seed, &mut cluster);
     let (max_age, lifetime) = if seed & 2 == 0 { (SECOND, "") } else { (0, "Nats-TTL: 1s") };
     cluster.add_stream(json!({
-        "storage": if faults.spares_memory() { "memory" } else { "file" },
+        "storage": if outages.spares_memory { "memory" } else { "file" },
         "max_age": max_age,
         "max_msgs_per_subject": 1 + random.below(2),
         "subject_delete_marker_ttl": if seed & 1 == 0 { SECOND } else { 0 },
@@ -181,16 +181,16 @@ fn run(seed: u64, coverage: &mut Coverage) {
     };
 
     explaining(seed, &mut cluster, |cluster| {
-        faults.begin(cluster);
+        outages.begin(cluster);
         // Writes must be in flight long enough to meet a timer.
         cluster.transit().delay = 2 * ROUND;
         for _ in 0..ROUNDS {
             clients.act(cluster);
-            faults.strike(cluster, coverage);
+            outages.strike(cluster);
             cluster.run_for(ROUND);
             clients.check(cluster, coverage);
         }
-        faults.heal(cluster);
+        outages.heal(cluster);
         let content = cluster.content("S");
         let lost = clients.replacements.iter().find(|it| !content.contains(it));
         assert_eq!(lost, None, "a schedule is gone");

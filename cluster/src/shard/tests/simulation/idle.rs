@@ -1,4 +1,4 @@
-//! Groups that are idle most of the time, with strong reads, under the usual faults. Some seeds
+//! Groups that are idle most of the time, with strong reads, under the usual outages. Some seeds
 //! acknowledge before they sync; in those seeds, only one server ever loses power. `SEEDS=200..300`
 //! chooses the seeds.
 //!
@@ -6,7 +6,7 @@
 //! ended, all groups must have a leader and equal replicas and must be quiescent, without any
 //! client activity to wake them. Then each consumer must deliver.
 
-use super::faults::Faults;
+use super::outages::Outages;
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
 use crate::shard::tests::script::text;
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
@@ -79,9 +79,9 @@ fn run(seed: u64, coverage: &mut Coverage) {
     // becoming quiescent.
     let settings = Settings { scrub: Scrub::default(), ..settings(&mut random) };
     let mut cluster = TestCluster::of(profiles, settings, seed << 16);
-    let mut faults = Faults::choose(servers, Random::new(random.next()));
-    faults.choose_sync_interval(seed, &mut cluster);
-    let interval = if faults.spares_memory() || faults.syncs_late() { "3s" } else { "always" };
+    let mut outages = Outages::choose(servers, Random::new(random.next()));
+    outages.choose_sync_interval(seed, &mut cluster);
+    let interval = if outages.spares_memory || outages.syncs_late { "3s" } else { "always" };
     let metadata = json!({ "read_consistency": "strong", "sync_interval": interval });
     cluster
         .add_stream(json!({ "num_replicas": servers, "allow_direct": true, "metadata": metadata }));
@@ -91,7 +91,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
     }
     let mut register = Register { inboxes: Vec::new(), seen: 0 };
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        faults.begin(&mut cluster);
+        outages.begin(&mut cluster);
         let mut busy_rounds = 0_u64;
         for _ in 0..2 * ROUNDS {
             if busy_rounds == 0 && random.below(40) == 0 {
@@ -103,12 +103,12 @@ fn run(seed: u64, coverage: &mut Coverage) {
             }
             (0..busy_rounds.min(3)).for_each(|_| register.act(&mut cluster, &mut random));
             busy_rounds = busy_rounds.saturating_sub(1);
-            faults.strike(&mut cluster, coverage);
+            outages.strike(&mut cluster);
             cluster.run_for(ROUND);
             *coverage.entry(READS).or_default() += register.check(&mut cluster);
             *coverage.entry(QUIESCENT).or_default() += u64::from(cluster.awake_members() == 0);
         }
-        faults.heal(&mut cluster);
+        outages.heal(&mut cluster);
         let until = cluster.now.saturating_add(HEALED_WITHIN);
         cluster.seconds(3);
         while let Err(why) = check_end(&mut cluster, register.seen) {

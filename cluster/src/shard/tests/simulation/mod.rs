@@ -1,34 +1,29 @@
-//! Simulates whole servers from one seed: real engines and stores on simulated disks, clients whose
-//! histories are checked, and a random subset of the faults. A run first checks safety under
-//! faults, and then progress after the faults have ended.
+//! Simulates whole servers from one seed: real engines and stores on simulated disks, under a random
+//! subset of the [`outages`]. Each module has clients that check what the swarm test does not.
 //!
 //! `SEEDS=200..300` chooses the seeds. A failure prints its seed, the end of the servers' logs (all
-//! of them with `SIMULATION_LOG=1`), and their groups.
+//! of them with `SIMULATION_LOG=1`).
 
-mod clients;
 mod clocks;
 mod deadlines;
-mod faults;
 mod idle;
 mod liveness;
+mod outages;
 mod power_cuts;
 mod recovery;
 mod replay;
 mod space;
 mod transfers;
 
-use super::test_cluster::{Profile, TestCluster};
-use clients::Clients;
+use super::test_cluster::TestCluster;
 use cluster_raft::Parameters;
 use cluster_replication::settings::Compaction;
 use cluster_replication::settings::Scrub;
 use cluster_replication::settings::Settings;
-use faults::Faults;
 use jetstream_util::random::Random;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
-use xxhash_rust::xxh64::xxh64;
 
 /// The time between two rounds of the clients.
 const ROUND: Duration = Duration::from_millis(25);
@@ -36,19 +31,6 @@ const ROUND: Duration = Duration::from_millis(25);
 const ROUNDS: u32 = 320;
 /// Within this time after healing, every client must have finished and all replicas must be equal.
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
-
-/// Lines of the servers' logs that prove that a rare path was taken.
-const RARE_PATHS: [&str; 9] = [
-    "new stream leader",
-    "new consumer leader",
-    "lost quorum",
-    "Catchup for stream 'A > LOG' complete",
-    "the log is up to date, and this server votes normally again",
-    "reopened its log",
-    "resumed applying its RAFT log",
-    "is damaged on this server",
-    "is repaired",
-];
 
 /// How often each rare event has happened.
 type Coverage = BTreeMap<&'static str, u64>;
@@ -116,85 +98,6 @@ fn describe(cluster: &TestCluster) -> String {
     lines.join("\n")
 }
 
-/// Regression test: a log that failed on a full disk came back without entries that it had
-/// confirmed through the journal. Another server lost its disk, which held the only other copy of
-/// those entries.
-#[test]
-#[ignore = "long"]
-fn regression_seeds_with_a_full_and_a_wiped_disk_lose_no_data() {
-    for seed in [1222, 1487] {
-        run(seed, &mut Coverage::default());
-    }
-}
-
-/// Regression test: a store's totals kept counting the blocks that a failed truncation had removed.
-#[test]
-#[ignore = "long"]
-fn regression_seed_with_a_disk_failure_during_truncation_loses_no_data() {
-    run(1138, &mut Coverage::default());
-}
-
-/// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
-fn run(seed: u64, coverage: &mut Coverage) -> u64 {
-    let mut random = Random::new(seed);
-    let servers = if random.below(6) == 0 { 5 } else { 3 };
-    let mut profiles = vec![Profile::default(); servers];
-    profiles.iter_mut().for_each(|profile| profile.shards = 1 + random.below(3) as usize);
-    if seed % 4 == 3 {
-        profiles[0].is_like_go = true;
-    }
-    if seed % 5 == 2 {
-        profiles.iter_mut().for_each(|profile| profile.configure = recovery::encrypt);
-    }
-    let mut cluster = TestCluster::of(profiles, settings(&mut random), seed << 16);
-    if seed % 4 == 3 {
-        cluster.shorten_turns();
-    }
-    let mut faults = Faults::choose(servers, Random::new(random.next()));
-    faults.choose_sync_interval(seed, &mut cluster);
-    let mut clients =
-        Clients::start(&mut cluster, faults.spares_memory(), Random::new(random.next()));
-    let outcome = catch_unwind(AssertUnwindSafe(|| {
-        faults.begin(&mut cluster);
-        for _ in 0..ROUNDS {
-            clients.act(&mut cluster, true, coverage);
-            faults.strike(&mut cluster, coverage);
-            cluster.run_for(ROUND);
-        }
-        faults.heal(&mut cluster);
-        let until = cluster.now.saturating_add(HEALED_WITHIN);
-        while let Err(why) = check_peers(&cluster)
-            .and_then(|()| faults.check_end(&mut cluster))
-            .and_then(|()| clients.check_end(&mut cluster))
-        {
-            assert!(cluster.now < until, "not healed: {why}");
-            for _ in 0..10 {
-                clients.act(&mut cluster, false, coverage);
-                cluster.run_for(ROUND);
-            }
-        }
-        assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
-        let running = (0..servers).filter(|server| cluster.runs(*server));
-        let mut ids: Vec<_> =
-            running.filter_map(|server| cluster.meta_of(server).groups.cluster_id()).collect();
-        ids.dedup();
-        assert!(ids.len() <= 1 && !cluster.log().contains("belongs to another cluster"), "{ids:?}");
-        assert!(!cluster.log().contains("this server is reset"));
-        cluster.assert_space_comes_back();
-    }));
-    let log = cluster.log();
-    if outcome.is_err() {
-        let lines: Vec<&str> = log.lines().collect();
-        let shown = if std::env::var_os("SIMULATION_LOG").is_some() { lines.len() } else { 150 };
-        let end = lines[lines.len().saturating_sub(shown)..].join("\n");
-        panic!("seed {seed} failed\n{end}\n{}", describe(&cluster));
-    }
-    for path in RARE_PATHS {
-        *coverage.entry(path).or_default() += log.matches(path).count() as u64;
-    }
-    xxh64(log.as_bytes(), clients.trace())
-}
-
 /// Runs the checks of one seed. A failure shows the end of the servers' logs.
 fn explaining(seed: u64, cluster: &mut TestCluster, checks: impl FnOnce(&mut TestCluster)) {
     if catch_unwind(AssertUnwindSafe(|| checks(cluster))).is_err() {
@@ -218,23 +121,4 @@ fn run_seeds(
     println!("{coverage:#?}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
     (seeds.len(), coverage)
-}
-
-#[test]
-fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
-    let (count, coverage) = run_seeds(0..100, |seed, seen| _ = run(seed, seen));
-    if count >= 100 {
-        let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
-        let unseen: Vec<_> =
-            expected.filter(|name| coverage.get(*name).is_none_or(|n| *n == 0)).collect();
-        assert!(unseen.is_empty(), "never seen: {unseen:?}");
-    }
-}
-
-#[test]
-#[ignore = "long"]
-fn simulation_is_deterministic_for_a_seed() {
-    for seed in [1, 2] {
-        assert_eq!(run(seed, &mut Coverage::new()), run(seed, &mut Coverage::new()), "seed {seed}");
-    }
 }

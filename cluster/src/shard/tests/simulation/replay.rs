@@ -7,7 +7,7 @@
 //! | `KV` | writers; watchers, as key lists use them | every key is listed; no long-replaced value |
 //! | `QUEUE` | a producer; a consumer with order per key | nothing overtakes an unacknowledged message |
 
-use super::faults::Faults;
+use super::outages::Outages;
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
 use crate::shard::tests::script::{SECOND, text};
 use crate::shard::tests::test_cluster::TestCluster;
@@ -258,9 +258,9 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     if seed % 4 == 3 {
         cluster.shorten_turns();
     }
-    let mut faults = Faults::choose(3, Random::new(random.next()));
-    faults.choose_sync_interval(seed, &mut cluster);
-    let storage = if faults.spares_memory() { "memory" } else { "file" };
+    let mut outages = Outages::choose(3, Random::new(random.next()));
+    outages.choose_sync_interval(seed, &mut cluster);
+    let storage = if outages.spares_memory { "memory" } else { "file" };
     // One workload for each seed, so that the failure of one workload does not hide the failure of
     // another.
     let (stream, mut workload): (&str, Box<dyn Workload>) = match seed % 3 {
@@ -269,16 +269,16 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
         _ => ("QUEUE", Box::new(OrderPerKey::start(&mut cluster, storage, &mut random))),
     };
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        faults.begin(&mut cluster);
+        outages.begin(&mut cluster);
         for _ in 0..ROUNDS {
             let server = random.below(3) as usize;
             if cluster.runs(server) {
                 workload.act(&mut cluster, server, &mut random, coverage);
             }
-            faults.strike(&mut cluster, coverage);
+            outages.strike(&mut cluster);
             cluster.run_for(ROUND);
         }
-        faults.heal(&mut cluster);
+        outages.heal(&mut cluster);
         cluster.seconds(3);
         let until = cluster.now.saturating_add(HEALED_WITHIN);
         while let Err(why) = cluster.common_content(stream) {

@@ -1,11 +1,11 @@
-//! Many bytes pass through streams that retain only a few messages, under the usual faults. Stores
+//! Many bytes pass through streams that retain only a few messages, under the usual outages. Stores
 //! and logs far exceed their bounds unless their space is reclaimed. `SEEDS=200..300` chooses the
 //! seeds.
 //!
 //! Odd seeds have a `sync_interval`. Each seed ends by killing all servers just after snapshots
 //! have replaced whole logs. No data may be lost.
 
-use super::faults::Faults;
+use super::outages::Outages;
 use super::{Coverage, ROUND, explaining, settings};
 use crate::shard::tests::script::{SECOND, merged, text};
 use crate::shard::tests::test_cluster::TestCluster;
@@ -62,18 +62,18 @@ fn run(seed: u64, coverage: &mut Coverage) {
     // digest marker followed each of its snapshots.
     settings.scrub.pause = 2 * settings.compaction.interval;
     let mut cluster = TestCluster::with(3, settings, seed << 16);
-    let mut faults = Faults::choose(3, Random::new(random.next()));
+    let mut outages = Outages::choose(3, Random::new(random.next()));
     if seed % 2 == 1 {
-        faults.use_sync_interval(&mut cluster);
+        outages.use_sync_interval(&mut cluster);
     }
-    create_assets(&mut cluster, if faults.syncs_late() { "2m" } else { "always" });
+    create_assets(&mut cluster, if outages.syncs_late { "2m" } else { "always" });
     let (acks, worker) = (cluster.subscribe(0, "ack.*"), cluster.subscribe(0, "worker"));
     // Use a random payload, so that compression does not shrink the entries.
     let mut large = String::new();
     random.append_name(8_000, &mut large);
 
     explaining(seed, &mut cluster, |cluster| {
-        faults.begin(cluster);
+        outages.begin(cluster);
         for round in 0..ROUNDS {
             let name = round.to_string();
             let (key, payload) =
@@ -84,10 +84,10 @@ fn run(seed: u64, coverage: &mut Coverage) {
             for job in cluster.take(worker) {
                 cluster.publish(0, &text(&job.reply), "", "", "+ACK");
             }
-            faults.strike(cluster, coverage);
+            outages.strike(cluster);
             cluster.run_for(ROUND);
         }
-        faults.heal(cluster);
+        outages.heal(cluster);
         cluster.unsubscribe(worker);
         cluster.converge();
         // Check before the kill, because startup frees space too.

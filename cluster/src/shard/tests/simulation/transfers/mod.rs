@@ -1,6 +1,6 @@
 //! Simulates the transfer of data to mirrors and sources, and into backups.
 //!
-//! A seed runs one [`Workload`] on five servers. Besides the usual faults, an [`Operator`] changes
+//! A seed runs one [`Workload`] on five servers. Besides the usual outages, an [`Operator`] changes
 //! the leaders and the replicas of every stream and consumer, down to a single replica.
 //! `SEEDS=200..300` chooses the seeds.
 
@@ -9,9 +9,9 @@ mod clients;
 mod operator;
 mod sources;
 
-use super::faults::{self, Faults};
-use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, check_peers, describe, settings};
-use crate::shard::tests::test_cluster::TestCluster;
+use super::outages::Outages;
+use super::{HEALED_WITHIN, ROUND, ROUNDS, check_peers, describe, settings};
+use crate::shard::tests::test_cluster::{Profile, TestCluster};
 use jetstream_util::random::Random;
 use operator::Operator;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,6 +28,16 @@ trait Workload {
     fn check_end(&mut self, cluster: &mut TestCluster) -> Result<(), String>;
 }
 
+/// Five servers: the first three have the tag `low`, the last three `high`.
+fn profiles() -> Vec<Profile> {
+    let tags: [&[&str]; 5] = [&["low"], &["low"], &["low", "high"], &["high"], &["high"]];
+    let profile = |tags: &[&str]| Profile {
+        tags: tags.iter().map(ToString::to_string).collect(),
+        ..Profile::default()
+    };
+    tags.map(profile).into()
+}
+
 fn pick<T: Clone>(random: &mut Random, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize].clone()
 }
@@ -40,25 +50,25 @@ fn check_health(cluster: &TestCluster) -> Result<(), String> {
 /// Returns whether the seed has passed.
 fn run<W: Workload>(seed: u64) -> bool {
     let mut random = Random::new(seed);
-    let mut cluster = TestCluster::of(faults::profiles(), settings(&mut random), seed << 16);
-    let mut faults = Faults::choose(cluster.servers(), Random::new(random.next()));
-    faults.choose_sync_interval(seed, &mut cluster);
-    faults.keep_synced_data();
+    let mut cluster = TestCluster::of(profiles(), settings(&mut random), seed << 16);
+    let mut outages = Outages::choose(cluster.servers(), Random::new(random.next()));
+    outages.choose_sync_interval(seed, &mut cluster);
+    outages.keep_synced_data();
     let mut operator = Operator::new(Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut workload = W::start(&mut cluster, random);
-        faults.begin(&mut cluster);
+        outages.begin(&mut cluster);
         for _ in 0..ROUNDS {
             workload.act(&mut cluster, true);
             // Inject faults only with even seeds, because few replica changes complete while
             // servers are down most of the time.
             if seed.is_multiple_of(2) {
-                faults.strike(&mut cluster, &mut Coverage::new());
+                outages.strike(&mut cluster);
             }
             operator.act(&mut cluster);
             cluster.run_for(ROUND);
         }
-        faults.heal(&mut cluster);
+        outages.heal(&mut cluster);
         let until = cluster.now.saturating_add(HEALED_WITHIN);
         while let Err(why) = check_health(&cluster).and_then(|()| workload.check_end(&mut cluster))
         {
