@@ -19,6 +19,10 @@ fn the_ci_sweep_runs_every_module_with_seeded_tests() {
             if !text.contains("seeds::chosen(") && !text.contains("run_seeds") {
                 continue;
             }
+            // Such a file runs the seeds for the tests of other modules.
+            if text.contains("fn run_seeds") && !text.contains("#[test]") {
+                continue;
+            }
             let selects = |(library, filter): &(&str, &str)| {
                 path.strip_prefix(source_of(library)).is_ok_and(|file| {
                     let module = file.to_string_lossy().replace(".rs", "/").replace('/', "::");
