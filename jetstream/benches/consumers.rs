@@ -1,5 +1,6 @@
 //! Benchmarks of a consumer: delivering and acknowledging, many filters, and many consumers.
 
+use jetstream_util::time::Now;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
 use jetstream_api::consumer::config::{ConsumerLimits, defaults};
@@ -12,11 +13,10 @@ use jetstream_consumer::{
 use jetstream_store::lease::StoreRef;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::{NewMessage, Store};
-use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 use std::sync::Arc;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 /// Everything may be delivered.
 const VISIBLE: StreamSequence = StreamSequence::MAX;
 const MESSAGES: usize = 10_000;
@@ -38,7 +38,7 @@ fn put(store: &mut MemoryStore, subject: &str) -> u64 {
         payload: &[b'x'; 128],
         ttl: MessageTtl::Unset,
     };
-    let stored = store.store_message(message, NOW).expect("no limit refuses");
+    let stored = store.store_message(message, NOW.wall).expect("no limit refuses");
     while let Some(effect) = store.poll_effect() {
         black_box(effect);
     }
@@ -80,7 +80,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
     let new = NewConsumer {
         asleep: false,
         stream_is_replicated: false,
-        created: NOW.to_date_time(),
+        created: NOW.wall.to_date_time(),
         store: ConsumerStore::in_memory(&name, config).expect("a name"),
         name,
         context: Arc::new(context),

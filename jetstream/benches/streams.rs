@@ -1,16 +1,16 @@
 //! Measures the cost of a publish, from the subscription to the acknowledgement. The store is in
 //! memory, so that its own cost is small.
 
+use jetstream_util::time::Now;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::stream::config::{ConfigContext, validate};
 use jetstream_store::memory::MemoryStore;
 use jetstream_stream::{InboundMessage, Stream, StreamContext};
-use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 const MESSAGES: usize = 100_000;
 /// The number of messages between two syncs, as is typical for a worker under load.
 const GROUP: usize = 256;
@@ -24,7 +24,7 @@ fn stream(config: StreamConfig) -> Stream {
     };
     let config = validate(&requested, &ConfigContext::default()).expect("valid");
     let store = Box::new(MemoryStore::new(config.clone()).expect("memory storage"));
-    Stream::new(config, NOW, store, StreamContext::default())
+    Stream::new(config, NOW.wall, store, StreamContext::default())
 }
 
 fn publish_all(mut stream: Stream, messages: &[InboundMessage]) -> Stream {

@@ -9,7 +9,7 @@
 //! # use jetstream_api::responses::{AccountLimits, Tiers};
 //! # use jetstream_disk::SimDisk;
 //! # use jetstream_store::{RandomSource, keys::Secrets};
-//! # use jetstream_util::time::Timestamp;
+//! # use jetstream_util::time::Now;
 //! # use std::sync::Arc;
 //! # #[derive(Default)]
 //! # struct Recorder { inbox: Vec<String> }
@@ -40,7 +40,7 @@
 //! #     asks_elsewhere: false,
 //! #     owns_cluster_traffic: false,
 //! # };
-//! # let now = Timestamp::from_seconds(1_700_000_000);
+//! # let now = Now::from_seconds(1_700_000_000);
 //!
 //! // `Recorder` is a `Host` that keeps the messages that the shard sends to "inbox".
 //! let mut host = Recorder::default();

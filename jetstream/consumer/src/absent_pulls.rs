@@ -8,8 +8,7 @@
 
 use super::wait_queue::{WaitingQueue, WaitingRequest};
 use super::{OpenPull, Turn};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// How often the interest in the reply subjects is checked.
@@ -36,14 +35,14 @@ pub(super) struct AbsentPulls(Option<Box<AbsentList>>);
 struct AbsentList {
     requests: Vec<AbsentPull>,
     /// When the requests are checked next.
-    due: Timestamp,
+    due: Instant,
     /// The memory size of the requests, as of the last check or addition.
     bytes: u64,
 }
 
 impl AbsentPulls {
     /// Returns when [`AbsentPulls::check`] is due.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.0.as_ref().map(|all| all.due)
     }
 
@@ -76,16 +75,9 @@ impl AbsentPulls {
         }
     }
 
-    /// Shifts the deadlines after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        let Some(all) = &mut self.0 else { return };
-        step.shift([&mut all.due]);
-        all.requests.iter_mut().for_each(|absent| step.shift(&mut absent.request.expires));
-    }
-
     /// Keeps a request whose reply subject has lost interest, if the client may reconnect and still
     /// rely on the request.
-    pub(super) fn set_aside(&mut self, request: WaitingRequest, now: Timestamp) {
+    pub(super) fn set_aside(&mut self, request: WaitingRequest, now: Instant) {
         if !request.may_outlive_connection() {
             return;
         }
@@ -110,7 +102,7 @@ impl AbsentPulls {
             absent.is_back = absent.request.has_interest(turn.interest);
             absent.checks += 1;
             if was_back && absent.is_back {
-                absent.request.next_heartbeat = Some(turn.now);
+                absent.request.next_heartbeat = Some(turn.now.steady);
                 // If the queue is full, the request is dropped, and the client notices the missing
                 // heartbeats.
                 has_requeued |= waiting.add(absent.request).is_ok();
@@ -119,7 +111,7 @@ impl AbsentPulls {
             }
         }
 
-        all.due = turn.now.saturating_add(INTERVAL);
+        all.due = turn.now.steady.saturating_add(INTERVAL);
         all.bytes = all.requests.iter().map(|absent| absent.request.bytes()).sum();
         self.0 = (!all.requests.is_empty()).then_some(all);
         has_requeued

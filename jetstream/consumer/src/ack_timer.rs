@@ -9,8 +9,7 @@ use super::redelivery::RedeliveryQueue;
 use crate::store::pending_map::{NEVER_DELIVERED, moved};
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 use jetstream_util::work_counter;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
 /// The time of the next scan for expired messages.
 #[derive(Default)]
 pub(super) struct AckTimer {
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
 }
 
 /// The result of scanning a part of the pending messages.
@@ -36,11 +35,11 @@ pub(super) struct ExpiryScan {
 }
 
 impl AckTimer {
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    pub(super) fn set(&mut self, deadline: Timestamp) {
+    pub(super) fn set(&mut self, deadline: Instant) {
         self.deadline = Some(deadline);
     }
 
@@ -49,7 +48,7 @@ impl AckTimer {
     }
 
     /// Makes the timer fire no later than `deadline`.
-    pub(super) fn fire_by(&mut self, deadline: Timestamp) {
+    pub(super) fn fire_by(&mut self, deadline: Instant) {
         self.deadline = self.deadline.into_iter().chain([deadline]).min();
     }
 
@@ -57,7 +56,7 @@ impl AckTimer {
     pub(super) fn expect_ack(
         &mut self,
         stream: StreamSequence,
-        from: Timestamp,
+        from: Instant,
         progress: &Progress,
         config: &ConsumerConfig,
     ) {
@@ -68,15 +67,11 @@ impl AckTimer {
 
     /// Schedules the next scan after a complete scan of `pending` messages. If the scan has found
     /// no expiry, the next scan follows after `ack_wait`.
-    pub(super) fn end_scan(&mut self, pending: usize, ack_wait: Duration, now: Timestamp) {
+    pub(super) fn end_scan(&mut self, pending: usize, ack_wait: Duration, now: Instant) {
         let cost = COST_OF_LOOKING.saturating_mul(u32::try_from(pending).unwrap_or(u32::MAX));
         let earliest = now.saturating_add(GRANULARITY.max(cost));
         let usual = now.saturating_add(ack_wait);
         self.deadline = Some(self.deadline.unwrap_or(usual).max(earliest));
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.deadline);
     }
 }
 

@@ -6,7 +6,7 @@ use jetstream_api::config::AckPolicy;
 use jetstream_api::consumer::subjects::ack_numbers;
 use jetstream_api::failure::Failure;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use parser::compat::json_read::{Kind, Value};
 use parser::compat::{duration, json_read};
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl Consumer {
             return;
         }
         if self.config().inactive_threshold > 0 {
-            self.record_use(turn.now);
+            self.record_use(turn.now.steady);
         }
 
         let target = AckTarget::parse(subject).unwrap_or_default();
@@ -90,7 +90,7 @@ impl Consumer {
                 {
                     self.failures.count(Failure::MessageGivenUp, self.recorder.config());
                 }
-                !self.dead_letter_terminated(target, &reason, reply, turn.now)
+                !self.dead_letter_terminated(target, &reason, reply, turn.now.wall)
                     && self.terminate(turn, target, reason.into_owned())
             }
             _ => true,
@@ -148,15 +148,15 @@ impl Consumer {
                 // belong to another consumer.
                 was_delivered = self.progress.pending().contains_key(&stream)
                     || self.progress.redelivered().contains_key(&stream);
-                self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
+                self.acknowledge_one(target, sample, turn.now.wall).unwrap_or(consumer)
             }
             AckPolicy::All | AckPolicy::FlowControl => {
-                self.acknowledge_all(target, turn.now);
+                self.acknowledge_all(target, turn.now.wall);
                 return true;
             }
         };
 
-        self.recorder.record_acked(consumer, stream, turn.now, &mut self.outbox);
+        self.recorder.record_acked(consumer, stream, turn.now.wall, &mut self.outbox);
         if was_delivered {
             self.outbox.release(self.retention, stream, stream);
         }
@@ -234,16 +234,16 @@ impl Consumer {
     }
 
     /// Handles `+WPI`: restarts the ack wait.
-    fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
+    fn progress_update(&mut self, stream: StreamSequence, now: Now) {
         if !self.is_parked(stream)
-            && let Some(first) = self.progress.restart_ack_wait(stream, now)
+            && let Some(first) = self.progress.restart_ack_wait(stream, now.wall)
         {
-            self.recorder.record_delivered(first, stream, 1, now, now, &mut self.outbox);
+            self.recorder.record_delivered(first, stream, 1, now.wall, now, &mut self.outbox);
         }
     }
 
     /// Handles `-NAK`: redelivers the message, now or after a delay.
-    fn nak(&mut self, target: AckTarget, argument: &[u8], now: Timestamp) {
+    fn nak(&mut self, target: AckTarget, argument: &[u8], now: Now) {
         let AckTarget { stream, consumer, .. } = target;
         let is_known = consumer > self.progress.floor().consumer
             && consumer <= self.progress.next_consumer()
@@ -252,7 +252,7 @@ impl Consumer {
             return;
         }
 
-        self.outbox.advise(Event::Nak(target.info()), now);
+        self.outbox.advise(Event::Nak(target.info()), now.wall);
         if self.dead_letter_if_exhausted(stream, now) {
             return;
         }
@@ -295,25 +295,30 @@ impl Consumer {
         stream: StreamSequence,
         delay: i64,
         replaced_wait: Option<Duration>,
-        now: Timestamp,
+        now: Now,
     ) {
         let Some(wait) = replaced_wait else { return };
         self.redelivery.remove(stream);
         let count = self.progress.redeliveries(stream).saturating_add(1);
         // Stores and replicas have no field for a delay, so the delay is recorded by shifting the
         // delivery time.
-        let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
+        let nanos = now.wall.saturating_sub(wait).nanos().saturating_add(delay);
         // A timestamp of 0 would mark the message as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
         let Some(first) = self.progress.restart_ack_wait(stream, timestamp) else { return };
         self.recorder.record_delivered(first, stream, count, timestamp, now, &mut self.outbox);
-        self.ack_timer.expect_ack(stream, timestamp, &self.progress, self.recorder.config());
+        self.ack_timer.expect_ack(
+            stream,
+            now.instant_of(timestamp),
+            &self.progress,
+            self.recorder.config(),
+        );
     }
 
     /// Handles `+TERM`: stops redelivery. Returns whether the TERM may be confirmed.
     fn terminate(&mut self, turn: &mut Turn<'_>, target: AckTarget, reason: String) -> bool {
         let is_confirmed = self.acknowledge(turn, target, false);
-        self.outbox.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
+        self.outbox.advise(Event::Terminated { delivery: target.info(), reason }, turn.now.wall);
         is_confirmed
     }
 
@@ -350,14 +355,15 @@ impl Consumer {
         self.progress.forget_redeliveries(stream);
         self.redelivery.remove(stream);
         self.recorder.record_dropped(&[stream], &self.progress, &mut self.outbox);
-        self.recorder.set_last_ack(turn.now);
+        self.recorder.set_last_ack(turn.now.wall);
         if is_first {
             self.progress.raise_floor(pending.sequence, stream);
             self.recorder.record_floor(&self.progress, &mut self.outbox);
         }
 
         let delivery = target.info();
-        self.outbox.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
+        self.outbox
+            .advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now.wall);
     }
 }
 

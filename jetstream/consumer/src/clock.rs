@@ -1,5 +1,6 @@
-//! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack
-//! waits keep their duration. Only `pause_until` is an absolute time, and is not shifted.
+//! Handles steps of the wall clock. The delivery times of pending messages are timestamps, because
+//! they are stored and replicated. A step shifts them, so that ack waits keep their duration.
+//! `pause_until` is an absolute time, and is not shifted.
 //!
 //! The log and the snapshots of a replicated consumer contain times of the leader's clock. The
 //! leader's clock may be ahead of this server's clock, because the clocks differ or because this
@@ -12,11 +13,10 @@
 //! future.
 
 use super::Consumer;
-use super::mode::Mode;
 use crate::store::state::ConsumerState;
 use jetstream_store::error::StoreResult;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 impl Consumer {
     /// Adopts the state of a snapshot. `written` is the earliest time at which the snapshot can
@@ -28,36 +28,21 @@ impl Consumer {
         &mut self,
         mut state: ConsumerState,
         written: Option<Timestamp>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         if let Some(written) = written {
-            self.replication.convert_times(&mut state, written, now);
+            self.replication.convert_times(&mut state, written, now.wall);
         }
         self.restore_committed(state)
     }
 
-    /// Shifts all timers after a step of the wall clock.
+    /// Shifts the delivery times and the reported times after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
+        self.progress.shift_times(step.nanos());
         self.recorder.clock_stepped(step);
-        self.ack_timer.clock_stepped(step);
-        self.inactivity.clock_stepped(step);
-        self.reading.clock_stepped(step);
-        self.pacer.clock_stepped(step);
-        self.passes.clock_stepped(step);
-        if let Some(letters) = &mut self.dead_letters {
-            letters.clock_stepped(step);
+        self.replication.clock_stepped(step.nanos(), self.outbox.role());
+        if let Some(pull) = self.mode.pull_mut() {
+            pull.pinning_mut().clock_stepped(step);
         }
-        match &mut self.mode {
-            Mode::Push(push) => push.clock_stepped(step),
-            Mode::Pull(pull) => pull.clock_stepped(step),
-        }
-
-        let mut nanos = 0;
-        step.shift_nanos([&mut nanos]);
-        self.replication.clock_stepped(nanos, self.outbox.role());
-        self.progress.shift_times(nanos);
-        // After a restart, the times on disk are compared with the stepped clock, so the stored
-        // times are shifted too.
-        self.recorder.store_mut().shift_pending(nanos);
     }
 }

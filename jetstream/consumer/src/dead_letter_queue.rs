@@ -16,10 +16,9 @@ use jetstream_api::subjects::DEAD_LETTER_REPLY_PREFIX;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::message::StoredMessage;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
 use jetstream_util::text::shortened;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -72,8 +71,8 @@ pub(super) struct DeadLetters {
     stored: u64,
     failed_attempts: u64,
     last_error: String,
-    last_failure: Option<Timestamp>,
-    last_warning: Option<Timestamp>,
+    last_failure: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
 /// The dead letters that no stream has stored yet, by stream sequence.
@@ -129,7 +128,7 @@ pub(super) enum PublishStep {
 struct Attempt {
     sequence: StreamSequence,
     bytes: usize,
-    retry_at: Timestamp,
+    retry_at: Instant,
     is_refused: bool,
 }
 
@@ -177,7 +176,7 @@ impl DeadLetters {
     /// Queues the dead letters again that no stream has stored in time.
     pub(super) fn retry_overdue(
         &mut self,
-        now: Timestamp,
+        now: Instant,
         config: &ConsumerConfig,
         outbox: &mut Outbox,
     ) {
@@ -215,7 +214,7 @@ impl DeadLetters {
             return PublishStep::Postponed;
         };
 
-        let retry_at = turn.now.saturating_add(RETRY_AFTER);
+        let retry_at = turn.now.steady.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
             // Do not publish a message outside the consumer's current filters, because the
@@ -226,7 +225,7 @@ impl DeadLetters {
                 attempt.is_refused = true;
                 self.record_failed_attempt(
                     "the consumer's filters no longer match it",
-                    turn.now,
+                    turn.now.steady,
                     config,
                     outbox,
                 );
@@ -241,7 +240,7 @@ impl DeadLetters {
             Ok(None) => return PublishStep::Gone(sequence),
             Err(error) => {
                 attempt.is_refused = true;
-                self.record_failed_attempt(&error.to_string(), turn.now, config, outbox);
+                self.record_failed_attempt(&error.to_string(), turn.now.steady, config, outbox);
             }
         }
 
@@ -320,7 +319,7 @@ impl DeadLetters {
         &mut self,
         sequence: StreamSequence,
         error: &str,
-        now: Timestamp,
+        now: Instant,
         config: &ConsumerConfig,
         outbox: &mut Outbox,
     ) {
@@ -334,7 +333,7 @@ impl DeadLetters {
     fn record_failed_attempt(
         &mut self,
         error: &str,
-        now: Timestamp,
+        now: Instant,
         config: &ConsumerConfig,
         outbox: &mut Outbox,
     ) {
@@ -361,17 +360,11 @@ impl DeadLetters {
     }
 
     /// Returns the time at which a dead letter must next be published or retried.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         if !(self.new.is_empty() && self.repeated.is_empty()) && self.can_publish() {
-            return Some(Timestamp::from_nanos(1));
+            return Some(Instant::EARLIEST);
         }
         self.in_flight.front().map(|attempt| attempt.retry_at)
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.in_flight.iter_mut().map(|attempt| &mut attempt.retry_at));
-        step.shift(&mut self.last_failure);
-        step.shift(&mut self.last_warning);
     }
 
     /// Forgets a message that is no longer pending.
@@ -390,7 +383,7 @@ impl DeadLetters {
     }
 
     /// Whether dead letters wait, and attempts to store them keep failing.
-    pub(super) fn are_stuck(&self, now: Timestamp) -> bool {
+    pub(super) fn are_stuck(&self, now: Instant) -> bool {
         let is_recent = |at| now.saturating_since(at) < 3 * RETRY_AFTER;
         !self.unsettled.is_empty() && self.last_failure.is_some_and(is_recent)
     }

@@ -19,7 +19,7 @@ use super::passes::{MAX_CHECKED_PER_TURN, Pass};
 use super::{Consumer, ConsumerEffect, Turn};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::read_budget::ALLOWANCE;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use jetstream_util::work_counter;
 
 impl Consumer {
@@ -65,11 +65,7 @@ impl Consumer {
 
     /// Turns a pending message into a dead letter if the message has had its last delivery. Returns
     /// whether the message has become a dead letter.
-    pub(super) fn dead_letter_if_exhausted(
-        &mut self,
-        sequence: StreamSequence,
-        now: Timestamp,
-    ) -> bool {
+    pub(super) fn dead_letter_if_exhausted(&mut self, sequence: StreamSequence, now: Now) -> bool {
         if self.dead_letters.is_none() || !self.progress.pending().contains_key(&sequence) {
             return false;
         }
@@ -77,7 +73,7 @@ impl Consumer {
         if self.config().delivery_limit().is_none_or(|max| deliveries < max) {
             return false;
         }
-        self.advise_exhausted(sequence, now);
+        self.advise_exhausted(sequence, now.wall);
         self.redelivery.remove(sequence);
         if let Some(letters) = &mut self.dead_letters {
             letters.add(sequence, Failure::exhausted(deliveries));
@@ -119,7 +115,7 @@ impl Consumer {
     /// not stored in time.
     pub(super) fn publish_dead_letters(&mut self, turn: &mut Turn<'_>) {
         let Some(letters) = &mut self.dead_letters else { return };
-        letters.retry_overdue(turn.now, self.recorder.config(), &mut self.outbox);
+        letters.retry_overdue(turn.now.steady, self.recorder.config(), &mut self.outbox);
 
         let mut allowance = ALLOWANCE;
         for _ in 0..MAX_IN_FLIGHT {
@@ -154,7 +150,7 @@ impl Consumer {
             }
             Some(Err(error)) => {
                 let config = self.recorder.config();
-                letters.record_refused(sequence, &error, turn.now, config, &mut self.outbox);
+                letters.record_refused(sequence, &error, turn.now.steady, config, &mut self.outbox);
             }
             // An ordinary subscriber of the subject replied.
             None => {}

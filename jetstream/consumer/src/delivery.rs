@@ -23,7 +23,7 @@ use jetstream_store::lease::StoreRef;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::ALLOWANCE;
 use jetstream_store::{Lookup, Search, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use jetstream_util::work_counter;
 use std::time::Duration;
 
@@ -172,7 +172,8 @@ impl Consumer {
     fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
         self.readiness = Readiness::Idle;
         if self.reading.deadline().is_none() {
-            self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+            self.reading =
+                Reading::BackedUpUntil(turn.now.steady.saturating_add(RECEIVER_CHECK_INTERVAL));
         }
         // Clear the pacing deadline, which would otherwise stay due for the whole pause.
         self.pacer.clear_held();
@@ -250,7 +251,7 @@ impl Consumer {
         let content_len = reply.len() + header_len + payload_len;
         let size = candidate.message.subject().len() + content_len;
 
-        if !self.pacer.admit(&candidate.message, size as u64, turn.now) {
+        if !self.pacer.admit(&candidate.message, size as u64, turn.now.steady) {
             return Err(Stall::Paced);
         }
 
@@ -283,12 +284,12 @@ impl Consumer {
             order.delivered(sequence, key);
         }
         self.outbox.push(ConsumerEffect::Deliver(delivery));
-        self.after_delivery(served, flow_len, turn.now);
+        self.after_delivery(served, flow_len, turn.now.steady);
         Ok(size)
     }
 
     /// Holds back a message whose subject is at its limit, and records it as pending.
-    fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
+    fn hold(&mut self, candidate: &Candidate, key: u64, now: Now) {
         let sequence = candidate.message.sequence();
         let consumer = self.advance(sequence, candidate.origin);
         self.recorder.record_held(consumer, sequence, now, &mut self.outbox);
@@ -329,20 +330,20 @@ impl Consumer {
     }
 
     /// Counts a delivery.
-    fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Timestamp) {
+    fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Now) {
         let consumer = self.advance(sequence, origin);
-        self.recorder.record_delivered(consumer, sequence, count, now, now, &mut self.outbox);
+        self.recorder.record_delivered(consumer, sequence, count, now.wall, now, &mut self.outbox);
         if self.config().ack_policy == AckPolicy::None {
             self.progress.acknowledge_on_delivery(consumer, sequence);
             self.outbox.release(self.retention, sequence, sequence);
         } else {
-            self.progress.track(sequence, consumer, now);
-            self.ack_timer.expect_ack(sequence, now, &self.progress, self.recorder.config());
+            self.progress.track(sequence, consumer, now.wall);
+            self.ack_timer.expect_ack(sequence, now.steady, &self.progress, self.recorder.config());
         }
     }
 
     /// Updates flow control, heartbeats, the pull request and the activity time after a delivery.
-    fn after_delivery(&mut self, served: Option<RemainingBatch>, bytes: usize, now: Timestamp) {
+    fn after_delivery(&mut self, served: Option<RemainingBatch>, bytes: usize, now: Instant) {
         let wants_acks =
             self.config().ack_policy == AckPolicy::FlowControl && self.is_at_max_ack_pending();
         match &mut self.mode {
@@ -541,9 +542,9 @@ impl Consumer {
         if let Mode::Pull(pull) = &self.mode {
             // `no_wait` requests end here, unless the consumer only waits for acknowledgements.
             let ends = stall != Stall::MaxAckPending && pull.waiting().has_no_wait();
-            let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now);
+            let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now.steady);
             if ends || is_due {
-                self.check_waiting(turn.interest, turn.now, stall != Stall::MaxAckPending);
+                self.check_waiting(turn.interest, turn.now.steady, stall != Stall::MaxAckPending);
             }
         }
     }

@@ -3,7 +3,7 @@
 use jetstream_api::config::{AckPolicy, ConsumerConfig};
 use jetstream_api::failure::{Counters, Failure};
 use jetstream_api::problem::Finding;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 
 /// The failure counters of one consumer. Empty unless deliveries have failed recently.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl FailureCounts {
 
     /// Returns the findings for the counted failures. `backlog` is the result of
     /// [`Consumer::backlog`](super::Consumer::backlog).
-    pub(super) fn check(&mut self, backlog: Option<[u64; 3]>, now: Timestamp) -> Vec<Finding> {
+    pub(super) fn check(&mut self, backlog: Option<[u64; 3]>, now: Instant) -> Vec<Finding> {
         let Some(mut failures) = self.0.take() else { return Vec::new() };
         // A former leader drops its counts.
         let Some([_, unacknowledged, redelivered]) = backlog else { return Vec::new() };

@@ -2,7 +2,7 @@
 
 use super::Consumer;
 use jetstream_api::problem::{Finding, Kind};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::time::Duration;
 
 /// A consumer with at least this many pending messages should deliver a message within
@@ -22,16 +22,16 @@ impl Consumer {
 
     /// Returns the consumer's problems. The findings do not include the names of the stream and the
     /// consumer.
-    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
-        let mut findings = self.failures.check(self.backlog(), now);
+    pub fn findings(&mut self, now: Now) -> Vec<Finding> {
+        let mut findings = self.failures.check(self.backlog(), now.steady);
         findings.extend(self.obstacle(now));
         findings
     }
 
     /// Returns the first reason why the consumer makes no progress.
-    fn obstacle(&self, now: Timestamp) -> Option<Finding> {
+    fn obstacle(&self, now: Now) -> Option<Finding> {
         let [pending, unacknowledged, redelivered] = self.backlog()?;
-        if let Some(letters) = self.dead_letters.as_ref().filter(|it| it.are_stuck(now)) {
+        if let Some(letters) = self.dead_letters.as_ref().filter(|it| it.are_stuck(now.steady)) {
             let info = letters.info();
             let subject = self.config().dead_letter_subject()?;
             let cause = format!(
@@ -45,7 +45,7 @@ impl Consumer {
         }
 
         let none_within = |last: Option<Timestamp>, time: Duration| {
-            last.is_none_or(|last| now.saturating_since(last) > time)
+            last.is_none_or(|last| now.wall.saturating_since(last) > time)
         };
         if self.is_at_max_ack_pending() {
             // Being at `max_ack_pending` is no problem in itself: a busy consumer is always at that

@@ -11,7 +11,7 @@
 
 use super::ReplyInterest;
 use jetstream_api::headers;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ impl ImportedInbox {
     }
 
     /// When [`ImportedInbox::look_up`] is due.
-    pub(super) fn deadline(&self, received: Timestamp) -> Option<Timestamp> {
+    pub(super) fn deadline(&self, received: Instant) -> Option<Instant> {
         (self.seen == InboxState::NotYet).then(|| received.saturating_add(RECHECK_AFTER))
     }
 
@@ -145,10 +145,10 @@ mod tests {
     fn an_importers_inbox_counts_as_closed_only_if_it_once_had_a_subscriber() {
         for opens_late in [false, true] {
             let mut inbox = inbox("_R_.a.b", "B", "_INBOX.x", false).expect("an importer");
-            assert!(inbox.deadline(Timestamp::default()).is_some());
+            assert!(inbox.deadline(Instant::EARLIEST).is_some());
 
             inbox.look_up(&Importer(opens_late), RECHECK_AFTER);
-            assert_eq!(inbox.deadline(Timestamp::default()), None);
+            assert_eq!(inbox.deadline(Instant::EARLIEST), None);
             assert_eq!(inbox.is_closed(&Importer(false)), opens_late);
             assert!(!inbox.is_closed(&Importer(true)));
         }

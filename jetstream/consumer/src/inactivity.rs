@@ -7,9 +7,8 @@ use super::outbox::Outbox;
 use super::sourcing::threshold_of_source;
 use crate::store::ConsumerStore;
 use jetstream_api::config::RetentionPolicy;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// The default inactive threshold of a consumer without a durable name.
@@ -27,7 +26,7 @@ pub(super) struct InactivityTimer {
     /// The threshold including jitter, or zero if there is none. A `Duration` would be one word
     /// larger.
     threshold_nanos: u64,
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
 }
 
 impl InactivityTimer {
@@ -64,7 +63,7 @@ impl InactivityTimer {
 
     /// Requests the consumer's deletion and schedules another check. In a cluster, the request may
     /// be lost, and a client may return before the request is repeated.
-    pub(super) fn request_deletion(&mut self, now: Timestamp, outbox: &mut Outbox) {
+    pub(super) fn request_deletion(&mut self, now: Instant, outbox: &mut Outbox) {
         outbox.push(ConsumerEffect::Delete);
         self.set_deadline(Some(now.saturating_add(DELETION_RETRY)));
     }
@@ -74,20 +73,16 @@ impl InactivityTimer {
     }
 
     /// Returns when the consumer is next checked for inactivity.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    pub(super) fn set_deadline(&mut self, deadline: Option<Timestamp>) {
+    pub(super) fn set_deadline(&mut self, deadline: Option<Instant>) {
         self.deadline = if self.threshold_nanos > 0 { deadline } else { None };
     }
 
-    pub(super) fn restart(&mut self, now: Timestamp) {
+    pub(super) fn restart(&mut self, now: Instant) {
         self.set_deadline(Some(now.saturating_add(self.threshold())));
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.deadline);
     }
 
     /// Panics if an invariant is broken.
@@ -102,9 +97,9 @@ mod tests {
 
     #[test]
     fn the_inactivity_timer_has_no_deadline_if_the_threshold_is_zero() {
-        for (seconds, expected) in [(0, None), (5, Some(Timestamp::from_seconds(6)))] {
+        for (seconds, expected) in [(0, None), (5, Some(Instant::from_seconds(6)))] {
             let mut timer = InactivityTimer::new(Duration::from_secs(seconds));
-            timer.restart(Timestamp::from_seconds(1));
+            timer.restart(Instant::from_seconds(1));
             assert_eq!(timer.deadline(), expected);
         }
     }

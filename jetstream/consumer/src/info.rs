@@ -120,9 +120,10 @@ impl Consumer {
     /// pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
         self.num_pending.cap(self.progress.next_stream(), turn);
-        let is_throttled = matches!(&self.mode, Mode::Pull(pull) if !pull.may_check(turn.now));
+        let is_throttled =
+            matches!(&self.mode, Mode::Pull(pull) if !pull.may_check(turn.now.steady));
         if !is_throttled {
-            self.check_waiting(turn.interest, turn.now, false);
+            self.check_waiting(turn.interest, turn.now.steady, false);
         }
 
         let config = self.config();
@@ -186,7 +187,7 @@ impl Consumer {
             paused: remaining.is_some(),
             pause_remaining: remaining
                 .map(|remaining| u64::try_from(remaining.as_nanos()).unwrap_or(u64::MAX)),
-            timestamp: turn.now,
+            timestamp: turn.now.wall,
             priority_groups,
             num_held: self.subjects.order().map(|order| order.held()),
             dead_letters: self.dead_letters.as_ref().map(|letters| letters.info()),

@@ -8,10 +8,10 @@
 //! use jetstream_consumer::store::ConsumerStore;
 //! use jetstream_consumer::{Budget, Consumer, ConsumerEffect, NewConsumer, Turn, UniversalInterest};
 //! use jetstream_store::{NewMessage, Store, lease::StoreRef, memory::MemoryStore};
-//! use jetstream_util::time::Timestamp;
+//! use jetstream_util::time::Now;
 //!
 //! // A stream with one message.
-//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let now = Now::from_seconds(1_700_000_000);
 //! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
 //! let stream = StreamConfig { name, storage, ..StreamConfig::default() };
 //! let mut messages = MemoryStore::new(stream.clone())?;
@@ -31,7 +31,7 @@
 //! };
 //! let new = NewConsumer {
 //!     name: "WORKER".into(),
-//!     created: now.to_date_time(),
+//!     created: now.wall.to_date_time(),
 //!     store: ConsumerStore::in_memory("WORKER", config)?,
 //!     context: context.into(),
 //!     seed: 1,
@@ -165,7 +165,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreRef;
 use jetstream_util::random::Random;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Instant, Now};
 use mode::Mode;
 use outbox::Outbox;
 use pacing::Pacer;
@@ -240,7 +240,7 @@ pub struct Turn<'a> {
     /// The last sequence that may be delivered. Later messages are not durable yet.
     pub visible: StreamSequence,
     /// The current time.
-    pub now: Timestamp,
+    pub now: Now,
 }
 
 /// The parameters for creating a consumer.
@@ -317,7 +317,7 @@ impl Consumer {
     /// # Errors
     /// Store errors from finding the start sequence or writing the first state.
     pub fn new(turn: &mut Turn<'_>, mut new: NewConsumer) -> StoreResult<Consumer> {
-        new.store.convert_stored_times(turn.now);
+        new.store.convert_stored_times(turn.now.wall);
         let config = new.store.config();
         let stream = turn.store.config();
         let mut consumer = Consumer {
@@ -326,7 +326,7 @@ impl Consumer {
             retention: stream.retention,
             random: Random::new(new.seed),
             phase: lifetime::Phase::Running,
-            mode: Mode::new(config, turn.now),
+            mode: Mode::new(config, turn.now.steady),
             outbox: Outbox::new(new.context.names(&stream.name, &new.name), new.context),
             recorder: Recorder::new(new.store),
             replication: Replication::default(),
@@ -379,7 +379,7 @@ impl Consumer {
 
         consumer.start(turn, new.active, new.recovering);
         if !new.recovering {
-            consumer.outbox.advise(Event::Created, turn.now);
+            consumer.outbox.advise(Event::Created, turn.now.wall);
             consumer.advise_if_paused(turn.now);
         }
         consumer.check_invariants();
@@ -417,7 +417,7 @@ impl Consumer {
                 self.outbox.push(ConsumerEffect::DeliveredLost { last: delivered });
             }
             self.progress.reconcile(highest);
-            self.recorder.overwrite(&self.progress, turn.now)?;
+            self.recorder.overwrite(&self.progress, turn.now.wall)?;
         }
         let next = self.progress.next_stream();
         self.skip_list.restore(may_have_lost.then_some(last), next, self.recorder.store_mut())
@@ -447,7 +447,7 @@ impl Consumer {
             // may be gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
             let delay = self.config().ack_timeout().map_or(Duration::ZERO, |wait| wait.min(jitter));
-            self.ack_timer.set(turn.now.saturating_add(delay));
+            self.ack_timer.set(turn.now.steady.saturating_add(delay));
         }
 
         self.pacer.set_rate_limit(self.recorder.config(), self.outbox.context(), turn);
@@ -455,11 +455,11 @@ impl Consumer {
             let last = turn.store.fast_state().last_seq;
             self.pacer.replay_until(last);
         }
-        self.readiness.wake_if(self.pause.apply(self.recorder.config(), turn.now));
+        self.readiness.wake_if(self.pause.apply(self.recorder.config(), turn.now.wall));
         if self.config().is_push() {
-            self.set_active(active, turn.now);
+            self.set_active(active, turn.now.steady);
         } else {
-            self.restart_inactivity(turn.now);
+            self.restart_inactivity(turn.now.steady);
         }
     }
 
@@ -509,7 +509,7 @@ impl Consumer {
     }
 
     /// Returns the time at which [`Consumer::tick`] is next due, if any.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self, now: Now) -> Option<Instant> {
         if self.is_closed() || self.is_asleep() {
             return None;
         }
@@ -521,10 +521,10 @@ impl Consumer {
         };
         [
             self.ack_timer.deadline(),
-            self.has_passes().then_some(Timestamp::ZERO),
+            self.has_passes().then_some(Instant::EARLIEST),
             self.inactivity.deadline(),
             self.reading.deadline(),
-            self.pause.deadline(self.config()),
+            self.pause.deadline(self.config()).map(|end| now.instant_of(end)),
             self.pacer.deadline(),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.recorder.store().next_deadline(),
@@ -538,13 +538,13 @@ impl Consumer {
     /// Runs the timers that are due.
     pub fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
+        let is_due = |deadline: Option<Instant>| deadline.is_some_and(|at| at <= now.steady);
         if self.is_closed() || self.is_asleep() {
             return;
         }
 
-        if is_due(self.pause.deadline(self.config())) {
-            self.pause.expire(self.recorder.config(), now, &mut self.outbox);
+        if self.pause.deadline(self.config()).is_some_and(|end| end <= now.wall) {
+            self.pause.expire(self.recorder.config(), now.wall, &mut self.outbox);
             self.readiness.wake();
         }
         if is_due(self.pacer.deadline()) {
@@ -563,7 +563,9 @@ impl Consumer {
         self.publish_dead_letters(turn);
 
         match &mut self.mode {
-            Mode::Push(push) if is_due(push.next_heartbeat()) => self.send_push_heartbeat(now),
+            Mode::Push(push) if is_due(push.next_heartbeat()) => {
+                self.send_push_heartbeat(now.steady)
+            }
             Mode::Push(_) => {}
             Mode::Pull(pull) => {
                 let pin = pull.pinning().deadline();
@@ -578,13 +580,13 @@ impl Consumer {
                     self.readiness.wake();
                 }
                 if is_due(waiting) {
-                    self.check_waiting(turn.interest, now, true);
+                    self.check_waiting(turn.interest, now.steady, true);
                 }
             }
         }
 
         if is_due(self.inactivity.deadline()) {
-            self.check_inactivity(turn, StreamSequence::ZERO, Timestamp::ZERO);
+            self.check_inactivity(turn, StreamSequence::ZERO, Instant::EARLIEST);
         }
         self.check_invariants();
     }
@@ -594,7 +596,7 @@ impl Consumer {
     pub fn start_write(
         &mut self,
         durable: Option<StreamSequence>,
-        now: Timestamp,
+        now: Now,
     ) -> Option<Arc<DiskJob>> {
         if self.is_closed() {
             return None;
@@ -607,7 +609,7 @@ impl Consumer {
 
     /// With a `sync_interval`, writes the latest changes to the log, and confirms the
     /// acknowledgements that have waited. For `durable`, see [`ConsumerStore::start_write`].
-    pub fn confirm_without_sync(&mut self, durable: Option<StreamSequence>, now: Timestamp) {
+    pub fn confirm_without_sync(&mut self, durable: Option<StreamSequence>, now: Now) {
         if self.confirms_without_sync()
             && self.recorder.store_mut().write_without_sync(durable, now)
         {
@@ -629,7 +631,7 @@ impl Consumer {
 
     /// Postpones the next write of the state until `until`. A later call of [`Consumer::hurry`]
     /// overrides the postponement.
-    pub fn postpone_write(&mut self, until: Timestamp) {
+    pub fn postpone_write(&mut self, until: Instant) {
         self.recorder.store_mut().postpone(until);
     }
 

@@ -9,7 +9,7 @@ use super::{Consumer, Turn};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::error::StoreResult;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use jetstream_util::work_counter;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +26,13 @@ pub(super) enum Phase {
 
 impl Consumer {
     /// Restarts the inactivity timer, if there is a threshold.
-    pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
+    pub(super) fn restart_inactivity(&mut self, now: Instant) {
         self.passes.cancel_activity_search();
         self.inactivity.restart(now);
     }
 
     /// Records that the consumer is in use, because a client has sent some kind of acknowledgement.
-    pub(super) fn record_use(&mut self, now: Timestamp) {
+    pub(super) fn record_use(&mut self, now: Instant) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.record_use(now);
         }
@@ -47,14 +47,16 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         from: StreamSequence,
-        mut latest: Timestamp,
+        mut latest: Instant,
     ) {
         self.inactivity.set_deadline(None);
         let threshold = self.inactivity.threshold();
         let last_used = match &self.mode {
             _ if threshold.is_zero() => return,
             Mode::Push(push) if push.is_active() => return,
-            Mode::Push(_) => return self.inactivity.request_deletion(turn.now, &mut self.outbox),
+            Mode::Push(_) => {
+                return self.inactivity.request_deletion(turn.now.steady, &mut self.outbox);
+            }
             Mode::Pull(pull) => pull.last_used(),
         };
         if let Some(until) = self.in_use_until(turn, last_used) {
@@ -74,39 +76,39 @@ impl Consumer {
                     .ack_wait_of(*stream, self.config())
                     .unwrap_or_default()
                     .saturating_add(threshold);
-                latest = latest.max(pending.timestamp.saturating_add(wait));
+                latest = latest.max(turn.now.instant_of(pending.timestamp.saturating_add(wait)));
             }
         }
 
-        if latest > turn.now {
+        if latest > turn.now.steady {
             self.inactivity.set_deadline(Some(latest));
         } else {
-            self.inactivity.request_deletion(turn.now, &mut self.outbox);
+            self.inactivity.request_deletion(turn.now.steady, &mut self.outbox);
         }
     }
 
     /// Returns the time of the next inactivity check for a pull consumer with recent requests, or
     /// `None` if the consumer has had no recent request.
-    fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
+    fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Instant) -> Option<Instant> {
         let threshold = self.inactivity.threshold();
         let due = last_used.saturating_add(threshold);
-        if due > turn.now {
+        if due > turn.now.steady {
             return Some(due);
         }
-        self.check_waiting(turn.interest, turn.now, true);
+        self.check_waiting(turn.interest, turn.now.steady, true);
         let has_requests = self.has_waiting_requests();
-        has_requests.then(|| turn.now.saturating_add(threshold))
+        has_requests.then(|| turn.now.steady.saturating_add(threshold))
     }
 
     /// The remaining pause; `None` if not paused.
-    pub fn pause_remaining(&self, now: Timestamp) -> Option<Duration> {
-        super::pause::remaining(self.config(), now)
+    pub fn pause_remaining(&self, now: Now) -> Option<Duration> {
+        super::pause::remaining(self.config(), now.wall)
     }
 
     /// Publishes the pause advisory after a create or update, if the consumer is paused.
-    pub(super) fn advise_if_paused(&mut self, now: Timestamp) {
+    pub(super) fn advise_if_paused(&mut self, now: Now) {
         if self.pause_remaining(now).is_some() {
-            self.outbox.advise(Event::pause(self.config(), now), now);
+            self.outbox.advise(Event::pause(self.config(), now.wall), now.wall);
         }
     }
 
@@ -126,15 +128,15 @@ impl Consumer {
     ///
     /// # Errors
     /// The write failed; the consumer is stopped regardless.
-    pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub fn stop(&mut self, now: Now) -> StoreResult<()> {
         self.phase = Phase::Closed;
-        self.recorder.store_mut().stop(now)
+        self.recorder.store_mut().stop(now.wall)
     }
 
     /// The asynchronous form of [`Consumer::stop`]. Returns a job for any remaining write.
-    pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+    pub fn start_stop(&mut self, now: Now) -> Option<Arc<DiskJob>> {
         self.phase = Phase::Closed;
-        self.recorder.store_mut().start_stop(now)
+        self.recorder.store_mut().start_stop(now.wall)
     }
 
     /// Records that the consumer continues on other servers. When the consumer is then deleted on
@@ -149,29 +151,29 @@ impl Consumer {
     ///
     /// # Errors
     /// Its files could not be removed; the consumer is deleted regardless.
-    pub fn delete(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub fn delete(&mut self, now: Now) -> StoreResult<()> {
         if self.announce_deletion(now) { self.recorder.store_mut().delete() } else { Ok(()) }
     }
 
     /// Deletes the consumer of a stream that is being deleted. The stream's deletion removes the
     /// consumer's files.
-    pub fn delete_with_stream(&mut self, now: Timestamp) {
+    pub fn delete_with_stream(&mut self, now: Now) {
         self.announce_deletion(now);
         self.recorder.store_mut().stream_deleted();
     }
 
     /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if the
     /// consumer was already closed.
-    fn announce_deletion(&mut self, now: Timestamp) -> bool {
+    fn announce_deletion(&mut self, now: Now) -> bool {
         match std::mem::replace(&mut self.phase, Phase::Closed) {
             Phase::Closed => return false,
             Phase::Moved => {
                 if let Some(pull) = self.mode.pull_mut() {
-                    pull.interrupt(now, &mut self.outbox);
+                    pull.interrupt(now.steady, &mut self.outbox);
                 }
             }
             Phase::Running => {
-                self.outbox.advise(Event::Deleted, now);
+                self.outbox.advise(Event::Deleted, now.wall);
                 if let Some(pull) = self.mode.pull_mut() {
                     pull.end_all(|_| CONSUMER_DELETED.to_owned(), &mut self.outbox);
                 }

@@ -6,7 +6,7 @@ use super::pull_state::PullState;
 use super::push_state::PushState;
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::consumer::subjects::next_subscription;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 
 /// The state that is specific to a push consumer or to a pull consumer.
 pub(super) enum Mode {
@@ -15,7 +15,7 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    pub(super) fn new(config: &ConsumerConfig, now: Timestamp) -> Mode {
+    pub(super) fn new(config: &ConsumerConfig, now: Instant) -> Mode {
         if config.is_push() {
             Mode::Push(PushState::new(config))
         } else {

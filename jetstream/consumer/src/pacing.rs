@@ -8,8 +8,7 @@ use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_api::consumer::subjects::ConsumerContext;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::message::StoredMessage;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 use std::time::Duration;
 
 /// Shorter waits between replayed messages are skipped.
@@ -21,7 +20,7 @@ struct Pacing {
     rate: Option<TokenBucket>,
     replay: Option<Replay>,
     /// The message that is held back, and until when.
-    held: Option<(StreamSequence, Timestamp)>,
+    held: Option<(StreamSequence, Instant)>,
 }
 
 /// Replays at the pace at which messages were stored.
@@ -39,13 +38,13 @@ struct TokenBucket {
     bytes_per_second: f64,
     burst: f64,
     tokens: f64,
-    filled: Timestamp,
+    filled: Instant,
 }
 
 impl TokenBucket {
     /// Takes the tokens for `bytes`. Returns how long the message must wait until the tokens are
     /// available.
-    fn take(&mut self, bytes: u64, now: Timestamp) -> Duration {
+    fn take(&mut self, bytes: u64, now: Instant) -> Duration {
         let elapsed = now.saturating_since(self.filled).as_secs_f64();
         self.filled = self.filled.max(now);
         self.tokens = (self.tokens + elapsed * self.bytes_per_second).min(self.burst);
@@ -66,14 +65,8 @@ fn as_f64(number: u64) -> f64 {
 }
 
 impl Pacing {
-    /// Shifts the times after a step of the wall clock.
-    fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.rate.iter_mut().map(|rate| &mut rate.filled));
-        step.shift(self.held.iter_mut().map(|(_, until)| until));
-    }
-
     /// Sets or removes the limit, in bits per second; `burst` is in bytes.
-    fn set_rate(&mut self, bits_per_second: u64, burst: u64, now: Timestamp) {
+    fn set_rate(&mut self, bits_per_second: u64, burst: u64, now: Instant) {
         let burst = as_f64(burst);
         self.rate = (bits_per_second > 0).then_some(TokenBucket {
             bytes_per_second: as_f64((bits_per_second / 8).max(1)),
@@ -101,7 +94,7 @@ impl Pacing {
     }
 
     /// When the message that is held back may go out.
-    fn deadline(&self) -> Option<Timestamp> {
+    fn deadline(&self) -> Option<Instant> {
         self.held.map(|(_, until)| until)
     }
 
@@ -112,7 +105,7 @@ impl Pacing {
         sequence: StreamSequence,
         stored: Timestamp,
         bytes: u64,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let until = match self.held {
             Some((held, until)) if held == sequence => until,
@@ -129,7 +122,7 @@ impl Pacing {
         true
     }
 
-    fn delay(&mut self, stored: Timestamp, bytes: u64, now: Timestamp) -> Duration {
+    fn delay(&mut self, stored: Timestamp, bytes: u64, now: Instant) -> Duration {
         let previous = self.replay.and_then(|replay| replay.previous);
         let replay = previous
             .map(|previous| stored.saturating_since(previous))
@@ -155,7 +148,7 @@ impl Pacer {
         let bits = config.rate_limit_bps;
         if bits > 0 || self.0.is_some() {
             let burst = burst(turn.store.config(), context);
-            self.0.get_or_insert_default().set_rate(bits, burst, turn.now);
+            self.0.get_or_insert_default().set_rate(bits, burst, turn.now.steady);
         }
         self.0.take_if(|pacing| pacing.is_done());
     }
@@ -167,14 +160,14 @@ impl Pacer {
 
     /// See [`Pacing::admit`].
     #[inline]
-    pub(super) fn admit(&mut self, message: &StoredMessage, bytes: u64, now: Timestamp) -> bool {
+    pub(super) fn admit(&mut self, message: &StoredMessage, bytes: u64, now: Instant) -> bool {
         self.0
             .as_mut()
             .is_none_or(|it| it.admit(message.sequence(), message.timestamp(), bytes, now))
     }
 
     /// Returns when the delayed message may be sent.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.0.as_ref()?.deadline()
     }
 
@@ -192,12 +185,6 @@ impl Pacer {
         pacing.caught_up(next);
         self.0.take_if(|pacing| pacing.is_done());
     }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Some(pacing) = &mut self.0 {
-            pacing.clock_stepped(step);
-        }
-    }
 }
 
 /// Returns the burst size of a rate limit, in bytes.
@@ -213,10 +200,11 @@ fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jetstream_util::time::Now;
 
-    const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+    const NOW: Now = Now::from_seconds(1_700_000_000);
 
-    fn after(millis: u64) -> Timestamp {
+    fn after(millis: u64) -> Now {
         NOW.saturating_add(Duration::from_millis(millis))
     }
 
@@ -224,42 +212,42 @@ mod tests {
     fn rate_limit_allows_a_burst_and_then_the_configured_bytes_per_second() {
         let mut pacing = Pacing::default();
         // 1,000 bytes a second.
-        pacing.set_rate(8_000, 500, NOW);
-        assert!(pacing.admit(1.into(), NOW, 500, NOW));
-        assert!(!pacing.admit(2.into(), NOW, 250, NOW));
-        assert_eq!(pacing.deadline(), Some(after(250)));
-        assert!(!pacing.admit(2.into(), NOW, 250, after(249)));
-        assert!(pacing.admit(2.into(), NOW, 250, after(250)));
+        pacing.set_rate(8_000, 500, NOW.steady);
+        assert!(pacing.admit(1.into(), NOW.wall, 500, NOW.steady));
+        assert!(!pacing.admit(2.into(), NOW.wall, 250, NOW.steady));
+        assert_eq!(pacing.deadline(), Some(after(250).steady));
+        assert!(!pacing.admit(2.into(), NOW.wall, 250, after(249).steady));
+        assert!(pacing.admit(2.into(), NOW.wall, 250, after(250).steady));
         assert_eq!(pacing.deadline(), None);
         // After an idle period, the burst is available again, but not more than the burst.
-        assert!(pacing.admit(3.into(), NOW, 500, after(10_000)));
-        assert!(!pacing.admit(4.into(), NOW, 1, after(10_000)));
-        pacing.set_rate(0, 0, NOW);
+        assert!(pacing.admit(3.into(), NOW.wall, 500, after(10_000).steady));
+        assert!(!pacing.admit(4.into(), NOW.wall, 1, after(10_000).steady));
+        pacing.set_rate(0, 0, NOW.steady);
         assert!(pacing.is_done());
     }
 
     #[test]
     fn message_larger_than_the_burst_is_sent() {
         let mut pacing = Pacing::default();
-        pacing.set_rate(8_000, 100, NOW);
-        assert!(pacing.admit(1.into(), NOW, 5_000, NOW));
-        assert!(!pacing.admit(2.into(), NOW, 5_000, NOW));
-        assert!(pacing.admit(2.into(), NOW, 5_000, after(100)));
+        pacing.set_rate(8_000, 100, NOW.steady);
+        assert!(pacing.admit(1.into(), NOW.wall, 5_000, NOW.steady));
+        assert!(!pacing.admit(2.into(), NOW.wall, 5_000, NOW.steady));
+        assert!(pacing.admit(2.into(), NOW.wall, 5_000, after(100).steady));
     }
 
     #[test]
     fn original_replay_preserves_the_intervals_between_messages() {
         let mut pacing = Pacing::default();
         pacing.replay_until(3.into());
-        assert!(pacing.admit(1.into(), after(0), 1, after(50_000)));
-        assert!(!pacing.admit(2.into(), after(30), 1, after(50_000)));
-        assert_eq!(pacing.deadline(), Some(after(50_030)));
-        assert!(pacing.admit(2.into(), after(30), 1, after(50_030)));
-        assert!(pacing.admit(3.into(), after(31), 1, after(50_030)));
+        assert!(pacing.admit(1.into(), after(0).wall, 1, after(50_000).steady));
+        assert!(!pacing.admit(2.into(), after(30).wall, 1, after(50_000).steady));
+        assert_eq!(pacing.deadline(), Some(after(50_030).steady));
+        assert!(pacing.admit(2.into(), after(30).wall, 1, after(50_030).steady));
+        assert!(pacing.admit(3.into(), after(31).wall, 1, after(50_030).steady));
         pacing.caught_up(3.into());
         assert!(!pacing.is_done());
         pacing.caught_up(4.into());
         assert!(pacing.is_done());
-        assert!(pacing.admit(4.into(), after(90_000), 1, after(50_031)));
+        assert!(pacing.admit(4.into(), after(90_000).wall, 1, after(50_031).steady));
     }
 }

@@ -9,8 +9,7 @@ use super::Turn;
 use super::dead_letter_queue::UnsettledLetters;
 use super::progress::Progress;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use thin_vec::ThinVec;
 
 /// The maximum number of pending messages that one call checks or gives up.
@@ -24,7 +23,7 @@ pub(super) enum Pass {
     Redeliver { from: StreamSequence, through: StreamSequence },
     /// Finding the latest time until which clients may be processing messages; `latest` is the
     /// result so far.
-    FindActivity { from: StreamSequence, latest: Timestamp },
+    FindActivity { from: StreamSequence, latest: Instant },
     /// Giving up messages that were removed from the stream while the consumer was not running.
     DropGone,
     /// Like [`Pass::DropGone`], for messages that were removed from the middle of the stream.
@@ -142,14 +141,6 @@ impl Passes {
         if has_gaps(turn) && !progress.pending().is_empty() {
             self.retain(|pass| !matches!(pass, Pass::DropGoneInterior { .. }));
             self.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
-        }
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        for pass in self.0.iter_mut().flat_map(|work| &mut work.passes) {
-            if let Pass::FindActivity { latest, .. } = pass {
-                step.shift([latest]);
-            }
         }
     }
 }

@@ -7,7 +7,7 @@ use super::passes::{MAX_CHECKED_PER_TURN, Pass};
 use super::{Consumer, Turn};
 use jetstream_api::failure::Failure;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use jetstream_util::work_counter;
 
 impl Consumer {
@@ -28,12 +28,16 @@ impl Consumer {
             &self.redelivery,
             self.config(),
             from,
-            now,
+            now.wall,
             is_dead_letter,
         );
         scan.expired.retain(|stream| !self.gave_up_expired(*stream, now));
-        if scan.queue_expired(&mut self.progress, &mut self.redelivery, self.recorder.config(), now)
-        {
+        if scan.queue_expired(
+            &mut self.progress,
+            &mut self.redelivery,
+            self.recorder.config(),
+            now.wall,
+        ) {
             self.readiness.wake();
         }
 
@@ -45,14 +49,14 @@ impl Consumer {
         }
 
         if let Some(deadline) = scan.next_expiry {
-            self.ack_timer.fire_by(deadline);
+            self.ack_timer.fire_by(now.instant_of(deadline));
         }
         if let Some(from) = scan.rest {
             return self.passes.push(Pass::Expire { from });
         }
 
         let ack_wait = self.config().ack_timeout().unwrap_or_default();
-        self.ack_timer.end_scan(self.progress.pending().len(), ack_wait, now);
+        self.ack_timer.end_scan(self.progress.pending().len(), ack_wait, now.steady);
     }
 
     /// Forgets pending messages that are below the floor or below the stream's first message.
@@ -81,7 +85,7 @@ impl Consumer {
     /// The check counts redeliveries, not deliveries, so it gives up a message only if
     /// `max_deliver` is 1 or was lowered. In all other cases, the message is given up later, when
     /// it is taken from the redelivery queue.
-    fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
+    fn gave_up_expired(&mut self, stream: StreamSequence, now: Now) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);
         }
@@ -94,7 +98,7 @@ impl Consumer {
         if count < max {
             return false;
         }
-        self.advise_exhausted(stream, now);
+        self.advise_exhausted(stream, now.wall);
         self.give_up(stream, count.saturating_add(1), now);
         self.progress.set_redeliveries(stream, count);
         true
@@ -105,7 +109,7 @@ impl Consumer {
         &mut self,
         stream: StreamSequence,
         count: u64,
-        now: Timestamp,
+        now: Now,
     ) -> bool {
         let Some(max) = self.config().delivery_limit() else { return false };
         if count <= max {
@@ -114,7 +118,7 @@ impl Consumer {
         if self.dead_letter_if_exhausted(stream, now) {
             return true;
         }
-        self.advise_exhausted(stream, now);
+        self.advise_exhausted(stream, now.wall);
         self.progress.record_redelivery(stream);
         self.give_up(stream, count, now);
         true
@@ -132,7 +136,7 @@ impl Consumer {
 
     /// Removes a message that has reached `max_deliver` from the pending messages. The message
     /// keeps its redelivery count, which makes the stream retain the message.
-    pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
+    pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Now) {
         self.readiness.wake_if(self.is_at_max_ack_pending());
         if let Some(pending) = self.progress.remove_pending(stream) {
             self.recorder.record_exhausted(
@@ -149,7 +153,7 @@ impl Consumer {
     }
 
     /// Redelivers all pending messages, because their client has changed.
-    pub(super) fn expire_all_pending(&mut self, now: Timestamp) {
+    pub(super) fn expire_all_pending(&mut self, now: Now) {
         self.passes.cancel_redelivery();
         self.redeliver_step(StreamSequence::ZERO, self.progress.delivered().stream, now);
     }
@@ -159,7 +163,7 @@ impl Consumer {
         &mut self,
         from: StreamSequence,
         through: StreamSequence,
-        now: Timestamp,
+        now: Now,
     ) {
         let rest = self.progress.pending().range(from..=through).map(|(stream, _)| *stream);
         let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
@@ -178,8 +182,13 @@ impl Consumer {
             let is_with_client = !self.redelivery.contains(stream) && !self.is_parked(stream);
             if is_with_client && !self.gave_up_expired(stream, now) {
                 self.redelivery.push(stream);
-                self.progress.restart_ack_wait(stream, now);
-                self.ack_timer.expect_ack(stream, now, &self.progress, self.recorder.config());
+                self.progress.restart_ack_wait(stream, now.wall);
+                self.ack_timer.expect_ack(
+                    stream,
+                    now.steady,
+                    &self.progress,
+                    self.recorder.config(),
+                );
             }
         }
         self.readiness.wake();

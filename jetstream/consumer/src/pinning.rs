@@ -15,7 +15,7 @@ use jetstream_api::consumer::pull_request::{PriorityRequest, PullRequest};
 use jetstream_api::consumer::pull_status::{PIN_ID, PIN_TIME_LEFT, pin_time_left};
 use jetstream_api::headers;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use std::time::Duration;
 
 /// The largest priority value of a request.
@@ -32,7 +32,7 @@ struct Pin {
     /// When the client was pinned.
     since: Timestamp,
     /// When the pin expires, unless the client sends another request.
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
 }
 
 /// The pin of a pull consumer. Empty unless a client is pinned.
@@ -51,7 +51,7 @@ impl Pinning {
     }
 
     /// Returns when the pin expires.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.0.as_ref()?.deadline
     }
 
@@ -65,7 +65,7 @@ impl Pinning {
     }
 
     /// Returns the header lines that describe the pin, or an empty string if there is no pin.
-    pub(super) fn header_fields(&self, now: Timestamp) -> String {
+    pub(super) fn header_fields(&self, now: Instant) -> String {
         let Some(pin) = &self.0 else { return String::new() };
         let left = pin.deadline.map_or(Duration::ZERO, |at| at.saturating_since(now)).as_nanos();
         format!("{PIN_ID}: {}\r\n{PIN_TIME_LEFT}: {left}\r\n", pin.id)
@@ -77,7 +77,7 @@ impl Pinning {
         &mut self,
         request: &PullRequest,
         header: &[u8],
-        now: Timestamp,
+        now: Now,
         cx: &mut PullContext<'_>,
     ) -> Result<(), Refusal> {
         let Some(group) = &request.priority else { return Ok(()) };
@@ -114,7 +114,7 @@ impl Pinning {
         if group.id != pinned {
             return Err("423 Nats-Pin-Id mismatch".to_owned());
         }
-        self.renew(&group.group, header, now, cx.config);
+        self.renew(&group.group, header, now.steady, cx.config);
         Ok(())
     }
 
@@ -122,7 +122,7 @@ impl Pinning {
     pub(super) fn pin(
         &mut self,
         request: Option<&mut PriorityRequest>,
-        now: Timestamp,
+        now: Now,
         cx: &mut PullContext<'_>,
     ) {
         let timeout = cx.config.pin_timeout();
@@ -134,11 +134,12 @@ impl Pinning {
         }
         request.id.clone_from(&id);
         let group = request.group.clone();
-        let deadline = Some(now.saturating_add(timeout));
-        self.0 = Some(Box::new(Pin { id: id.clone(), group: group.clone(), since: now, deadline }));
+        let deadline = Some(now.steady.saturating_add(timeout));
+        self.0 =
+            Some(Box::new(Pin { id: id.clone(), group: group.clone(), since: now.wall, deadline }));
         self.record(cx);
         let account = cx.outbox.context().account.clone();
-        cx.outbox.advise(Event::Pinned { account, group, id }, now);
+        cx.outbox.advise(Event::Pinned { account, group, id }, now.wall);
     }
 
     /// Adopts the former leader's pin when the first request with that pin id arrives. A resent
@@ -148,7 +149,7 @@ impl Pinning {
         &mut self,
         request: &PriorityRequest,
         header: &[u8],
-        now: Timestamp,
+        now: Now,
         cx: &mut PullContext<'_>,
     ) {
         let named = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
@@ -157,8 +158,9 @@ impl Pinning {
         };
         let timeout = cx.config.pin_timeout();
         let left = pin_time_left(header).map_or(timeout, |left| left.min(timeout));
-        let deadline = Some(now.saturating_add(left));
-        let pin = Pin { id: id.to_owned(), group: request.group.clone(), since: now, deadline };
+        let deadline = Some(now.steady.saturating_add(left));
+        let pin =
+            Pin { id: id.to_owned(), group: request.group.clone(), since: now.wall, deadline };
         self.0 = Some(Box::new(pin));
         self.record(cx);
     }
@@ -174,7 +176,7 @@ impl Pinning {
 
     /// Renews the pin after a request of the pinned client, unless `header` shows that the request
     /// was only resent.
-    fn renew(&mut self, group: &str, header: &[u8], now: Timestamp, config: &ConsumerConfig) {
+    fn renew(&mut self, group: &str, header: &[u8], now: Instant, config: &ConsumerConfig) {
         if pin_time_left(header).is_some() {
             return;
         }
@@ -186,26 +188,26 @@ impl Pinning {
     }
 
     /// Ends the pin, because the pinned client has sent no request in time.
-    pub(super) fn expire(&mut self, now: Timestamp, cx: &mut PullContext<'_>) {
+    pub(super) fn expire(&mut self, now: Now, cx: &mut PullContext<'_>) {
         let Some(pin) = self.0.take() else { return };
-        self.announce_unpinned(pin.group, "timeout", now, cx);
+        self.announce_unpinned(pin.group, "timeout", now.wall, cx);
     }
 
     /// Ends the pin, if there is one, at an operator's request.
-    pub(super) fn unpin(&mut self, group: &str, now: Timestamp, cx: &mut PullContext<'_>) {
+    pub(super) fn unpin(&mut self, group: &str, now: Now, cx: &mut PullContext<'_>) {
         self.0 = None;
-        self.announce_unpinned(group.to_owned(), "admin", now, cx);
+        self.announce_unpinned(group.to_owned(), "admin", now.wall, cx);
     }
 
     /// Ends the pin after a change of the priority policy. Otherwise the pin would block all other
     /// clients.
-    pub(super) fn end_with_policy(&mut self, now: Timestamp, cx: &mut PullContext<'_>) {
+    pub(super) fn end_with_policy(&mut self, now: Now, cx: &mut PullContext<'_>) {
         let pin = self.0.take();
         cx.replication.set_inheritable_pin("");
         if cx.outbox.role() != Role::Follower
             && let Some(pin) = pin
         {
-            self.announce_unpinned(pin.group, "admin", now, cx);
+            self.announce_unpinned(pin.group, "admin", now.wall, cx);
         }
     }
 
@@ -221,9 +223,8 @@ impl Pinning {
         cx.outbox.advise(Event::Unpinned { account, group, reason }, now);
     }
 
+    /// Shifts the reported time of the pinning after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Some(pin) = &mut self.0 {
-            step.shift([&mut pin.since].into_iter().chain(&mut pin.deadline));
-        }
+        step.shift(self.0.as_mut().map(|pin| &mut pin.since));
     }
 }

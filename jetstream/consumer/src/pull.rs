@@ -12,7 +12,7 @@ use jetstream_api::consumer::pull_tag::{
     FIRST, PROBES, PullTag, REPLACES, RESENT, WITHDRAWN, has_flag, tagged, withdrawn_reply,
 };
 use jetstream_api::headers;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use parser::compat::duration;
 
 /// The status when the account's working memory is full. Client libraries recognise the first words
@@ -31,12 +31,12 @@ impl Consumer {
         }
         if reply.is_empty() {
             if let Some((reply, pull)) = withdrawn_reply(header).zip(self.mode.pull_mut()) {
-                pull.withdraw(reply, turn.now);
+                pull.withdraw(reply, turn.now.steady);
                 self.update_charges();
             }
             return;
         }
-        if self.mode.pull_mut().is_some_and(|pull| pull.is_withdrawn(reply, turn.now)) {
+        if self.mode.pull_mut().is_some_and(|pull| pull.is_withdrawn(reply, turn.now.steady)) {
             return;
         }
         if let Err(refusal) = self.take_request(turn, reply, header, body) {
@@ -68,13 +68,13 @@ impl Consumer {
         let replaces = has_flag(header, REPLACES);
         if let Some(tag) = tag
             && (replaces || has_flag(header, FIRST))
-            && pull.may_check(turn.now)
+            && pull.may_check(turn.now.steady)
         {
             pull.remove_replaced(|it| it.has_inbox_of(tag) && (replaces || it.is_imported()));
             if pull.has_many_requests() {
                 // `remove_replaced` has scanned the whole queue. Run a regular check too, which
                 // records the time of the scan and so limits how often a client can cause a scan.
-                self.check_waiting(turn.interest, turn.now, false);
+                self.check_waiting(turn.interest, turn.now.steady, false);
             }
         }
 
@@ -98,7 +98,7 @@ impl Consumer {
 
         let now = turn.now;
         let next_heartbeat =
-            (!request.heartbeat.is_zero()).then(|| now.saturating_add(request.heartbeat));
+            (!request.heartbeat.is_zero()).then(|| now.steady.saturating_add(request.heartbeat));
         let waiting = WaitingRequest {
             reply: Bytes::copy_from_slice(reply),
             inbox: ImportedInbox::of(reply, header, turn.interest),
@@ -106,8 +106,8 @@ impl Consumer {
             remaining: request.batch,
             delivered: 0,
             bytes: request.max_bytes.max(0),
-            expires: request.deadline(now),
-            received: now,
+            expires: request.deadline(now.steady),
+            received: now.steady,
             heartbeat: request.heartbeat,
             next_heartbeat,
             no_wait: request.no_wait,
@@ -115,7 +115,7 @@ impl Consumer {
         };
 
         let Some(pull) = self.mode.pull_mut() else { return Ok(()) };
-        if pull.add(waiting, now).is_err() {
+        if pull.add(waiting, now.steady).is_err() {
             // A client that has requested heartbeats gets no status, so that the client does not
             // retry immediately. The missing heartbeats reveal the refusal later.
             let is_notified = request.heartbeat.is_zero();
@@ -153,10 +153,10 @@ impl Consumer {
     fn make_room(&mut self, turn: &Turn<'_>) {
         let now = turn.now;
         let Mode::Pull(pull) = &self.mode else { return };
-        if pull.may_make_room(now)
+        if pull.may_make_room(now.steady)
             && (pull.waiting().is_full() || !self.charges.admits_pull(self.working_memory()))
         {
-            self.check_waiting(turn.interest, now, false);
+            self.check_waiting(turn.interest, now.steady, false);
             self.update_charges();
         }
     }
@@ -168,18 +168,19 @@ impl Consumer {
         let refusal = if available == 0 {
             request.expires.is_none().then_some("404 No Messages")
         } else {
-            let wanted = match self.mode.pull_mut().filter(|pull| !pull.may_check(turn.now)) {
+            let wanted = match self.mode.pull_mut().filter(|pull| !pull.may_check(turn.now.steady))
+            {
                 // The queue may not be scanned now, so use a lower bound: each waiting request
                 // wants at least one message.
                 Some(pull) => pull.waiting().len() as i64,
-                None => self.check_waiting(turn.interest, turn.now, false),
+                None => self.check_waiting(turn.interest, turn.now.steady, false),
             };
             let is_short = i64::try_from(available).is_ok_and(|available| available < wanted);
             is_short.then_some("408 Requests Pending")
         };
         let Some(refusal) = refusal else { return Ok(()) };
         if let Some(pull) = self.mode.pull_mut() {
-            pull.record_use(turn.now);
+            pull.record_use(turn.now.steady);
         }
         Err(refusal.to_owned())
     }
@@ -190,7 +191,7 @@ impl Consumer {
     pub(super) fn check_waiting(
         &mut self,
         interest: &dyn ReplyInterest,
-        now: Timestamp,
+        now: Instant,
         at_end: bool,
     ) -> i64 {
         let heartbeat = self.heartbeat_header();
@@ -217,12 +218,12 @@ impl Consumer {
 
     /// Returns the header lines that describe the pin, or an empty string if there is no pin. The
     /// owners of the waiting requests pass these lines on to the next leader.
-    pub fn pin_fields(&self, now: Timestamp) -> String {
-        self.mode.pull().map_or_else(String::new, |pull| pull.pinning().header_fields(now))
+    pub fn pin_fields(&self, now: Now) -> String {
+        self.mode.pull().map_or_else(String::new, |pull| pull.pinning().header_fields(now.steady))
     }
 
     /// Unpins the client of a group at an operator's request. No client needs to be pinned.
-    pub fn unpin(&mut self, group: &str, now: Timestamp) {
+    pub fn unpin(&mut self, group: &str, now: Now) {
         if let Some((pull, mut cx)) = self.pull_with_context() {
             pull.pinning_mut().unpin(group, now, &mut cx);
             self.readiness.wake();

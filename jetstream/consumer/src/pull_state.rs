@@ -11,9 +11,8 @@ use super::{ConsumerEffect, OpenPull, ReplyInterest, Turn, UnservedRequest};
 use jetstream_api::config::{ConsumerConfig, PriorityPolicy};
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::tagged;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -88,7 +87,7 @@ struct Withdrawn {
     /// Those that may still be in the queue.
     queued: BTreeSet<Box<[u8]>>,
     /// The latest, whose requests may still arrive, and until when.
-    recent: VecDeque<(Box<[u8]>, Timestamp)>,
+    recent: VecDeque<(Box<[u8]>, Instant)>,
 }
 
 impl Withdrawn {
@@ -98,11 +97,11 @@ impl Withdrawn {
 
     /// Returns an upper bound of the memory size.
     fn bytes(&self) -> u64 {
-        const ENTRY_BYTES: usize = MAX_WITHDRAWN_BYTES + size_of::<(Box<[u8]>, Timestamp)>();
+        const ENTRY_BYTES: usize = MAX_WITHDRAWN_BYTES + size_of::<(Box<[u8]>, Instant)>();
         ((self.queued.len() + self.recent.len()) * ENTRY_BYTES) as u64
     }
 
-    fn forget_old(&mut self, now: Timestamp) {
+    fn forget_old(&mut self, now: Instant) {
         self.recent.retain(|(_, until)| now < *until);
     }
 }
@@ -114,13 +113,13 @@ pub(super) struct PullState {
     withdrawn: Option<Box<Withdrawn>>,
     pinning: Pinning,
     /// When a client last used the consumer.
-    last_used: Timestamp,
+    last_used: Instant,
     /// When the waiting requests were last checked for expiry.
-    last_checked: Timestamp,
+    last_checked: Instant,
 }
 
 impl PullState {
-    pub(super) fn new(config: &ConsumerConfig, now: Timestamp) -> PullState {
+    pub(super) fn new(config: &ConsumerConfig, now: Instant) -> PullState {
         let max = usize::try_from(config.max_waiting).unwrap_or(0);
         let ranked = config.priority_policy == PriorityPolicy::Prioritized;
         PullState {
@@ -145,11 +144,11 @@ impl PullState {
         &mut self.pinning
     }
 
-    pub(super) fn last_used(&self) -> Timestamp {
+    pub(super) fn last_used(&self) -> Instant {
         self.last_used
     }
 
-    pub(super) fn record_use(&mut self, now: Timestamp) {
+    pub(super) fn record_use(&mut self, now: Instant) {
         self.last_used = now;
     }
 
@@ -168,7 +167,7 @@ impl PullState {
     }
 
     /// Queues a request, and records the use of the consumer.
-    pub(super) fn add(&mut self, request: WaitingRequest, now: Timestamp) -> Result<(), QueueFull> {
+    pub(super) fn add(&mut self, request: WaitingRequest, now: Instant) -> Result<(), QueueFull> {
         self.waiting.add(request)?;
         self.last_used = now;
         Ok(())
@@ -182,7 +181,7 @@ impl PullState {
 
     /// Drops the requests with a reply subject that an import has given up. In a long queue, many
     /// withdrawals share one scan, and their requests get no message meanwhile.
-    pub(super) fn withdraw(&mut self, reply: &[u8], now: Timestamp) {
+    pub(super) fn withdraw(&mut self, reply: &[u8], now: Instant) {
         if reply.len() > MAX_WITHDRAWN_BYTES {
             return;
         }
@@ -201,7 +200,7 @@ impl PullState {
     }
 
     /// Whether a request that has just arrived was overtaken by its withdrawal.
-    pub(super) fn is_withdrawn(&mut self, reply: &[u8], now: Timestamp) -> bool {
+    pub(super) fn is_withdrawn(&mut self, reply: &[u8], now: Instant) -> bool {
         let Some(withdrawn) = &mut self.withdrawn else { return false };
         withdrawn.forget_old(now);
         let is_withdrawn = withdrawn.recent.iter().any(|(recent, _)| **recent == *reply);
@@ -216,12 +215,12 @@ impl PullState {
 
     /// Whether enough time has passed since the last scan to search a full queue for expired
     /// requests.
-    pub(super) fn may_make_room(&self, now: Timestamp) -> bool {
+    pub(super) fn may_make_room(&self, now: Instant) -> bool {
         now.saturating_since(self.last_checked) > MIN_CHECK_INTERVAL
     }
 
     /// Returns when [`PullState::check_absent`] is due.
-    pub(super) fn next_absent_check(&self) -> Option<Timestamp> {
+    pub(super) fn next_absent_check(&self) -> Option<Instant> {
         self.absent.deadline()
     }
 
@@ -231,18 +230,18 @@ impl PullState {
     }
 
     /// When to look for expired requests and due heartbeats.
-    pub(super) fn next_check(&self) -> Option<Timestamp> {
+    pub(super) fn next_check(&self) -> Option<Instant> {
         let due = self.waiting.deadline()?;
         Some(due.max(self.earliest_check()))
     }
 
-    fn earliest_check(&self) -> Timestamp {
+    fn earliest_check(&self) -> Instant {
         let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
         self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)
     }
 
     /// Whether a client's request may cause a scan of all waiting requests now.
-    pub(super) fn may_check(&self, now: Timestamp) -> bool {
+    pub(super) fn may_check(&self, now: Instant) -> bool {
         self.waiting.len() <= MAX_ALWAYS_CHECKED || self.earliest_check() <= now
     }
 
@@ -252,7 +251,7 @@ impl PullState {
     pub(super) fn check_waiting(
         &mut self,
         interest: &dyn ReplyInterest,
-        now: Timestamp,
+        now: Instant,
         at_end: bool,
         heartbeat: &str,
         outbox: &mut Outbox,
@@ -313,12 +312,12 @@ impl PullState {
             }
             request.reply != reply
         });
-        absent.into_iter().for_each(|request| self.absent.set_aside(request, turn.now));
+        absent.into_iter().for_each(|request| self.absent.set_aside(request, turn.now.steady));
         self.absent.uncount_delivery(reply, size);
     }
 
     /// Passes all requests on to the driver, which has them repeated for the next leader.
-    pub(super) fn interrupt(&mut self, now: Timestamp, outbox: &mut Outbox) {
+    pub(super) fn interrupt(&mut self, now: Instant, outbox: &mut Outbox) {
         let (requests, pin_fields) = (self.open_pulls(), self.pinning.header_fields(now));
         self.waiting.retain(|_| false);
         self.absent = AbsentPulls::default();
@@ -354,7 +353,7 @@ impl PullState {
         loop {
             match self.validate_front(turn, size, backlog, cx).ok_or(Stall::Idle)? {
                 Verdict::Serve => {
-                    return self.serve_front(size, turn.now, cx.config).ok_or(Stall::Idle);
+                    return self.serve_front(size, turn.now.steady, cx.config).ok_or(Stall::Idle);
                 }
                 Verdict::Wait => return Err(Stall::BackedUp),
                 Verdict::Rotate => {
@@ -370,7 +369,7 @@ impl PullState {
                         Some(status) => {
                             cx.outbox.send_status(request.reply.clone(), ended(&request, status))
                         }
-                        None => self.absent.set_aside(request, turn.now),
+                        None => self.absent.set_aside(request, turn.now.steady),
                     }
                 }
             }
@@ -389,7 +388,7 @@ impl PullState {
         let policy = cx.config.priority_policy;
 
         let request = self.waiting.front()?;
-        if request.has_expired(now) {
+        if request.has_expired(now.steady) {
             return Some(Verdict::End(Some("408 Request Timeout")));
         }
 
@@ -443,7 +442,7 @@ impl PullState {
     fn serve_front(
         &mut self,
         size: i64,
-        now: Timestamp,
+        now: Instant,
         config: &ConsumerConfig,
     ) -> Option<SelectedRequest> {
         let pins = config.priority_policy == PriorityPolicy::PinnedClient;
@@ -453,16 +452,9 @@ impl PullState {
     }
 
     /// Applies a changed priority policy to the waiting requests, and ends the pin.
-    pub(super) fn priority_policy_changed(&mut self, now: Timestamp, cx: &mut PullContext<'_>) {
+    pub(super) fn priority_policy_changed(&mut self, now: Now, cx: &mut PullContext<'_>) {
         self.waiting.set_ranked(cx.config.priority_policy == PriorityPolicy::Prioritized);
         self.pinning.end_with_policy(now, cx);
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        self.waiting.clock_stepped(step);
-        step.shift([&mut self.last_used, &mut self.last_checked]);
-        self.absent.clock_stepped(step);
-        self.pinning.clock_stepped(step);
     }
 
     /// Panics if an invariant is broken.
@@ -482,7 +474,7 @@ mod tests {
 
     #[test]
     fn withdrawals_count_as_memory_up_to_their_limit_and_until_they_are_forgotten() {
-        let now = Timestamp::from_seconds(1);
+        let now = Instant::from_seconds(1);
         let mut state = PullState::new(&ConsumerConfig::default(), now);
         let mut withdraw = |numbers: std::ops::Range<usize>| {
             numbers.for_each(|number| state.withdraw(format!("_R_.{number}").as_bytes(), now));

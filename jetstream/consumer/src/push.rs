@@ -7,7 +7,7 @@ use super::{Consumer, Turn};
 use jetstream_api::config::AckPolicy;
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 
 impl Consumer {
     /// Whether anybody listens on the deliver subject.
@@ -16,14 +16,14 @@ impl Consumer {
     }
 
     /// Records whether the deliver subject has interest, in the deliver group if there is one.
-    pub fn interest_changed(&mut self, active: bool, now: Timestamp) {
+    pub fn interest_changed(&mut self, active: bool, now: Now) {
         if self.is_closed() {
             return;
         }
         if self.must_resend(active) {
             self.passes.redeliver_all(&self.progress);
         }
-        self.set_active(active, now);
+        self.set_active(active, now.steady);
     }
 
     /// Whether this change of interest makes all pending messages due. A resumed MQTT session must
@@ -44,7 +44,7 @@ impl Consumer {
         }
     }
 
-    pub(super) fn set_active(&mut self, active: bool, now: Timestamp) {
+    pub(super) fn set_active(&mut self, active: bool, now: Instant) {
         let Some(push) = self.mode.push_mut() else { return };
         self.readiness.wake_if(push.set_active(active, self.recorder.config(), now));
         if active {
@@ -55,7 +55,7 @@ impl Consumer {
     }
 
     /// Sends an idle heartbeat.
-    pub(super) fn send_push_heartbeat(&mut self, now: Timestamp) {
+    pub(super) fn send_push_heartbeat(&mut self, now: Instant) {
         let header = self.heartbeat_header().into_bytes();
         let Some(push) = self.mode.push_mut() else { return };
         push.send_heartbeat(header, &mut self.outbox);
@@ -119,7 +119,7 @@ impl Consumer {
         if self.is_closed() || !self.progress.pending().contains_key(&stream) {
             if self.config().is_push() && !self.is_closed() {
                 let active = turn.interest.has_interest(to);
-                self.set_active(active, turn.now);
+                self.set_active(active, turn.now.steady);
             }
             return;
         }
@@ -128,8 +128,8 @@ impl Consumer {
             // The message expires like any unacknowledged message, and is then sent to whoever
             // subscribes at that time.
             let active = turn.interest.has_interest(to);
-            self.set_active(false, turn.now);
-            self.set_active(active, turn.now);
+            self.set_active(false, turn.now.steady);
+            self.set_active(active, turn.now.steady);
         } else {
             self.redelivery.push(stream);
             self.readiness.wake();

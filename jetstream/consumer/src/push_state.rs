@@ -7,9 +7,8 @@ use bytes::Bytes;
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::headers;
 use jetstream_store::epochs::EpochId;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 
 const FLOW_CONTROL_NAME_LEN: usize = 4;
 
@@ -29,7 +28,7 @@ pub(super) struct PushState {
     /// Whether the deliver subject has interest.
     active: bool,
     /// When the next heartbeat is due.
-    heartbeat: Option<Timestamp>,
+    heartbeat: Option<Instant>,
     flow: Option<Box<FlowControl>>,
     epoch: ToldEpoch,
 }
@@ -65,7 +64,7 @@ impl PushState {
         &mut self,
         active: bool,
         config: &ConsumerConfig,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let is_new = active && !self.active;
         self.active = active;
@@ -77,12 +76,12 @@ impl PushState {
         is_new
     }
 
-    pub(super) fn next_heartbeat(&self) -> Option<Timestamp> {
+    pub(super) fn next_heartbeat(&self) -> Option<Instant> {
         self.heartbeat
     }
 
     /// Schedules the next heartbeat, which is due after a whole interval without messages.
-    pub(super) fn restart_heartbeat(&mut self, config: &ConsumerConfig, now: Timestamp) {
+    pub(super) fn restart_heartbeat(&mut self, config: &ConsumerConfig, now: Instant) {
         self.heartbeat = config.heartbeat_interval().map(|interval| now.saturating_add(interval));
     }
 
@@ -158,9 +157,5 @@ impl PushState {
         if self.has_new_epoch() {
             headers::append(header, headers::NEW_EPOCH, "true");
         }
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.heartbeat);
     }
 }

@@ -15,7 +15,7 @@ use jetstream_api::config::{AckPolicy, ConsumerConfig};
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_store::error::StoreResult;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// Owns the consumer's store, and the times of the last recorded delivery and acknowledgement.
 pub(super) struct Recorder {
@@ -73,10 +73,11 @@ impl Recorder {
         self.last_ack = before.last_ack;
     }
 
-    /// Shifts the times of the last delivery and acknowledgement, and the timers of the store.
+    /// Shifts the times of the last delivery and acknowledgement, and the stored delivery times,
+    /// which a restart compares with the stepped clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
-        self.store.clock_stepped(step);
+        self.store.shift_pending(step.nanos());
     }
 
     /// Persists and proposes the `count`th delivery of a message.
@@ -86,14 +87,14 @@ impl Recorder {
         stream: StreamSequence,
         count: u64,
         timestamp: Timestamp,
-        now: Timestamp,
+        now: Now,
         outbox: &mut Outbox,
     ) {
-        self.store.linger(now);
+        self.store.linger(now.steady);
         // The error is ignored, because the store refuses only unnecessary updates.
         let _ = self.store.update_delivered(consumer, stream, count, timestamp);
         outbox.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
+        self.last_delivery = Some(now.wall);
     }
 
     /// Persists and proposes a held message as pending. Holding is not a delivery, so the time of
@@ -102,7 +103,7 @@ impl Recorder {
         &mut self,
         consumer: ConsumerSequence,
         stream: StreamSequence,
-        now: Timestamp,
+        now: Now,
         outbox: &mut Outbox,
     ) {
         let last_delivery = self.last_delivery;
@@ -116,14 +117,14 @@ impl Recorder {
         &mut self,
         progress: &Progress,
         stream: StreamSequence,
-        now: Timestamp,
+        now: Now,
         outbox: &mut Outbox,
     ) {
         let Some(wait) = progress.ack_wait_of(stream, self.config()) else { return };
         let Some(first) = progress.pending().get(&stream).map(|it| it.sequence) else { return };
         // The timestamp is rounded down to whole seconds, because a stored state would round it up.
         // The timestamp must not be 0, which marks a held message.
-        let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
+        let timestamp = Timestamp::from_seconds(now.wall.saturating_sub(wait).seconds().max(1));
         let last_delivery = self.last_delivery;
         self.record_delivered(first, stream, 1, timestamp, now, outbox);
         self.last_delivery = last_delivery;
@@ -136,14 +137,14 @@ impl Recorder {
         stream: StreamSequence,
         count: u64,
         timestamp: Timestamp,
-        now: Timestamp,
+        now: Now,
         outbox: &mut Outbox,
     ) {
-        self.store.linger(now);
+        self.store.linger(now.steady);
         // The error is ignored, because the store refuses only unnecessary updates.
         let _ = self.store.update_exhausted(consumer, stream, count, timestamp);
         outbox.propose(ConsumerOp::Exhausted { consumer, stream, count, timestamp });
-        self.last_delivery = Some(now);
+        self.last_delivery = Some(now.wall);
     }
 
     /// Persists and proposes an acknowledgement.

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use jetstream_api::config::AckPolicy;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_store::error::StoreResult;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// An operation in a consumer's RAFT log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,9 +219,9 @@ impl Consumer {
     /// Applies a committed operation. For interest and work-queue streams, returns the messages
     /// that the operation acknowledges, or emits
     /// [`ConsumerEffect::AckedMany`](super::ConsumerEffect::AckedMany) for them.
-    pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
+    pub fn apply_committed(&mut self, op: &ConsumerOp, now: Now) -> Vec<StreamSequence> {
         let policy = self.config().ack_policy;
-        self.replication.apply(op, self.retention, policy, now, &mut self.outbox)
+        self.replication.apply(op, self.retention, policy, now.wall, &mut self.outbox)
     }
 
     /// Sets the pin id that this replica may adopt when it becomes leader. An empty `id` means that
@@ -232,13 +232,15 @@ impl Consumer {
 
     /// On a follower, tracks the pin and the times of the last delivery and acknowledgement. These
     /// values are not part of the committed state.
-    pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
+    pub fn record_activity(&mut self, op: &ConsumerOp, now: Now) {
         match op {
             _ if !self.is_asleep() => {}
             ConsumerOp::Delivered { .. } | ConsumerOp::Exhausted { .. } => {
-                self.recorder.set_last_delivery(now);
+                self.recorder.set_last_delivery(now.wall);
             }
-            ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => self.recorder.set_last_ack(now),
+            ConsumerOp::Acked { .. } | ConsumerOp::Dropped(_) => {
+                self.recorder.set_last_ack(now.wall)
+            }
             ConsumerOp::Pinned(id) => self.set_inheritable_pin(&String::from_utf8_lossy(id)),
             ConsumerOp::Reset(..) => {
                 self.recorder.clear_activity();

@@ -199,7 +199,7 @@ impl Consumer {
         if let Err(error) = self.recorder.store_mut().reset_in_stream(
             first.previous(),
             end.unwrap_or_default(),
-            turn.now,
+            turn.now.wall,
         ) {
             self.outbox.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",

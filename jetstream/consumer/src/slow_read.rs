@@ -12,8 +12,7 @@ use jetstream_store::lease::StoreRef;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_store::{Lookup, Search, Store};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// The number of block bytes that one call searches for a message that matches the filter. The
@@ -39,9 +38,9 @@ pub(super) enum Reading {
     /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
     Failed,
     /// Nothing is delivered before the retry at this time.
-    RetryAt(Timestamp),
+    RetryAt(Instant),
     /// The receiver is backed up. Nothing is delivered before the next check at this time.
-    BackedUpUntil(Timestamp),
+    BackedUpUntil(Instant),
 }
 
 /// The search for the first message at or after `start` that matches `filter`.
@@ -72,9 +71,9 @@ impl SlowRead {
 
 impl Reading {
     /// When [`Consumer::retry_reading`] is due, if reading has stopped.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
-            Reading::Failed => Some(Timestamp::ZERO),
+            Reading::Failed => Some(Instant::EARLIEST),
             Reading::RetryAt(at) | Reading::BackedUpUntil(at) => Some(*at),
             Reading::Quick | Reading::Wanted(_) | Reading::Prepared => None,
         }
@@ -141,19 +140,13 @@ impl Reading {
         let load = |store: &mut dyn Store| load_known(store, sequence);
         store.with(|store| self.look_up(store, allowance, wanted, load))
     }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Reading::RetryAt(at) | Reading::BackedUpUntil(at) = self {
-            step.shift([at]);
-        }
-    }
 }
 
 impl Consumer {
     /// Schedules or makes the next attempt after a failed read or a backed-up receiver.
     pub(super) fn retry_reading(&mut self, turn: &mut Turn<'_>) {
         if matches!(self.reading, Reading::Failed) {
-            self.reading = Reading::RetryAt(turn.now.saturating_add(RETRY_INTERVAL));
+            self.reading = Reading::RetryAt(turn.now.steady.saturating_add(RETRY_INTERVAL));
             return;
         }
         self.readiness.wake();

@@ -17,7 +17,7 @@ use super::mode::Mode;
 use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use jetstream_api::consumer::config::COPY_RETURN_TIMEOUT;
 use jetstream_store::epochs::EpochId;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::time::Duration;
 
 impl Consumer {
@@ -61,7 +61,7 @@ impl Consumer {
     }
 
     /// Adapts the consumer of a mirror or source to its stream's new retention policy.
-    pub fn review_kind(&mut self, retention: RetentionPolicy, now: Timestamp) {
+    pub fn review_kind(&mut self, retention: RetentionPolicy, now: Now) {
         self.follow_retention(retention);
         if self.is_silent() {
             return;
@@ -74,9 +74,9 @@ impl Consumer {
             &mut self.random,
         );
         if !self.is_active() {
-            self.restart_inactivity(now);
+            self.restart_inactivity(now.steady);
         } else if self.awaits_durable() {
-            self.send_push_heartbeat(now);
+            self.send_push_heartbeat(now.steady);
         }
     }
 }

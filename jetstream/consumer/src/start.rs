@@ -147,7 +147,7 @@ impl Consumer {
             self.recorder.store_mut().set_stream_end(resume.next());
         }
         if is_alone {
-            self.recorder.store_mut().set_starting(first.previous(), turn.now)?;
+            self.recorder.store_mut().set_starting(first.previous(), turn.now.wall)?;
         }
         Ok(())
     }

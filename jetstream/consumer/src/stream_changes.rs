@@ -108,7 +108,7 @@ impl Consumer {
             self.redelivery.remove(sequence);
             // An acknowledgement with consumer sequence 0 only clears the message's redelivery
             // count.
-            self.recorder.record_acked(0.into(), sequence, turn.now, &mut self.outbox);
+            self.recorder.record_acked(0.into(), sequence, turn.now.wall, &mut self.outbox);
         }
     }
 
@@ -344,7 +344,7 @@ impl Consumer {
 
         for stream in &gone {
             if progress.remove_pending(*stream).is_some() {
-                self.recorder.set_last_ack(turn.now);
+                self.recorder.set_last_ack(turn.now.wall);
             }
             progress.forget_redeliveries(*stream);
             self.redelivery.remove(*stream);

@@ -138,7 +138,7 @@ impl Consumer {
 
         let changes_wait = old.ack_wait != new.ack_wait || old.backoff != new.backoff;
         if changes_wait && !self.progress.pending().is_empty() {
-            self.ack_timer.set(now.saturating_add(CHANGED_WAIT_DELAY));
+            self.ack_timer.set(now.steady.saturating_add(CHANGED_WAIT_DELAY));
         }
         if old.rate_limit_bps != new.rate_limit_bps {
             self.pacer.set_rate_limit(self.recorder.config(), self.outbox.context(), turn);
@@ -150,12 +150,12 @@ impl Consumer {
                 &mut self.random,
             );
             if !self.is_active() {
-                self.restart_inactivity(now);
+                self.restart_inactivity(now.steady);
             }
         }
         if old.pause_end() != new.pause_end() {
-            self.readiness.wake_if(self.pause.apply(self.recorder.config(), now));
-            self.outbox.advise(Event::pause(&new, now), now);
+            self.readiness.wake_if(self.pause.apply(self.recorder.config(), now.wall));
+            self.outbox.advise(Event::pause(&new, now.wall), now.wall);
         }
 
         let filters = |config: &ConsumerConfig| -> BTreeSet<String> {

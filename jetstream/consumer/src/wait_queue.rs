@@ -13,8 +13,7 @@ use bytes::Bytes;
 use jetstream_api::consumer::pull_request::PriorityRequest;
 use jetstream_api::consumer::pull_status::status_with_counts;
 use jetstream_api::consumer::pull_tag::PullTag;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -42,13 +41,13 @@ pub(super) struct WaitingRequest {
     /// Bytes still wanted; 0 for any number.
     pub(super) bytes: i64,
     /// When the request expires.
-    pub(super) expires: Option<Timestamp>,
+    pub(super) expires: Option<Instant>,
     /// When the request arrived.
-    pub(super) received: Timestamp,
+    pub(super) received: Instant,
     /// Time between heartbeats; zero for none.
     pub(super) heartbeat: Duration,
     /// When the next heartbeat is due.
-    pub(super) next_heartbeat: Option<Timestamp>,
+    pub(super) next_heartbeat: Option<Instant>,
     /// Whether the request ends when there is nothing to deliver.
     pub(super) no_wait: bool,
     /// The request's parameters for its priority group.
@@ -103,13 +102,13 @@ impl WaitingRequest {
         self.tag.is_some() && !self.heartbeat.is_zero() && !self.is_imported()
     }
 
-    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+    pub(super) fn has_expired(&self, now: Instant) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
     }
 
     /// Returns the earliest time at which the request expires, needs a heartbeat, or needs a check
     /// of its inbox.
-    fn deadline(&self) -> Option<Timestamp> {
+    fn deadline(&self) -> Option<Instant> {
         let recheck = self.inbox.as_ref().and_then(|inbox| inbox.deadline(self.received));
         self.expires.into_iter().chain(self.next_heartbeat).chain(recheck).min()
     }
@@ -133,7 +132,7 @@ pub(super) struct WaitingQueue {
     /// The sum of [`WaitingRequest::size`].
     size: u32,
     /// A lower bound for the next expiry or heartbeat.
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
 }
 
 /// The remaining counts of a request that has just received a message.
@@ -203,17 +202,8 @@ impl WaitingQueue {
     }
 
     /// The next expiry or heartbeat, if any. May be too early, never too late.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.deadline
-    }
-
-    /// Shifts the times of the requests after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        for request in &mut self.requests {
-            step.shift([&mut request.received]);
-            step.shift(request.expires.iter_mut().chain(&mut request.next_heartbeat));
-        }
-        step.shift(&mut self.deadline);
     }
 
     pub(super) fn add(&mut self, request: WaitingRequest) -> Result<(), QueueFull> {
@@ -280,7 +270,7 @@ impl WaitingQueue {
 
     /// Counts a message of `size` bytes for the front request, and then requeues or removes the
     /// request.
-    pub(super) fn serve_front(&mut self, size: i64, now: Timestamp) -> Option<RemainingBatch> {
+    pub(super) fn serve_front(&mut self, size: i64, now: Instant) -> Option<RemainingBatch> {
         let request = self.requests.front_mut()?;
         if request.bytes > 0 {
             request.bytes = request.bytes.saturating_sub(size).max(0);
@@ -364,7 +354,7 @@ mod tests {
             delivered: 0,
             bytes: 0,
             expires: None,
-            received: Timestamp::from_nanos(0),
+            received: Instant::from_nanos(0),
             heartbeat: Duration::ZERO,
             next_heartbeat: None,
             no_wait: false,
@@ -379,7 +369,7 @@ mod tests {
         for _ in 0..count {
             let Some(front) = queue.front() else { break };
             replies.push(front.reply.clone());
-            queue.serve_front(0, Timestamp::from_nanos(1)).expect("a request");
+            queue.serve_front(0, Instant::from_nanos(1)).expect("a request");
             queue.check_invariants();
         }
         replies
@@ -418,7 +408,7 @@ mod tests {
     #[test]
     fn queue_deadline_is_no_later_than_the_earliest_expiry_or_heartbeat() {
         let mut queue = WaitingQueue::new(8, false);
-        let at = Timestamp::from_nanos;
+        let at = Instant::from_nanos;
         queue.add(WaitingRequest { expires: Some(at(50)), ..request("a", 2, None) }).expect("room");
         queue
             .add(WaitingRequest {

@@ -96,7 +96,7 @@ pub(super) enum TransferEvent<'a> {
 impl ShardContext<'_> {
     fn advisory(&mut self, kind: &str, body: impl Serialize) -> Vec<u8> {
         let r#type = format!("io.nats.jetstream.advisory.v1.{kind}");
-        let advisory = Advisory { r#type, id: self.random.id(), timestamp: self.now, body };
+        let advisory = Advisory { r#type, id: self.random.id(), timestamp: self.now.wall, body };
         gojson::to_vec(&advisory).unwrap_or_default()
     }
 
@@ -126,7 +126,7 @@ impl ShardContext<'_> {
             return;
         }
 
-        let end = start.map(|_| self.now);
+        let end = start.map(|_| self.now.wall);
         let domain = self.settings.domain.as_deref();
         let json = self
             .advisory(kind, Transfer { stream, state, start, end, bytes, client, domain, error });
@@ -245,7 +245,7 @@ mod tests {
         };
         assert_eq!((replied(&bench, "change."), replied(&bench, "question.")), (2, 3));
         let due = bench.engine.next_deadline();
-        assert!(due.is_some_and(|at| at <= bench.now), "it is told at once");
+        assert!(due.is_some_and(|at| at <= bench.now.steady), "it is told at once");
         bench.after(0);
         let advisories: Vec<Value> = bench
             .world

@@ -498,6 +498,7 @@ pub(super) mod tests {
     use jetstream_consumer::{NewConsumer, Turn, UniversalInterest};
     use jetstream_store::lease::StoreRef;
     use jetstream_store::memory::MemoryStore;
+    use jetstream_util::time::Now;
 
     pub(crate) fn store() -> MemoryStore {
         let stream =
@@ -507,7 +508,7 @@ pub(super) mod tests {
 
     /// A consumer whose filter is its name.
     pub(crate) fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
-        let (store, now) = (&mut store(), Timestamp::ZERO);
+        let (store, now) = (&mut store(), Now::ZERO);
         let config = ConsumerConfig { filter_subject: name.into(), direct, ..Default::default() };
         let context = ConsumerContext {
             account: "A".into(),
@@ -518,7 +519,7 @@ pub(super) mod tests {
         };
         let new = NewConsumer {
             name: name.into(),
-            created: now.to_date_time(),
+            created: now.wall.to_date_time(),
             store: ConsumerStore::in_memory(name, config).expect("a store"),
             context: context.into(),
             seed: 0,

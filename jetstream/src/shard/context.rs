@@ -19,7 +19,7 @@ use super::{
 use bytes::Bytes;
 use jetstream_store::error::StoreError;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The services of a shard, during one call from its driver.
 ///
@@ -27,7 +27,7 @@ use jetstream_util::time::Timestamp;
 /// change another stream, or remove its own stream. Work that needs the whole shard is queued as a
 /// job or a step.
 pub struct ShardContext<'a> {
-    pub(super) now: Timestamp,
+    pub(super) now: Now,
     pub(super) out: &'a mut dyn Host,
     pub(super) shard: ShardId,
     pub(super) settings: &'a Settings,

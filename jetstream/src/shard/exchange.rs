@@ -14,7 +14,7 @@ use super::scheduler::job::Continuation;
 use super::{Host, Shard};
 use jetstream_api::consumer::subjects::reset_consumer;
 use jetstream_api::subjects::Call;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt;
@@ -98,7 +98,7 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
 
 /// Adds a shard's part to the results of a gathering. The results are shared with the gathering's
 /// completion handler.
-type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
+type Query = Arc<dyn Fn(&mut Shard, Now, &mut dyn Host) + Send + Sync>;
 
 /// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the
 /// receiver.
@@ -176,7 +176,7 @@ impl Exchange {
     pub(super) fn send(
         &mut self,
         to: usize,
-        call: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
+        call: impl FnOnce(&mut Shard, Now, &mut dyn Host) + Send + 'static,
     ) {
         let message = ShardMessage(Box::new(call));
         if to == self.shard.index {
@@ -199,8 +199,8 @@ impl Exchange {
     pub(super) fn gather<T: Send + 'static>(
         &mut self,
         bytes: usize,
-        query: impl Fn(&mut Shard, Timestamp, &mut dyn Host) -> T + Send + Sync + 'static,
-        completion: impl FnOnce(&mut Shard, Vec<T>, Timestamp, &mut dyn Host) + Send + 'static,
+        query: impl Fn(&mut Shard, Now, &mut dyn Host) -> T + Send + Sync + 'static,
+        completion: impl FnOnce(&mut Shard, Vec<T>, Now, &mut dyn Host) + Send + 'static,
     ) {
         let parts = Arc::new(Mutex::new(Vec::new()));
         let gathered = parts.clone();

@@ -5,7 +5,7 @@
 
 use super::{ConsumerId, Shard, StreamId};
 use jetstream_api::problem::{Finding, Kind};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -58,7 +58,7 @@ impl Inspection {
     }
 
     /// Visits the next assets of a shard. Returns the streams among them.
-    pub fn step(&mut self, shard: &mut Shard, now: Timestamp) -> Vec<StreamId> {
+    pub fn step(&mut self, shard: &mut Shard, now: Now) -> Vec<StreamId> {
         if self.is_between_shards() {
             self.begin(shard);
             self.visit_accounts(shard, now);
@@ -122,19 +122,19 @@ impl Inspection {
     }
 
     /// Checks the counters of the accounts, which all shards share, on the first shard.
-    fn visit_accounts(&mut self, shard: &Shard, now: Timestamp) {
+    fn visit_accounts(&mut self, shard: &Shard, now: Now) {
         if std::mem::replace(&mut self.has_visited_accounts, true) {
             return;
         }
         for (name, account) in shard.accounts.iter() {
-            let findings = account.counters.failures.lock().check(now);
+            let findings = account.counters.failures.lock().check(now.steady);
             for finding in findings {
                 self.add(finding.of([name, "", ""]));
             }
         }
     }
 
-    fn visit_stream(&mut self, shard: &mut Shard, id: StreamId, now: Timestamp) {
+    fn visit_stream(&mut self, shard: &mut Shard, id: StreamId, now: Now) {
         let Some(entry) = shard.entry_mut(id) else { return };
         for finding in entry.stream.findings(now) {
             self.add(finding);
@@ -145,7 +145,7 @@ impl Inspection {
         }
     }
 
-    fn visit_consumer(&mut self, shard: &mut Shard, id: ConsumerId, now: Timestamp) {
+    fn visit_consumer(&mut self, shard: &mut Shard, id: ConsumerId, now: Now) {
         let Some(entry) = shard.consumer_mut(id) else { return };
         let findings = entry.consumer.findings(now);
 

@@ -4,7 +4,7 @@
 //! Invariant: the order in which stores release memory does not depend on a hash table.
 
 use super::{Host, Shard, StreamId};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The minimum number of stores that release memory in one turn, even if the turn is over, so that
 /// a round keeps up with publishers.
@@ -27,10 +27,10 @@ impl Evictions {
 }
 
 /// Begins a round if the budget needs one, and does a turn's part of the current round.
-pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
+pub(super) fn evict(shard: &mut Shard, now: Now, out: &mut dyn Host) {
     let Shard { shard: id, files, exchange, streams, evictions, .. } = shard;
     let budget = &files.settings().memory_budget;
-    if budget.begin_round(now) {
+    if budget.begin_round(now.wall) {
         // Notify the other shards, because an idle shard has no turn in which it could notice the
         // round.
         for other in (0..id.count).filter(|other| *other != id.index) {
@@ -47,7 +47,7 @@ pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
         let mut ranked: Vec<_> = streams
             .values_mut()
             .filter_map(|entry| {
-                Some((entry.stream.store().free()?.eviction_rank(now)?, entry.id()))
+                Some((entry.stream.store().free()?.eviction_rank(now.wall)?, entry.id()))
             })
             .collect();
         ranked.sort_unstable();

@@ -101,7 +101,7 @@ use jetstream_disk::SharedDisk;
 use jetstream_store::keys::Secrets;
 use jetstream_stream::Stream;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use memory::Evictions;
 use scheduler::job_queue::JobQueue;
 use scheduler::run_queue::RunQueue;
@@ -315,7 +315,7 @@ impl Shard {
     pub fn with_stream<R>(
         &mut self,
         id: impl Into<AssetId>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
         f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
     ) -> Option<R> {
@@ -324,7 +324,7 @@ impl Shard {
     }
 
     /// The services of this shard.
-    pub fn context<'a>(&'a mut self, now: Timestamp, out: &'a mut dyn Host) -> ShardContext<'a> {
+    pub fn context<'a>(&'a mut self, now: Now, out: &'a mut dyn Host) -> ShardContext<'a> {
         self.split(None::<StreamId>, now, out).1
     }
 
@@ -333,7 +333,7 @@ impl Shard {
     fn split<'a>(
         &'a mut self,
         id: Option<impl Into<AssetId>>,
-        now: Timestamp,
+        now: Now,
         out: &'a mut dyn Host,
     ) -> (Option<&'a mut StreamEntry>, ShardContext<'a>) {
         let (entry, parents) = self.streams.split(id.map(Into::into));
@@ -432,7 +432,7 @@ impl Shard {
 }
 
 /// The time between two moments, formatted for log lines.
-fn elapsed(from: Timestamp, to: Timestamp) -> String {
+fn elapsed(from: Instant, to: Instant) -> String {
     let nanos = to.saturating_since(from).as_nanos();
     parser::compat::duration::format(i64::try_from(nanos).unwrap_or(i64::MAX))
 }

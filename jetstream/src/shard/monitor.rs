@@ -13,7 +13,7 @@ use jetstream_api::types::StreamState;
 use jetstream_api::working_memory::WorkingMemoryReport;
 use jetstream_consumer::ConsumerInfo;
 use jetstream_stream::sourcing::StreamSourceInfo;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use jetstream_util::work_counter;
 use parser::compat::quote::quote;
 use serde::Serialize;
@@ -270,7 +270,7 @@ impl Shard {
         name: &str,
         wanted: &DetailOptions,
         from: &DetailCursor,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Option<AccountDetail> {
         let account = self.accounts.get(name).filter(|account| account.enabled)?;

@@ -37,7 +37,6 @@ pub(crate) use jetstream_api::config::StorageType;
 pub(crate) use jetstream_api::guarantees::{Commit, Guarantees};
 pub(crate) use jetstream_api::responses::AccountLimits;
 pub(crate) use jetstream_disk::{Disk as _, SimDisk};
-pub(crate) use jetstream_util::clock::WallClock;
 pub(crate) use serde_json::Value;
 pub(crate) use std::collections::{BTreeMap, VecDeque};
 pub(crate) use std::time::Duration;
@@ -140,7 +139,7 @@ impl RandomSource for CountingSource {
 pub(crate) struct Bench {
     pub engine: Shard,
     pub world: World,
-    pub now: Timestamp,
+    pub now: Now,
     pub inboxes: u64,
 }
 
@@ -185,14 +184,14 @@ impl Bench {
         settings: Settings,
         accounts: &[(&str, Option<Tiers>)],
     ) -> Bench {
-        Bench::started(disk, settings, accounts, Timestamp::from_seconds(1_700_000_000))
+        Bench::started(disk, settings, accounts, Now::from_seconds(1_700_000_000))
     }
 
     pub(super) fn started(
         disk: SharedDisk,
         settings: Settings,
         accounts: &[(&str, Option<Tiers>)],
-        now: Timestamp,
+        now: Now,
     ) -> Bench {
         let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
         let mut bench = Bench {
@@ -253,7 +252,7 @@ impl Bench {
     /// Commits, and delivers until there is nothing more to deliver.
     pub(super) fn settle(&mut self) {
         loop {
-            if self.engine.next_deadline().is_some_and(|at| at <= self.now) {
+            if self.engine.next_deadline().is_some_and(|at| at <= self.now.steady) {
                 self.engine.tick(self.now, &mut self.world);
             }
             self.engine.commit(self.now, &mut self.world);
@@ -308,8 +307,8 @@ impl Bench {
     }
 
     pub(super) fn after(&mut self, seconds: i64) {
-        self.now = Timestamp::from_nanos(self.now.nanos() + seconds * 1_000_000_000);
-        while self.engine.next_deadline().is_some_and(|at| at <= self.now) {
+        self.now = self.now.saturating_add(Duration::from_secs(seconds.unsigned_abs()));
+        while self.engine.next_deadline().is_some_and(|at| at <= self.now.steady) {
             self.engine.tick(self.now, &mut self.world);
             self.settle();
         }

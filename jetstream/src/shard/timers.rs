@@ -5,8 +5,9 @@
 
 use super::{ConsumerId, RestoreId, SnapshotId, StreamId};
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 /// The owner of a deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -24,18 +25,18 @@ pub(super) enum Asset {
 /// Invariant: an asset has at most one entry, which is the entry in `armed`.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    entries: BTreeSet<(Timestamp, Asset)>,
-    armed: HashMap<Asset, Timestamp, ahash::RandomState>,
+    entries: BTreeSet<(Instant, Asset)>,
+    armed: HashMap<Asset, Instant, ahash::RandomState>,
 }
 
 impl Schedule {
     /// The earliest entry.
-    pub(super) fn next(&self) -> Option<Timestamp> {
+    pub(super) fn next(&self) -> Option<Instant> {
         self.entries.first().map(|(at, _)| *at)
     }
 
     /// Arms an asset's deadline, if it has one.
-    pub(super) fn arm(&mut self, asset: Asset, deadline: Option<Timestamp>) {
+    pub(super) fn arm(&mut self, asset: Asset, deadline: Option<Instant>) {
         let Some(deadline) = deadline else { return };
         match self.armed.get_mut(&asset) {
             Some(armed) if *armed <= deadline => return,
@@ -51,7 +52,7 @@ impl Schedule {
     }
 
     /// Takes an asset that is due, with its deadline.
-    pub(super) fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Asset)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<(Instant, Asset)> {
         let (at, asset) = *self.entries.first()?;
         if at > now {
             return None;
@@ -61,9 +62,13 @@ impl Schedule {
         Some((at, asset))
     }
 
-    /// Handles a step of the wall clock: deadlines that may now be due sooner are moved earlier.
+    /// Moves all deadlines earlier if the wall clock was set forward, because any of them may stand
+    /// for a timestamp, such as an expiry or the end of a pause.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.hasten(self.armed.values_mut());
+        let Ok(forward) = u64::try_from(step.nanos()) else { return };
+        for at in self.armed.values_mut() {
+            *at = at.saturating_sub(Duration::from_nanos(forward));
+        }
         self.entries = self.armed.iter().map(|(asset, at)| (*at, *asset)).collect();
     }
 
@@ -81,7 +86,7 @@ mod tests {
 
     #[test]
     fn each_asset_is_returned_once_when_it_is_due() {
-        let at = Timestamp::from_nanos;
+        let at = Instant::from_nanos;
         let mut schedule = Schedule::default();
         schedule.arm(Asset::Stream(StreamId::new(1)), Some(at(50)));
         schedule.arm(Asset::Consumer(ConsumerId::new(1)), Some(at(40)));

@@ -5,7 +5,7 @@
 use jetstream_api::message::Incoming;
 use jetstream_api::message::TraceOutcome;
 use jetstream_stream::{InboundMessage, Stream};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The header that requests traces, and the header value that disables further tracing of a
 /// message.
@@ -68,7 +68,7 @@ impl Tracer {
         message: InboundMessage,
         trace: Box<Trace>,
         stream: &mut Stream,
-        now: Timestamp,
+        now: Now,
     ) {
         stream.start_traced(message, trace.only, now);
         self.0 = Some(trace);

@@ -16,7 +16,7 @@ use super::{
 use jetstream_api::message::Incoming;
 use jetstream_disk::Journal;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 
 /// The maximum number of due streams and consumers that one call handles. Thousands of streams may
 /// be due at once, and writing a stream's index waits for the disk.
@@ -30,7 +30,7 @@ impl Shard {
         account: &str,
         message: Incoming,
         requester: &dyn Requester,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         self.debug_check();
@@ -57,7 +57,7 @@ impl Shard {
         account: &str,
         message: Incoming,
         requester: &dyn Requester,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         match (target, target.asset()) {
@@ -82,7 +82,7 @@ impl Shard {
         target: Target,
         mut message: Incoming,
         trace: Box<Trace>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         self.debug_check();
@@ -104,7 +104,7 @@ impl Shard {
         &mut self,
         watcher: Watcher,
         active: bool,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         match watcher {
@@ -119,7 +119,7 @@ impl Shard {
 
     /// Declares that the following messages were all taken from the inbox at `taken`. They count
     /// together against the queue limits, however many turns they take. `None` ends the backlog.
-    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
+    pub fn set_backlog(&mut self, taken: Option<Instant>) {
         self.requests.set_backlog(taken);
     }
 
@@ -129,14 +129,14 @@ impl Shard {
     }
 
     /// Handles a message of another shard.
-    pub fn shard_message(&mut self, message: ShardMessage, now: Timestamp, out: &mut dyn Host) {
+    pub fn shard_message(&mut self, message: ShardMessage, now: Now, out: &mut dyn Host) {
         self.debug_check();
         self.exchange.received(message);
         self.run_exchange(now, out);
     }
 
     /// Runs the calls that the exchange has queued for this shard.
-    pub(super) fn run_exchange(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn run_exchange(&mut self, now: Now, out: &mut dyn Host) {
         while let Some(call) = self.exchange.poll() {
             call(self, now, out);
         }
@@ -148,7 +148,7 @@ impl Shard {
     }
 
     /// Gives each queued piece of work one turn. Call this while [`Shard::has_work`] is true.
-    pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn work(&mut self, now: Now, out: &mut dyn Host) {
         self.debug_check();
         for served in 0..self.ready.len() {
             if served > 0 && out.is_turn_over() {
@@ -179,16 +179,16 @@ impl Shard {
     }
 
     /// Returns the time at which [`Shard::tick`] is next due.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         let (delayed, drops) = (self.replies.deadline(), self.requests.deadline());
         [self.schedule.next(), self.commits.deadline(), delayed, drops].into_iter().flatten().min()
     }
 
     /// Runs a bounded number of due timers; the rest stay due.
-    pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn tick(&mut self, now: Now, out: &mut dyn Host) {
         self.debug_check();
         self.context(now, out).spawn_due_checkpoint();
-        for id in self.commits.take_late(now) {
+        for id in self.commits.take_late(now.steady) {
             self.with_stream(id, now, out, StreamEntry::sync_late);
         }
         self.replies.send_delayed(now, out);
@@ -199,7 +199,7 @@ impl Shard {
 
         // Collect first, so that deadlines armed during this call wait for the next call.
         let due: Vec<_> =
-            std::iter::from_fn(|| self.schedule.take_due(now)).take(MAX_DUE).collect();
+            std::iter::from_fn(|| self.schedule.take_due(now.steady)).take(MAX_DUE).collect();
         for (served, (deadline, asset)) in due.into_iter().enumerate() {
             match asset {
                 _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
@@ -219,21 +219,16 @@ impl Shard {
         }
     }
 
-    /// Shifts all timers after a step of the wall clock. Call it before giving the shard the new
-    /// time.
+    /// Adjusts what depends on timestamps after a step of the wall clock. Call it before giving the
+    /// shard the new time.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.streams.clock_stepped(step);
-        self.snapshots.clock_stepped(step);
-        self.restores.clock_stepped(step);
         self.schedule.clock_stepped(step);
-        self.requests.clock_stepped(step);
-        self.commits.clock_stepped(step);
-        self.replies.clock_stepped(step);
     }
 
     /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
     /// Stores release memory if the server's budget needs that.
-    pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn start_commit(&mut self, now: Now, out: &mut dyn Host) {
         self.debug_check();
         self.context(now, out).spawn_due_checkpoint();
         let (vacated, hurried, dirty) = self.commits.take();
@@ -255,7 +250,7 @@ impl Shard {
     }
 
     /// Makes stored data durable, and sends the replies that waited for it.
-    pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn commit(&mut self, now: Now, out: &mut dyn Host) {
         self.start_commit(now, out);
         while let jobs = std::iter::from_fn(|| self.next_job()).collect::<Vec<_>>()
             && !jobs.is_empty()
@@ -295,7 +290,7 @@ impl Shard {
     }
 
     /// Handles the result of a job that has run.
-    pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Host) {
+    pub fn finish(&mut self, job: &Job, now: Now, out: &mut dyn Host) {
         self.debug_check();
         self.jobs.finished(job.class());
         match job.take_outcome() {
@@ -311,7 +306,7 @@ impl Shard {
 
     /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where
     /// possible.
-    pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn stop(&mut self, now: Now, out: &mut dyn Host) {
         // First carry out the effects that were left for later turns, because they include the
         // publish acknowledgements of stored messages.
         let has_effects = |it: &&StreamEntry| it.has_effects();
@@ -339,7 +334,7 @@ impl Shard {
     }
 
     /// Ends all subscriptions.
-    fn leave(&mut self, now: Timestamp, out: &mut dyn Host) {
+    fn leave(&mut self, now: Now, out: &mut dyn Host) {
         for id in self.accounts.stream_ids() {
             self.with_stream(id, now, out, |it, cx| it.subscriptions.end(it.consumers.ids(), cx));
         }
@@ -352,6 +347,7 @@ impl Shard {
 mod tests {
     use crate::shard::tests::deletion::{MESSAGES, with_unsent_acknowledgements};
     use crate::shard::tests::*;
+    use jetstream_util::time::Timestamp;
 
     #[test]
     #[ignore = "long"]
@@ -408,9 +404,8 @@ mod tests {
             bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.C", "r", "", request);
             bench.settle();
             let told = |bench: &Bench| bench.world.sent.iter().filter(|(to, ..)| to == "r").count();
-            let mut clock = WallClock::new(bench.now, Duration::ZERO);
-            bench.now = Timestamp::from_seconds(bench.now.seconds() + seconds);
-            bench.engine.clock_stepped(clock.look(bench.now, Duration::ZERO).expect("a step"));
+            let wall = Timestamp::from_seconds(bench.now.wall.seconds() + seconds);
+            bench.engine.clock_stepped(bench.now.set_wall(wall));
             bench.after(9);
             assert_eq!(told(&bench), 0);
             bench.after(2);

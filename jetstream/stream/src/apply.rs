@@ -16,7 +16,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{BulkCause, DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// The sequence and time at which a message is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ impl Stream {
         proposal: &Proposal,
         place: StorePosition,
         member: BatchMember<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         if let Some(error) = self.write_error().cloned() {
             return self.not_stored(&proposal.reply, member, error);
@@ -124,9 +124,15 @@ impl Stream {
         };
         let full_queue = FullQueue::of(&self.config, &self.store, self.leads(), size);
         let stored = match place {
-            StorePosition::Next => self.store.with(|store| store.store_message(message, now)),
+            StorePosition::Next => self.store.with(|store| store.store_message(message, now.wall)),
             StorePosition::At { sequence, timestamp } => self.store.with(|store| {
-                store.store_raw_message(message, sequence, timestamp, DiscardNewCheck::Enforce, now)
+                store.store_raw_message(
+                    message,
+                    sequence,
+                    timestamp,
+                    DiscardNewCheck::Enforce,
+                    now.wall,
+                )
             }),
         };
 
@@ -192,18 +198,20 @@ impl Stream {
         proposal: &Proposal,
         actions: &PostStoreActions<'_>,
         member: BatchMember<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
-        let sequence =
-            match self.store.with(|store| store.skip_no_interest(StreamSequence::default(), now)) {
-                Ok(sequence) => sequence,
-                Err(error) => return self.store_refused(&proposal.reply, member, error),
-            };
+        let sequence = match self
+            .store
+            .with(|store| store.skip_no_interest(StreamSequence::default(), now.wall))
+        {
+            Ok(sequence) => sequence,
+            Err(error) => return self.store_refused(&proposal.reply, member, error),
+        };
 
         self.last_sequence = sequence;
-        self.record_source_position(&proposal.header, now);
+        self.record_source_position(&proposal.header, now.wall);
         self.record_skipped_firing(&proposal.header, now);
-        self.ids.record(actions.message_id, sequence, now);
+        self.ids.record(actions.message_id, sequence, now.wall);
         self.drain_store();
 
         if let Err(error) = self.roll_up(&proposal.subject, actions, 0) {
@@ -302,10 +310,10 @@ impl Stream {
         proposal: &Proposal,
         sequence: StreamSequence,
         member: BatchMember<'_>,
-        now: Timestamp,
+        now: Now,
     ) {
         if let BatchMember::Fast(fast) = member {
-            let deadline = now.saturating_add(self.context.batches.timeout);
+            let deadline = now.steady.saturating_add(self.context.batches.timeout);
             let (batches, mut responder) = self.fast_and_responder();
             return batches.record_stored(fast, &proposal.reply, deadline, &mut responder);
         }

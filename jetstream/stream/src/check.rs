@@ -30,7 +30,7 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::limits::{Admission, StreamUsage};
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use parser::line::has_no_separator;
 pub(super) use staged::{BatchSummary, committed_header};
 use sublist::subject::MAX_SUBJECT_BYTES;
@@ -126,8 +126,8 @@ impl Stream {
     ///
     /// # Errors
     /// The first rule that the message breaks, or the sequence of the message that it duplicates.
-    pub fn check(&mut self, message: InboundMessage, now: Timestamp) -> Result<Proposal, Refusal> {
-        self.checker().check(message, now)
+    pub fn check(&mut self, message: InboundMessage, now: Now) -> Result<Proposal, Refusal> {
+        self.checker().check(message, now.wall)
     }
 
     #[inline]

@@ -17,9 +17,8 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::{Use, WorkingMemory};
-use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ pub(super) struct HeldConfirmations {
     waiting: BTreeMap<(StreamSequence, Bytes), u8>,
     bytes: usize,
     charge: Charge,
-    sweep_at: Option<Timestamp>,
+    sweep_at: Option<Instant>,
 }
 
 impl HeldConfirmations {
@@ -46,12 +45,8 @@ impl HeldConfirmations {
         HeldConfirmations { waiting: BTreeMap::new(), bytes: 0, charge, sweep_at: None }
     }
 
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.sweep_at
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.sweep_at);
     }
 
     fn is_empty(&self) -> bool {
@@ -66,7 +61,7 @@ impl HeldConfirmations {
         reply: Bytes,
         memory: &WorkingMemory,
         outbox: &mut Outbox,
-        now: Timestamp,
+        now: Instant,
     ) {
         if memory.admits(Use::Replies, &self.charge) {
             self.insert(job, reply, 0, now);
@@ -89,7 +84,7 @@ impl HeldConfirmations {
         mut is_due: impl FnMut(StreamSequence) -> bool,
         memory: &WorkingMemory,
         outbox: &mut Outbox,
-        now: Timestamp,
+        now: Instant,
     ) {
         for ((job, reply), sweeps) in std::mem::replace(self, Self::new(memory)).waiting {
             if is_due(job) {
@@ -106,7 +101,7 @@ impl HeldConfirmations {
         assert_eq!(self.is_empty(), self.bytes == 0, "bytes of confirmations");
     }
 
-    fn insert(&mut self, job: StreamSequence, reply: Bytes, sweeps: u8, now: Timestamp) {
+    fn insert(&mut self, job: StreamSequence, reply: Bytes, sweeps: u8, now: Instant) {
         let bytes = reply.len() + OVERHEAD;
         if sweeps >= MAX_SWEEPS {
             return;
@@ -153,7 +148,7 @@ impl Stream {
         &mut self,
         job: StreamSequence,
         reply: Bytes,
-        now: Timestamp,
+        now: Instant,
     ) -> Option<Bytes> {
         if !self.confirms_removals()
             || self.replication.has_removed(job, &mut self.store, self.last_sequence)
@@ -175,7 +170,7 @@ mod tests {
         let mut held = HeldConfirmations::new(&memory);
         let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);
         for (job, sweeps) in [(1, MAX_SWEEPS), (2, 0), (2, 0), (3, 0)] {
-            held.insert(StreamSequence::new(job), reply.clone(), sweeps, Timestamp::ZERO);
+            held.insert(StreamSequence::new(job), reply.clone(), sweeps, Instant::EARLIEST);
         }
         assert_eq!(memory.report().used, 2 << 20);
         let found = [1, 2, 2, 3].map(|job| held.pop(StreamSequence::new(job)).is_some());

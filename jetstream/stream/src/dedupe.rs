@@ -275,7 +275,7 @@ impl Dedupe {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream_util::clock::WallClock;
+    use jetstream_util::time::Now;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -323,9 +323,7 @@ mod tests {
         for seconds in [-3600, 3600] {
             let mut dedupe = Dedupe::new(120 * SECOND);
             dedupe.insert(b"a", sequence(1), at(10_000));
-            let mut clock = WallClock::new(at(10_020), Duration::ZERO);
-            let step = clock.look(at(10_020 + seconds), Duration::ZERO).expect("a step");
-            dedupe.clock_stepped(step);
+            dedupe.clock_stepped(Now::from_seconds(10_020).set_wall(at(10_020 + seconds)));
             assert_eq!(dedupe.find(b"a", at(10_119 + seconds)), Some(sequence(1)));
             assert_eq!(dedupe.next_deadline(), Some(at(10_120 + seconds)));
             dedupe.expire(at(10_120 + seconds));
@@ -340,8 +338,7 @@ mod tests {
         let mut dedupe = Dedupe::new(120 * SECOND);
         dedupe.insert(b"stored", sequence(1), at(10_000));
         dedupe.insert(b"new", sequence(2), at(5));
-        let step = WallClock::new(at(10), Duration::ZERO).look(at(10_020), Duration::ZERO);
-        dedupe.clock_stepped(step.expect("a step"));
+        dedupe.clock_stepped(Now::from_seconds(10).set_wall(at(10_020)));
         assert_eq!(dedupe.find(b"stored", at(10_119)), Some(sequence(1)));
         assert_eq!(dedupe.next_deadline(), Some(at(10_140)));
         dedupe.expire(at(10_140));

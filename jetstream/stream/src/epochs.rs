@@ -20,7 +20,7 @@ use jetstream_api::config::ConsumerConfig;
 use jetstream_api::headers;
 use jetstream_store::deletes::ReplicatedState;
 use jetstream_store::epochs::{EpochId, EpochRecord, Epochs};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use serde::{Deserialize, Serialize};
 pub(super) use state::EpochState;
 
@@ -53,9 +53,9 @@ impl OriginHistory {
 
 impl Stream {
     /// Makes this server the writer of the stream, alone or as the leader.
-    pub(super) fn start_epoch(&mut self, now: Timestamp) {
+    pub(super) fn start_epoch(&mut self, now: Now) {
         self.epochs.start_writing(&self.config, self.created, self.is_replicated());
-        self.epochs.renew(&self.config, &self.random, self.last_sequence, now);
+        self.epochs.renew(&self.config, &self.random, self.last_sequence, now.wall);
     }
 
     /// Keeps a new stream on a single server in its first epoch, which needs no file. Do not call

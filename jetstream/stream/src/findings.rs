@@ -5,7 +5,7 @@ use super::Stream;
 use super::incidents::{SavedLoss, failed_write, no_room};
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::problem::{Finding, Kind};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::time::Duration;
 
 /// Timestamps that are more than this ahead of the leader's clock are reported as a problem.
@@ -19,8 +19,8 @@ impl Stream {
     }
 
     /// Encodes a loss that has just happened, for [`Stream::recall_loss`].
-    pub fn encode_loss(&self, cause: &str, now: Timestamp) -> Vec<u8> {
-        serde_json::json!(SavedLoss::new(cause, &self.config, now)).to_string().into_bytes()
+    pub fn encode_loss(&self, cause: &str, now: Now) -> Vec<u8> {
+        serde_json::json!(SavedLoss::new(cause, &self.config, now.wall)).to_string().into_bytes()
     }
 
     /// Reports a loss from before a restart until its reporting period ends, unless the loss has
@@ -28,8 +28,8 @@ impl Stream {
     ///
     /// # Errors
     /// `saved` is corrupt.
-    pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Timestamp) -> std::io::Result<()> {
-        self.incidents.recall(kind, serde_json::from_slice(saved)?, &self.config, now);
+    pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Now) -> std::io::Result<()> {
+        self.incidents.recall(kind, serde_json::from_slice(saved)?, &self.config, now.wall);
         Ok(())
     }
 
@@ -51,14 +51,14 @@ impl Stream {
     }
 
     /// Returns the problems of the stream on this server, without using the store.
-    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
+    pub fn findings(&mut self, now: Now) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.disk_finding());
         let cannot_write = !findings.is_empty();
-        findings.extend(self.incidents.report(self.last_sequence, now));
+        findings.extend(self.incidents.report(self.last_sequence, now.steady));
         // Skip mirrors, because they keep the timestamps of their origin.
         if self.config.mirror.is_none()
             && let Some(floor) = self.replication.leader().map(|leader| leader.timestamp_floor())
-            && floor.saturating_since(now) > MAX_AHEAD
+            && floor.saturating_since(now.wall) > MAX_AHEAD
         {
             let cause = format!("New messages get the time {floor}, which delays their expiry.");
             findings.push(Finding::new(Kind::TimestampsAhead, cause));

@@ -8,7 +8,7 @@ use super::{ReplicatedMessage, Stream, rules};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{Lookup, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl Stream {
     /// Fails a replica that could not store a committed message. After a transient error,
@@ -37,10 +37,10 @@ impl Stream {
     /// [`Stream::retried`].
     pub fn take_retry(
         &mut self,
-        now: Timestamp,
+        now: Now,
     ) -> Option<impl FnOnce(&mut dyn Store) -> bool + Send + use<>> {
-        self.failure.deadline().filter(|deadline| *deadline <= now)?;
-        self.failure.retry_later(now);
+        self.failure.deadline().filter(|deadline| *deadline <= now.steady)?;
+        self.failure.retry_later(now.steady);
         let has_failed = self.write_error().is_some();
         let size = self.failure.refusal().map(|it| it.1);
         Some(move |store: &mut dyn Store| {
@@ -55,13 +55,13 @@ impl Stream {
 
     /// Completes a retry. The interval until the next retry starts now, so that slow retries leave
     /// time for the other timers.
-    pub fn retried(&mut self, has_recovered: bool, now: Timestamp) {
-        if has_recovered { self.resume(now) } else { self.failure.retry_later(now) }
+    pub fn retried(&mut self, has_recovered: bool, now: Now) {
+        if has_recovered { self.resume(now) } else { self.failure.retry_later(now.steady) }
     }
 
     /// Resumes accepting messages if the store has recovered.
-    pub(super) fn resume(&mut self, now: Timestamp) {
-        self.failure.retry_later(now);
+    pub(super) fn resume(&mut self, now: Now) {
+        self.failure.retry_later(now.steady);
         if let Err(error) = self.store.with(|store| store.try_again()) {
             if error.needs_restart() {
                 // The error is now permanent, and the shard must be told.
@@ -98,7 +98,7 @@ impl Stream {
         if self.is_replicated() {
             // Keep the existing links. New links would resume after the stored messages, and
             // duplicate the messages that are proposed but not yet stored.
-            self.sourcing.wake_idle(now);
+            self.sourcing.wake_idle(now.steady);
         } else if self.config.mirror.is_some() || !self.config.sources.is_empty() {
             self.start_sourcing(now);
         }

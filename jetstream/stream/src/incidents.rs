@@ -13,7 +13,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::limits::Limits;
 use jetstream_util::base62::short_hash;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +49,7 @@ struct Incident {
     /// For a failed write, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,
     /// When the incident was first reported. Each incident is reported at least once.
-    reported: Option<Timestamp>,
+    reported: Option<Instant>,
 }
 
 /// A loss, in the form that is saved across restarts.
@@ -190,7 +190,7 @@ impl Incidents {
     }
 
     /// Returns the incidents that are still active, given the stream's `last` sequence.
-    pub(super) fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
+    pub(super) fn report(&mut self, last: StreamSequence, now: Instant) -> Vec<Finding> {
         self.latest.retain_mut(|incident| {
             let Some(reported) = incident.reported else {
                 incident.reported = Some(now);
@@ -282,11 +282,12 @@ impl FullQueue {
 mod tests {
     use super::*;
     use crate::tests::{Bench, config};
+    use jetstream_util::time::Now;
 
     const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 
     fn kinds(incidents: &mut Incidents, last: u64, after: Duration) -> Vec<Kind> {
-        let now = Timestamp::from_seconds(1).saturating_add(after);
+        let now = Instant::from_seconds(1).saturating_add(after);
         incidents.report(last.into(), now).iter().map(|finding| finding.kind).collect()
     }
 
@@ -318,7 +319,7 @@ mod tests {
             let mut findings = Vec::new();
             for second in [0, 5, 10] {
                 stream.refuse(&"reply".into(), error.clone());
-                findings = stream.findings(Timestamp::from_seconds(second));
+                findings = stream.findings(Now::from_seconds(second));
             }
             let reason = exemptions::of_error(&error).filter(|reason| !reason.is_empty());
             assert_eq!(findings.len(), usize::from(reason.is_none()), "{error}");

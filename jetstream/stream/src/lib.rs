@@ -5,12 +5,12 @@
 //! use jetstream_api::stream::config::{ConfigContext, validate};
 //! use jetstream_store::memory::MemoryStore;
 //! use jetstream_stream::{InboundMessage, Stream, StreamContext, StreamEffect};
-//! use jetstream_util::time::Timestamp;
+//! use jetstream_util::time::Now;
 //! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
 //! let requested = StreamConfig { name, storage, ..StreamConfig::default() };
 //! let config = validate(&requested, &ConfigContext::default()).unwrap();
 //! let store = Box::new(MemoryStore::new(config.clone()).unwrap());
-//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let now = Now::from_seconds(1_700_000_000);
 //! let mut stream = Stream::new(config, now, store, StreamContext::default());
 //! stream.start(now);
 //!
@@ -145,7 +145,7 @@ use jetstream_store::lease::{StoreLease, StoreRef, StoreSlot};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::flow::Flow;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use lookup::WildcardLookup;
 use message_ids::MessageIds;
 use outbox::Outbox;
@@ -262,7 +262,7 @@ impl Stream {
 
     /// Starts the work of an unreplicated stream: remembers the ids of recent messages, and sets up
     /// mirror and sources.
-    pub fn start(&mut self, now: Timestamp) {
+    pub fn start(&mut self, now: Now) {
         self.start_id_recovery(now);
         self.start_epoch(now);
         if let Err(error) = self.end_fired_schedules() {
@@ -273,7 +273,7 @@ impl Stream {
     }
 
     /// Skips the sequences up to `last`, whose messages may have been lost in a power failure.
-    pub fn skip_lost(&mut self, last: StreamSequence, now: Timestamp) {
+    pub fn skip_lost(&mut self, last: StreamSequence, now: Now) {
         let stored = self.last_sequence;
         if last <= stored || self.write_error().is_some() {
             return;
@@ -290,11 +290,7 @@ impl Stream {
 
     /// Skips the sequences after the stream's end that consumers have `delivered`, and reports
     /// their loss. A mirror fetches those messages again instead.
-    pub fn skip_delivered(
-        &mut self,
-        delivered: impl Iterator<Item = StreamSequence>,
-        now: Timestamp,
-    ) {
+    pub fn skip_delivered(&mut self, delivered: impl Iterator<Item = StreamSequence>, now: Now) {
         // A consumer's state has no checksum. A corrupt state must not exhaust the sequence
         // numbers.
         const MAX_GAP: u64 = 1 << 40;
@@ -313,10 +309,14 @@ impl Stream {
     }
 
     /// Reads the ids of recent messages, and logs a warning if the read fails.
-    fn start_id_recovery(&mut self, now: Timestamp) {
-        if let Err(error) =
-            self.ids.recover(&mut self.store, &self.config, &self.context, self.last_sequence, now)
-        {
+    fn start_id_recovery(&mut self, now: Now) {
+        if let Err(error) = self.ids.recover(
+            &mut self.store,
+            &self.config,
+            &self.context,
+            self.last_sequence,
+            now.wall,
+        ) {
             let label = self.context.label(&self.config);
             self.outbox.warn(format!("Stream {label} cannot check message ids for now: {error}"));
         }
@@ -353,7 +353,7 @@ impl Stream {
     /// Handles a message published on one of the stream's subjects, without waiting for the disk or
     /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run the
     /// job and call [`next_step`](Stream::next_step) before any other method.
-    pub fn start_publish(&mut self, mut message: InboundMessage, now: Timestamp) -> PublishOutcome {
+    pub fn start_publish(&mut self, mut message: InboundMessage, now: Now) -> PublishOutcome {
         if let Some(mut header) = headers::without_status(&message.header) {
             // Remove the trace destination too. A message with a status line is not traced, so that
             // destination has not been checked.
@@ -369,7 +369,7 @@ impl Stream {
         published
     }
 
-    fn take_in(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
+    fn take_in(&mut self, message: InboundMessage, now: Now) -> PublishOutcome {
         let fast = FastReply::of(&message.reply, &message.header);
         if !message.header.is_empty() {
             let fields = PublishHeaders::parse(&message.header);
@@ -396,7 +396,7 @@ impl Stream {
     }
 
     /// Handles a message that is not part of a batch.
-    fn publish_single(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
+    fn publish_single(&mut self, message: InboundMessage, now: Now) -> PublishOutcome {
         let subject = message.subject.clone();
         let reply = message.reply.clone();
         match self.check(message, now) {
@@ -437,14 +437,17 @@ impl Stream {
     }
 
     /// Returns the time at which [`tick`](Stream::tick) is next due, if any.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
-        [self.store.next_deadline(), self.own_deadline()].into_iter().flatten().min()
+    pub fn next_deadline(&self, now: Now) -> Option<Instant> {
+        [self.store.next_deadline().map(|at| now.instant_of(at)), self.own_deadline(now)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the time at which [`tick_own`](Stream::tick_own) is next due, if any.
-    pub fn own_deadline(&self) -> Option<Timestamp> {
+    pub fn own_deadline(&self, now: Now) -> Option<Instant> {
         [
-            self.ids.recent().next_deadline(),
+            self.ids.recent().next_deadline().map(|expiry| now.instant_of(expiry)),
             self.atomic.next_deadline(),
             self.fast.next_deadline(),
             self.sourcing.next_deadline(),
@@ -459,17 +462,18 @@ impl Stream {
     }
 
     /// Runs the timers that are due.
-    pub fn tick(&mut self, now: Timestamp) {
+    pub fn tick(&mut self, now: Now) {
         if self.is_maintenance_due(now) {
-            let expired = self.store.with(|store| count_expired(store, |store| store.tick(now)));
+            let expired =
+                self.store.with(|store| count_expired(store, |store| store.tick(now.wall)));
             self.end_maintenance(expired);
         }
         self.tick_own(now);
     }
 
     /// Whether the store's maintenance is due.
-    pub fn is_maintenance_due(&self, now: Timestamp) -> bool {
-        self.store.next_deadline().is_some_and(|deadline| deadline <= now)
+    pub fn is_maintenance_due(&self, now: Now) -> bool {
+        self.store.next_deadline().is_some_and(|deadline| deadline <= now.wall)
     }
 
     /// Records the result of the store's maintenance: the number of messages that have expired.
@@ -481,16 +485,17 @@ impl Stream {
     }
 
     /// Runs the timers that are due, except the timers of the store.
-    pub fn tick_own(&mut self, now: Timestamp) {
-        let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
+    pub fn tick_own(&mut self, now: Now) {
+        let due =
+            |deadline: Option<Instant>| deadline.is_some_and(|deadline| deadline <= now.steady);
         if due(self.failure.deadline()) {
             self.resume(now);
         }
-        if due(self.ids.recent().next_deadline()) {
-            self.ids.recent_mut().expire(now);
+        if self.ids.recent().next_deadline().is_some_and(|expiry| expiry <= now.wall) {
+            self.ids.recent_mut().expire(now.wall);
         }
         if due(self.copies.deadline()) {
-            self.review_copies(now);
+            self.review_copies(now.steady);
         }
         if due(self.flow.deadline()) {
             self.flow.pause();
@@ -500,28 +505,21 @@ impl Stream {
             let is_copied = self.replica_status().readers == QueueReaders::Copies;
             let Stream { replication, store, last_sequence, .. } = self;
             let is_due = |job| is_copied || replication.has_removed(job, store, *last_sequence);
-            self.confirmations.sweep(is_due, &self.context.memory, &mut self.outbox, now);
+            self.confirmations.sweep(is_due, &self.context.memory, &mut self.outbox, now.steady);
         }
         let (atomic, mut cx) = self.atomic_and_context();
         atomic.expire(&mut cx, now);
-        self.fast.expire(now);
+        self.fast.expire(now.steady);
         if due(self.sourcing.next_deadline()) {
             self.tick_sourcing(now);
         }
         self.settle(now);
     }
 
-    /// Shifts all deadlines after a step of the wall clock.
+    /// Adjusts expiry, schedules and the duplicate window after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.store.notify(move |store| store.clock_stepped(step));
         self.ids.recent_mut().clock_stepped(step);
-        self.atomic.clock_stepped(step);
-        self.fast.clock_stepped(step);
-        self.sourcing.clock_stepped(step);
-        self.failure.clock_stepped(step);
-        self.flow.clock_stepped(step);
-        self.copies.clock_stepped(step);
-        self.confirmations.clock_stepped(step);
     }
 
     /// The current configuration.
@@ -578,7 +576,7 @@ impl Stream {
     }
 
     /// Takes the store back after the slow work.
-    pub fn take_back_store(&mut self, lease: &StoreLease, now: Timestamp) {
+    pub fn take_back_store(&mut self, lease: &StoreLease, now: Now) {
         self.store.take_back(lease);
         self.end_truncation();
         self.drain_store();
@@ -679,7 +677,7 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error.
-    pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    pub fn start_stop(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>> {
         // A partly stored batch must be stored completely.
         while self.atomic.is_storing() {
             self.prefetch.allow_one_load();
@@ -691,7 +689,7 @@ impl Stream {
         self.atomic.clear();
         self.fast.clear();
         self.sourcing.stop(&mut self.outbox);
-        let stopped = self.store.with(|store| store.start_stop(now));
+        let stopped = self.store.with(|store| store.start_stop(now.wall));
         self.drain_store();
         stopped
     }
@@ -701,9 +699,9 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error.
-    pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    pub fn start_delete(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
-            self.advise(Action::Delete, now);
+            self.advise(Action::Delete, now.wall);
             self.sourcing.delete_consumers(&self.config, &self.context, &mut self.outbox, now);
         }
 

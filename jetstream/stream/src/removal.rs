@@ -10,7 +10,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::LARGE;
 use jetstream_store::{Access, BulkCause, PurgeRequest, Store, StoreEffect};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The result of purging a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -113,7 +113,7 @@ impl Stream {
         &mut self,
         sequence: StreamSequence,
         removed: StoreResult<bool>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         self.settle(now);
         match removed {
@@ -150,7 +150,7 @@ impl Stream {
         &mut self,
         request: PurgeRequest,
         purged: PurgedStore,
-        now: Timestamp,
+        now: Now,
     ) -> Result<u64, ApiError> {
         self.epochs.record_purged_ahead(purged.last_before, &self.config, &mut self.store);
         let purged = self.store_purged(request, purged);
@@ -170,7 +170,7 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error.
-    pub fn purge_all(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub fn purge_all(&mut self, now: Now) -> StoreResult<()> {
         let below = self.last_sequence.next();
         let request = PurgeRequest { filter: SubjectFilter::All, below, keep: 0 };
         if self.config.storage == StorageType::Memory && self.store.fast_state().messages < LARGE {
@@ -286,16 +286,16 @@ impl Stream {
     }
 
     /// Completes a deferred purge.
-    pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
+    pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Now) {
         if let Err(error) = self.store_purged(request.clone(), purged) {
             if self.is_replicated() {
                 // If the purge were skipped, this replica would keep messages that the other
                 // replicas have purged.
                 self.rollups.retry_first(request);
-                self.failure.retry_later(now);
+                self.failure.retry_later(now.steady);
             } else if error.is_passing() {
                 self.rollups.retry_on_resume(request);
-                self.failure.retry_later(now);
+                self.failure.retry_later(now.steady);
             }
             self.store_failed(error);
         }

@@ -18,7 +18,7 @@ use jetstream_api::guarantees::ReadConsistency;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::flow::Flow;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 
 impl Stream {
     /// Whether messages are removed when consumers have acknowledged them.
@@ -27,16 +27,16 @@ impl Stream {
     }
 
     /// Records that new messages are being proposed or synced, together with all deferred work.
-    pub fn record_flow(&mut self, now: Timestamp) {
+    pub fn record_flow(&mut self, now: Now) {
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         if self.config.retention == RetentionPolicy::WorkQueue && !is_strong {
-            self.flow.record(now);
+            self.flow.record(now.steady);
         }
     }
 
     /// Returns the time until which work may wait for the next message, or `None` without a steady
     /// flow.
-    pub fn flow_deadline(&self) -> Option<Timestamp> {
+    pub fn flow_deadline(&self) -> Option<Instant> {
         self.flow.deadline()
     }
 
@@ -108,7 +108,7 @@ impl Stream {
         &mut self,
         sequence: StreamSequence,
         is_needed: impl FnOnce(&[u8]) -> bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<bool> {
         if !self.removes_acknowledged() || sequence < self.store.fast_state().first_seq {
             return Ok(false);
@@ -138,11 +138,7 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error.
-    pub fn acknowledged_by_all(
-        &mut self,
-        sequence: StreamSequence,
-        now: Timestamp,
-    ) -> StoreResult<bool> {
+    pub fn acknowledged_by_all(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<bool> {
         if !self.removes_acknowledged() || sequence.is_zero() || self.keeps_all() {
             return Ok(false);
         }

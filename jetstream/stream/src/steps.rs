@@ -23,7 +23,7 @@ use jetstream_store::Access;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::borrow::Cow;
 
 /// The maximum number of expired messages, delete markers and scheduled messages that one step
@@ -60,7 +60,7 @@ impl Stream {
 
     /// Does the next step of the remaining work. Returns the outcome of a publish, if this step has
     /// completed the publish.
-    pub fn next_step(&mut self, now: Timestamp) -> Option<PublishOutcome> {
+    pub fn next_step(&mut self, now: Now) -> Option<PublishOutcome> {
         self.prefetch.start_step();
 
         let published = match self.lookup.take_suspended() {
@@ -145,7 +145,7 @@ impl Stream {
     /// and publishing delete markers and scheduled messages. Every entry point that can cause such
     /// requests calls this function last. Storing a message here causes no further requests,
     /// because only timers trigger them.
-    pub(super) fn settle(&mut self, now: Timestamp) {
+    pub(super) fn settle(&mut self, now: Now) {
         self.drain_store();
         // No other write may come between the messages of an atomic batch.
         let mut left = if self.atomic.is_storing() { 0 } else { MAX_SETTLED_PER_TURN };

@@ -23,7 +23,7 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::schedules::{MIN_INTERVAL, ScheduleEvent};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 pub(super) use timer_queue::TimerQueue;
 
 impl Stream {
@@ -33,7 +33,7 @@ impl Stream {
         &mut self,
         message: InboundMessage,
         cause: &Cause,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         // A replica on a Go server applies the stream's subject transform to a marker a second
         // time. If that changes the subject, the replica would keep the expired message and remove
@@ -61,10 +61,10 @@ impl Stream {
 
     /// Handles a message that was not stored because no consumer wants it. If a schedule has
     /// published the message, the schedule still advances.
-    pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
+    pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Now) {
         if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
             let event = ScheduleEvent::Skipped(header.clone());
-            self.store.notify(move |store| store.record_schedule_event(event, now));
+            self.store.notify(move |store| store.record_schedule_event(event, now.wall));
         }
     }
 }

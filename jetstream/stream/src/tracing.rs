@@ -12,7 +12,7 @@ use jetstream_api::error::ErrorKind;
 use jetstream_api::headers;
 use jetstream_api::message::TraceOutcome;
 use jetstream_api::stream::publish_headers::PublishHeaders;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 pub(super) use trace::Trace;
 use trace::outcome;
 
@@ -20,7 +20,7 @@ impl Stream {
     /// Like [`start_publish`](Stream::start_publish), for a traced message. Call
     /// [`take_traced`](Stream::take_traced) for the outcome. If `only` is set, the message is
     /// traced but not stored, and the publisher gets a reply only for an error.
-    pub fn start_traced(&mut self, mut message: InboundMessage, only: bool, now: Timestamp) {
+    pub fn start_traced(&mut self, mut message: InboundMessage, only: bool, now: Now) {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
         }
@@ -70,7 +70,7 @@ impl Stream {
         &mut self,
         message: InboundMessage,
         only: bool,
-        now: Timestamp,
+        now: Now,
     ) -> TraceOutcome {
         let header = message.header.clone();
         let reply = message.reply.clone();

@@ -3,8 +3,7 @@
 //! Invariant: a retry is scheduled if and only if one of the errors is transient.
 
 use jetstream_store::error::StoreError;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,7 +14,7 @@ pub(super) struct WriteFailure {
     error: Option<StoreError>,
     refusal: Option<(StoreError, u64)>,
     /// The time of the next retry. If unset, the retry is due immediately.
-    retry_at: Option<Timestamp>,
+    retry_at: Option<Instant>,
 }
 
 impl WriteFailure {
@@ -39,18 +38,14 @@ impl WriteFailure {
     }
 
     /// When to check whether a transient error has cleared.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         let is_transient =
             self.error().is_some_and(StoreError::is_passing) || self.refusal.is_some();
-        is_transient.then(|| self.retry_at.unwrap_or(Timestamp::ZERO))
+        is_transient.then(|| self.retry_at.unwrap_or(Instant::EARLIEST))
     }
 
-    pub(super) fn retry_later(&mut self, now: Timestamp) {
+    pub(super) fn retry_later(&mut self, now: Instant) {
         self.retry_at = Some(now.saturating_add(RETRY_INTERVAL));
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.retry_at);
     }
 }
 
@@ -64,8 +59,8 @@ mod tests {
         failure.set_error(Some(StoreError::CorruptState));
         assert_eq!(failure.deadline(), None);
         failure.set_error(Some(StoreError::NoSpace("full".to_owned())));
-        assert_eq!(failure.deadline(), Some(Timestamp::ZERO));
-        failure.retry_later(Timestamp::from_seconds(5));
-        assert_eq!(failure.deadline(), Some(Timestamp::from_seconds(6)));
+        assert_eq!(failure.deadline(), Some(Instant::EARLIEST));
+        failure.retry_later(Instant::from_seconds(5));
+        assert_eq!(failure.deadline(), Some(Instant::from_seconds(6)));
     }
 }

@@ -1,14 +1,15 @@
 //! Steps of the wall clock.
 //!
-//! Messages carry wall-clock timestamps, so the engine uses the wall clock. An operator or NTP may
-//! step that clock, but timers must keep their duration. So the driver compares it with a monotonic
-//! clock ([`WallClock`]) and shifts all running timers after a step ([`ClockStep`]).
+//! An operator or NTP may step the wall clock. Timers are [`Instant`]s and do not notice that. But
+//! an engine also keeps some [`Timestamp`]s that it compares with the current time, because they are
+//! stored, replicated or reported. So the driver compares the two clocks ([`WallClock`]), and tells
+//! the engine of each step ([`ClockStep`]).
 
-use crate::time::Timestamp;
+use crate::time::{Instant, Now, Timestamp};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-/// Smaller differences are drift between the two clocks, too small to affect deadlines.
+/// Smaller differences are drift between the two clocks, which is reported once it adds up to this.
 const SMALLEST_STEP: Duration = Duration::from_millis(250);
 
 /// The difference up to which two clocks of a cluster count as agreeing. A server's clock can seem
@@ -41,19 +42,23 @@ impl Default for ClockCorrection {
 
 impl ClockCorrection {
     const UNKNOWN: i64 = i64::MIN;
+    const ORIGIN: Instant = Instant::from_nanos(0);
 
     /// Records the time on which most servers agree, if any, at the monotonic time `steady`.
-    pub fn set_agreed(&self, agreed: Option<Timestamp>, steady: Duration) {
-        let origin = agreed.map_or(Self::UNKNOWN, |time| time.saturating_sub(steady).nanos());
+    pub fn set_agreed(&self, agreed: Option<Timestamp>, steady: Instant) {
+        let origin = agreed
+            .map_or(Self::UNKNOWN, |wall| Now { wall, steady }.timestamp_of(Self::ORIGIN).nanos());
         self.agreed_origin.store(origin, Ordering::Relaxed);
     }
 
-    /// Returns the time to use while the wall clock shows `wall`, at the monotonic time `steady`.
-    pub fn apply(&self, wall: Timestamp, steady: Duration) -> Timestamp {
+    /// Returns the time to use while the server's clocks show `now`.
+    pub fn apply(&self, now: Now) -> Now {
+        let Now { wall, steady } = now;
         let moved = |offset: i64| Timestamp::from_nanos(wall.nanos().saturating_add(offset));
         let origin = self.agreed_origin.load(Ordering::Relaxed);
         let before = self.offset.load(Ordering::Relaxed);
-        let agreed = Timestamp::from_nanos(origin).saturating_add(steady);
+        let agreed =
+            Now { wall: Timestamp::from_nanos(origin), steady: Self::ORIGIN }.timestamp_of(steady);
 
         // A correction ends at a smaller difference than it begins, so that a clock near the limit
         // does not step back and forth.
@@ -68,7 +73,7 @@ impl ClockCorrection {
         if offset != before {
             self.offset.store(offset, Ordering::Relaxed);
         }
-        moved(offset)
+        Now { wall: moved(offset), steady }
     }
 }
 
@@ -90,8 +95,8 @@ pub struct ClockStep {
 }
 
 impl ClockStep {
-    /// Shifts times by the size of the clock step. Use this for times that matter only relative to
-    /// the current time, such as the start or the end of a timeout.
+    /// Shifts times by the size of the clock step. Use this for timestamps whose distance from the
+    /// current time must not change, such as the time of a consumer's last delivery.
     pub fn shift<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
         for time in times {
             *time = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
@@ -115,6 +120,11 @@ impl ClockStep {
         }
     }
 
+    /// Returns how far the clock was set forward, in nanoseconds, or back if negative.
+    pub fn nanos(self) -> i64 {
+        self.nanos
+    }
+
     /// Shifts deadlines if the clock was set back, and leaves them unchanged if it was set forward.
     /// Use this for deadlines that may depend on absolute time, such as message expiry. Firing
     /// early is harmless, because the handler checks again.
@@ -125,26 +135,47 @@ impl ClockStep {
     }
 }
 
+impl Now {
+    /// Sets the wall clock of a simulation to `wall`, and returns the step for its engines.
+    pub fn set_wall(&mut self, wall: Timestamp) -> ClockStep {
+        let nanos = wall.nanos().saturating_sub(self.wall.nanos());
+        self.wall = wall;
+        ClockStep { nanos, now: wall }
+    }
+}
+
 /// Detects steps of the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct WallClock {
-    wall: Timestamp,
-    steady: Duration,
+    last: Now,
+    /// The sum of the differences that were too small to report, in nanoseconds.
+    drift: i64,
 }
 
 impl WallClock {
-    /// Starts from the current wall and monotonic times.
-    pub fn new(wall: Timestamp, steady: Duration) -> WallClock {
-        WallClock { wall, steady }
+    /// Starts from the current time.
+    pub fn new(now: Now) -> WallClock {
+        WallClock { last: now, drift: 0 }
     }
 
-    /// Takes the current wall and monotonic times. Returns the step since the last call, if any.
-    pub fn look(&mut self, wall: Timestamp, steady: Duration) -> Option<ClockStep> {
-        let expected = self.wall.saturating_add(steady.saturating_sub(self.steady));
-        *self = WallClock { wall, steady };
-        let step = wall.nanos().saturating_sub(expected.nanos());
-        let is_step = u128::from(step.unsigned_abs()) >= SMALLEST_STEP.as_nanos();
-        is_step.then_some(ClockStep { nanos: step, now: wall })
+    /// Takes the current time. Returns the step since the last call, if any.
+    ///
+    /// Drift that has added up is also returned as a step. Otherwise, a timer for a distant
+    /// timestamp, such as a message's expiry, would be late by all the drift until then.
+    pub fn look(&mut self, now: Now) -> Option<ClockStep> {
+        let is_step = |nanos: i64| u128::from(nanos.unsigned_abs()) >= SMALLEST_STEP.as_nanos();
+        let expected = self.last.timestamp_of(now.steady);
+        self.last = now;
+
+        let mut nanos = now.wall.nanos().saturating_sub(expected.nanos());
+        if !is_step(nanos) {
+            self.drift += nanos;
+            if !is_step(self.drift) {
+                return None;
+            }
+            nanos = std::mem::take(&mut self.drift);
+        }
+        Some(ClockStep { nanos, now: now.wall })
     }
 }
 
@@ -166,9 +197,9 @@ mod tests {
             (Some(1_000), 100, 1_000),
             (None, 100, 100),
         ] {
-            let steady = Duration::from_secs(7);
+            let steady = Instant::from_seconds(7);
             correction.set_agreed(agreed.map(Timestamp::from_seconds), steady);
-            let time = correction.apply(Timestamp::from_seconds(wall), steady);
+            let time = correction.apply(Now { wall: Timestamp::from_seconds(wall), steady }).wall;
             assert_eq!(time, Timestamp::from_seconds(used), "{agreed:?}, {wall}");
         }
     }
@@ -177,14 +208,27 @@ mod tests {
         ClockStep { nanos: seconds * 1_000_000_000, now: Timestamp::from_seconds(to) }
     }
 
+    fn at(wall_seconds: i64, steady_millis: i64) -> Now {
+        let steady = Instant::from_nanos(steady_millis * 1_000_000);
+        Now { wall: Timestamp::from_seconds(wall_seconds), steady }
+    }
+
+    #[test]
+    fn drift_is_reported_once_it_adds_up_to_a_step() {
+        let mut clock = WallClock::new(at(1000, 0));
+        assert_eq!(clock.look(at(1001, 900)), None);
+        assert_eq!(clock.look(at(1002, 1_800)), None);
+        assert_eq!(clock.look(at(1003, 2_700)).map(ClockStep::nanos), Some(300_000_000));
+        assert_eq!(clock.look(at(1004, 3_600)), None);
+    }
+
     #[test]
     fn a_clock_step_is_distinguished_from_elapsed_time() {
-        let (wall, ms) = (Timestamp::from_seconds, Duration::from_millis);
-        let mut clock = WallClock::new(wall(1000), ms(5_000));
-        assert_eq!(clock.look(wall(1002), ms(7_100)), None, "it runs a little slower");
-        assert_eq!(clock.look(wall(-2598), ms(7_100)), Some(step(-3_600, -2598)));
-        assert_eq!(clock.look(wall(-2597), ms(8_100)), None);
-        assert_eq!(clock.look(wall(-2000), ms(8_100)), Some(step(597, -2000)));
+        let mut clock = WallClock::new(at(1000, 5_000));
+        assert_eq!(clock.look(at(1002, 7_100)), None, "it runs a little slower");
+        assert_eq!(clock.look(at(-2598, 7_100)), Some(step(-3_600, -2598)));
+        assert_eq!(clock.look(at(-2597, 8_100)), None);
+        assert_eq!(clock.look(at(-2000, 8_100)), Some(step(597, -2000)));
     }
 
     #[test]

@@ -5,8 +5,7 @@
 //! intervals. A pause that exceeds the waiting time of deferred work therefore does not end the
 //! flow.
 
-use super::clock::ClockStep;
-use super::time::Timestamp;
+use super::time::Instant;
 use std::time::Duration;
 
 /// How long deferred work waits for the next write, counted from the previous write.
@@ -18,14 +17,14 @@ const STEADY_AFTER: Duration = Duration::from_secs(1);
 /// The current run of writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Flow {
-    first: Timestamp,
-    last: Timestamp,
+    first: Instant,
+    last: Instant,
     is_steady: bool,
 }
 
 impl Flow {
     /// Records a write. After a pause of a second, the write begins a new flow.
-    pub fn record(&mut self, now: Timestamp) {
+    pub fn record(&mut self, now: Instant) {
         let continues = now.saturating_since(self.last) < STEADY_AFTER;
         self.first = if continues { self.first.min(now) } else { now };
         self.last = now;
@@ -38,18 +37,13 @@ impl Flow {
     }
 
     /// Returns when deferred work is due unless another write comes; `None` if no work may wait.
-    pub fn deadline(&self) -> Option<Timestamp> {
+    pub fn deadline(&self) -> Option<Instant> {
         self.is_steady.then(|| self.last.saturating_add(MAX_WAIT))
     }
 
     /// Stops deferring work until the next write is recorded. Call this at the [`Flow::deadline`].
     pub fn pause(&mut self) {
         self.is_steady = false;
-    }
-
-    /// Shifts the times after a step of the wall clock.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.first, &mut self.last]);
     }
 }
 
@@ -59,7 +53,7 @@ mod tests {
 
     #[test]
     fn traffic_counts_as_steady_after_one_second_and_stays_steady_across_a_short_pause() {
-        let at = |millis: i64| Timestamp::from_nanos((60_000 + millis) * 1_000_000);
+        let at = |millis: i64| Instant::from_nanos((60_000 + millis) * 1_000_000);
         let mut flow = Flow::default();
         for millis in [100, 300, 900, 1_099] {
             flow.record(at(millis));

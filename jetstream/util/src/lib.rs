@@ -2,11 +2,11 @@
 //!
 //! ```
 //! use jetstream_util::random::Random;
-//! use jetstream_util::time::Timestamp;
+//! use jetstream_util::time::Instant;
 //! use std::time::Duration;
 //! assert_eq!(Random::new(7).id(), Random::new(7).id());
 //!
-//! let start = Timestamp::from_seconds(1_700_000_000);
+//! let start = Instant::from_seconds(5);
 //! let deadline = start.saturating_add(Duration::from_secs(30));
 //! assert_eq!(deadline.saturating_since(start), Duration::from_secs(30));
 //! ```

@@ -1,9 +1,12 @@
-//! Points in time, as the stores and the JSON of JetStream represent them.
+//! Points in time: on the wall clock for what is stored or sent, on a monotonic clock for timers.
+//!
+//! An engine is given both times as a [`Now`]. Timeouts, back-offs and ages are [`Instant`]s, which
+//! a step of the wall clock does not affect.
 //!
 //! [`Timestamp`] is the time in message records: signed nanoseconds since the Unix epoch.
 //! [`DateTime`] is a time that an operator or client wrote in RFC 3339 form. It has a wider range
 //! than 64-bit nanoseconds and keeps its zone offset, so that a configuration is written back as it
-//! was read. Neither type reads a clock.
+//! was read. None of these types reads a clock.
 
 use jiff::{SignedDuration, civil};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -125,6 +128,116 @@ impl fmt::Debug for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Timestamp({})", self.nanos())
     }
+}
+
+/// A time of the driver's monotonic clock, whose origin is arbitrary.
+///
+/// An instant means nothing to another process, so it is never stored or sent. Only a [`Now`]
+/// relates it to a [`Timestamp`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Instant(
+    /// The nanoseconds since the origin. Only the representation is that of a timestamp.
+    Timestamp,
+);
+
+const _: () = assert!(size_of::<Option<Instant>>() == size_of::<i64>());
+
+impl Instant {
+    /// A time long before every reading of the clock. As a deadline, it is due at once.
+    pub const EARLIEST: Instant = Instant::from_nanos(i64::MIN);
+
+    /// Returns the time `nanos` nanoseconds after the origin.
+    pub const fn from_nanos(nanos: i64) -> Self {
+        Instant(Timestamp::from_nanos(nanos))
+    }
+
+    /// Returns the time `seconds` after the origin.
+    pub const fn from_seconds(seconds: i64) -> Self {
+        Instant(Timestamp::from_seconds(seconds))
+    }
+
+    /// This time moved forward, saturating.
+    #[inline]
+    pub fn saturating_add(self, by: Duration) -> Self {
+        Instant(self.0.saturating_add(by))
+    }
+
+    /// This time moved backward, saturating.
+    #[inline]
+    pub fn saturating_sub(self, by: Duration) -> Self {
+        Instant(self.0.saturating_sub(by))
+    }
+
+    /// Returns the time elapsed since `earlier`, or zero if this time is not later.
+    #[inline]
+    pub fn saturating_since(self, earlier: Instant) -> Duration {
+        self.0.saturating_since(earlier.0)
+    }
+}
+
+impl Default for Instant {
+    fn default() -> Self {
+        Instant::EARLIEST
+    }
+}
+
+impl fmt::Debug for Instant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Instant({})", self.0.nanos())
+    }
+}
+
+/// The current time on both clocks, as a driver passes it to an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Now {
+    /// The time for messages, files, API replies, expiry, schedules and pauses.
+    pub wall: Timestamp,
+    /// The time for timers.
+    pub steady: Instant,
+}
+
+impl Now {
+    /// [`Timestamp::ZERO`] and [`Instant::EARLIEST`], for a call whose result does not depend on
+    /// the time.
+    pub const ZERO: Now = Now { wall: Timestamp::ZERO, steady: Instant::EARLIEST };
+
+    /// Starts a monotonic clock at the time `wall`, for a simulation or for a program that runs no
+    /// timers. Later times must be derived from the result.
+    pub const fn from_wall(wall: Timestamp) -> Now {
+        Now { wall, steady: Instant(wall) }
+    }
+
+    /// Like [`Now::from_wall`], at `seconds` after the Unix epoch.
+    pub const fn from_seconds(seconds: i64) -> Now {
+        Now::from_wall(Timestamp::from_seconds(seconds))
+    }
+
+    /// Both clocks moved forward, saturating.
+    pub fn saturating_add(self, by: Duration) -> Now {
+        Now { wall: self.wall.saturating_add(by), steady: self.steady.saturating_add(by) }
+    }
+
+    /// Both clocks moved forward to `deadline`, unless the deadline has passed.
+    pub fn advanced_to(self, deadline: Instant) -> Now {
+        self.saturating_add(deadline.saturating_since(self.steady))
+    }
+
+    /// Returns the instant at which the wall clock shows `time`, provided that it is not stepped.
+    #[inline]
+    pub fn instant_of(self, time: Timestamp) -> Instant {
+        Instant(translate(time, self.wall, self.steady.0))
+    }
+
+    /// Returns the time of `instant` on the wall clock, as that clock is set now.
+    pub fn timestamp_of(self, instant: Instant) -> Timestamp {
+        translate(instant.0, self.steady.0, self.wall)
+    }
+}
+
+/// Returns the time that is as far from `to` as `time` is from `from`, saturating.
+#[inline]
+fn translate(time: Timestamp, from: Timestamp, to: Timestamp) -> Timestamp {
+    Timestamp::from_nanos(time.nanos().saturating_sub(from.nanos()).saturating_add(to.nanos()))
 }
 
 /// A text that is not a time with a zone.
@@ -383,6 +496,20 @@ mod tests {
         assert!(timestamps.is_sorted());
         assert_eq!(timestamps.map(Timestamp::nanos), nanos);
         assert_eq!(Timestamp::from_nanos(i64::MIN), timestamps[0]);
+    }
+
+    #[test]
+    fn a_pair_converts_between_its_clocks() {
+        let now = Now { wall: Timestamp::from_seconds(1_000), steady: Instant::from_seconds(5) };
+        for (wall, steady) in [(1_000, 5), (1_030, 35), (900, -95)] {
+            let (wall, steady) = (Timestamp::from_seconds(wall), Instant::from_seconds(steady));
+            assert_eq!(now.instant_of(wall), steady);
+            assert_eq!(now.timestamp_of(steady), wall);
+        }
+        assert!(now.instant_of(Timestamp::ZERO) < now.steady);
+        assert!(now.instant_of(Timestamp::from_nanos(i64::MAX)) > now.steady);
+        assert_eq!(now.advanced_to(Instant::EARLIEST), now);
+        assert_eq!(now.advanced_to(Instant::from_seconds(7)).wall, Timestamp::from_seconds(1_002));
     }
 
     proptest! {

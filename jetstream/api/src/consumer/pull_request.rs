@@ -1,6 +1,6 @@
 //! Parsing of pull requests.
 
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use parser::compat::json_read;
 use parser::compat::json_read::{INT, JsonError, Kind, Value};
 use std::time::Duration;
@@ -170,8 +170,10 @@ impl PullRequest {
     }
 
     /// Returns when the request expires, if it is received at `now`.
-    pub fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
-        self.expires.map(|nanos| Timestamp::from_nanos(now.nanos().saturating_add(nanos)))
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.expires.map(|nanos| {
+            now.saturating_add(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
+        })
     }
 }
 

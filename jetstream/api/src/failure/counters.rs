@@ -8,7 +8,7 @@
 use super::Failure;
 use crate::error::{ApiError, ErrorKind};
 use crate::problem::Finding;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// A problem begins when this share of the recent attempts has failed. A worker that postpones each
@@ -45,12 +45,12 @@ struct Counter {
     /// The weights of the failures and successes of the current period and its history.
     failed: f64,
     succeeded: f64,
-    period_start: Option<Timestamp>,
+    period_start: Option<Instant>,
     /// The last check that found new failures.
-    last_failure: Timestamp,
+    last_failure: Instant,
     /// The current series of checks that found new failures while the share stayed high: the time
     /// of the first check, and the number of checks.
-    streak: Option<(Timestamp, u32)>,
+    streak: Option<(Instant, u32)>,
     is_relieved: bool,
     is_problem: bool,
 }
@@ -100,7 +100,7 @@ impl Counters {
 
     /// Evaluates the counts, and returns the problems without their location. The caller must call
     /// this every few seconds, because a failure gets the time of the next check.
-    pub fn check(&mut self, now: Timestamp) -> Vec<Finding> {
+    pub fn check(&mut self, now: Instant) -> Vec<Finding> {
         self.0.retain_mut(|counter| counter.check(now));
         self.0.iter().filter(|counter| counter.is_problem).map(Counter::finding).collect()
     }
@@ -137,7 +137,7 @@ impl Counter {
             failed: 0.0,
             succeeded: 0.0,
             period_start: None,
-            last_failure: Timestamp::ZERO,
+            last_failure: Instant::EARLIEST,
             streak: None,
             is_relieved: false,
             is_problem: false,
@@ -145,7 +145,7 @@ impl Counter {
     }
 
     /// Incorporates the new counts. Returns `false` if the last failure is too long ago to matter.
-    fn check(&mut self, now: Timestamp) -> bool {
+    fn check(&mut self, now: Instant) -> bool {
         let (_, rule, _) = self.failure.description();
         let new_failures = std::mem::take(&mut self.new_failures);
         self.total = self.total.saturating_add(new_failures);
@@ -153,7 +153,9 @@ impl Counter {
         self.succeeded += std::mem::take(&mut self.new_successes) as f64;
 
         // The clock may have been set back.
-        self.last_failure = if new_failures > 0 { now } else { self.last_failure.min(now) };
+        if new_failures > 0 {
+            self.last_failure = now;
+        }
         let kept = if self.is_relieved { KEPT_AFTER_RELIEF } else { rule.kept };
         if now.saturating_since(self.last_failure) >= kept {
             return false;
@@ -164,13 +166,13 @@ impl Counter {
         } else if new_failures > 0 {
             let (since, checks) = self.streak.unwrap_or((now, 0));
             let checks = checks.saturating_add(1);
-            self.streak = Some((since.min(now), checks));
+            self.streak = Some((since, checks));
             let lasts = checks >= LASTING_CHECKS && now.saturating_since(since) >= LASTING_TIME;
             self.is_problem |=
                 self.failed >= f64::from(rule.min_count) && (lasts || !rule.must_last);
         }
 
-        let period_start = self.period_start.map_or(now, |start| start.min(now));
+        let period_start = self.period_start.unwrap_or(now);
         self.period_start = Some(period_start);
         if now.saturating_since(period_start) >= PERIOD {
             self.end_period(now);
@@ -178,7 +180,7 @@ impl Counter {
         true
     }
 
-    fn end_period(&mut self, now: Timestamp) {
+    fn end_period(&mut self, now: Instant) {
         if self.share() < ENDS_BELOW_SHARE {
             self.is_problem = false;
             self.total = 0;
@@ -225,7 +227,7 @@ mod tests {
             let (failures, successes) = load(second);
             counters.add(failure, failures);
             counters.add_successes(failure, successes);
-            let is_listed = !counters.check(Timestamp::from_seconds(second)).is_empty();
+            let is_listed = !counters.check(Instant::from_seconds(second)).is_empty();
             if is_listed != (changes.len() % 2 == 1) {
                 changes.push(second);
             }
@@ -262,8 +264,8 @@ mod tests {
             counters.add(Failure::StreamLimit, 1);
             counters.relieve(Failure::StreamLimit);
             counters.add(Failure::StreamLimit, fails_again.into());
-            assert_eq!(counters.check(Timestamp::ZERO).len(), 1);
-            let later = Timestamp::ZERO.saturating_add(KEPT_AFTER_RELIEF);
+            assert_eq!(counters.check(Instant::EARLIEST).len(), 1);
+            let later = Instant::EARLIEST.saturating_add(KEPT_AFTER_RELIEF);
             assert_eq!(counters.check(later).len(), listed);
         }
     }
@@ -276,7 +278,7 @@ mod tests {
         ] {
             let mut counters = Counters::default();
             counters.add_error(Failure::StreamLimit, &error);
-            let findings = counters.check(Timestamp::ZERO);
+            let findings = counters.check(Instant::EARLIEST);
             assert!(findings[0].cause.ends_with(end), "{findings:?}");
         }
     }

@@ -25,7 +25,7 @@ use jetstream_disk::{DiskFile, DiskJob, OpenMode, SharedDisk};
 use jetstream_store::file::audit::Verdict;
 use jetstream_store::file::encryption::AssetKey;
 use jetstream_store::file::record::NamedHash;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 use std::io;
 use std::path::Path;
@@ -62,7 +62,7 @@ pub(super) struct ChangeLog {
     unwritten: Option<Changes>,
     saving: InFlightChanges,
     /// When `o.dat` must be written next, if the log has changes that `o.dat` lacks.
-    pub(super) state_due: Option<Timestamp>,
+    pub(super) state_due: Option<Instant>,
     /// The position in [`FILES`] of the file that takes records.
     current: usize,
     /// The file that takes records, if the file exists.
@@ -146,13 +146,13 @@ impl ChangeLog {
             replayed.encoded_at = changes.encoded_at.or(replayed.encoded_at);
             changes.apply_to(state.get_or_insert_default());
             *current = record.version;
-            log.state_due = Some(Timestamp::ZERO);
+            log.state_due = Some(Instant::EARLIEST);
         }
 
         let is_current = version == Some(log.version);
         log.is_spoiled |= log.file.is_some() && !is_current;
         if log.is_spoiled {
-            log.state_due = Some(Timestamp::ZERO);
+            log.state_due = Some(Instant::EARLIEST);
         } else if is_current {
             log.unwritten = Some(Changes::since(state.as_ref().unwrap_or(&Default::default())));
         }

@@ -23,7 +23,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::disk_error;
 use jetstream_store::file::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use jetstream_store::file::record::NamedHash;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Instant, Now, Timestamp};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -174,7 +174,7 @@ impl ConsumerFiles {
         if directory.commit < self.directory.commit {
             // A synced record must not depend on earlier writes that are not durable.
             self.log.require_state();
-            self.log.state_due = self.log.state_due.map(|_| Timestamp::ZERO);
+            self.log.state_due = self.log.state_due.map(|_| Instant::EARLIEST);
         }
         self.directory = directory;
     }
@@ -471,10 +471,10 @@ impl ConsumerFiles {
         &mut self,
         state: &ConsumerState,
         durable: Option<StreamSequence>,
-        now: Timestamp,
+        now: Now,
     ) -> bool {
         let Some((from, changes)) = self.log.take_changes() else { return false };
-        let Some(plain) = changes.encode(state, durable, now) else { return false };
+        let Some(plain) = changes.encode(state, durable, now.wall) else { return false };
         if let Some(first) = &mut self.first {
             // The record depends on `o.dat`, which therefore must not be written in place again.
             first.is_fresh = false;
@@ -484,7 +484,7 @@ impl ConsumerFiles {
             return false;
         }
 
-        let due = now.saturating_add(self.state_delay(state));
+        let due = now.steady.saturating_add(self.state_delay(state));
         self.log.state_due = Some(self.log.state_due.map_or(due, |known| known.min(due)));
         true
     }

@@ -28,8 +28,8 @@ use jetstream_api::config::ConsumerConfig;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_disk::{DiskJob, is_file_name};
 use jetstream_store::error::{StoreError, StoreResult};
-use jetstream_util::clock::{ClockStep, offset_from};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::clock::offset_from;
+use jetstream_util::time::{DateTime, Instant, Now, Timestamp};
 use run::DeliveryRun;
 use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub struct ConsumerStore {
     /// Whether the state was set explicitly or read from the files.
     was_set: bool,
     /// When the next write may happen.
-    write_from: Timestamp,
+    write_from: Instant,
     closed: bool,
 }
 
@@ -100,7 +100,7 @@ impl ConsumerStore {
             return Err(StoreError::BadConsumerConfig);
         }
         let (files, state) = open(&config)?;
-        let write_from = Timestamp::ZERO;
+        let write_from = Instant::EARLIEST;
         Ok(ConsumerStore {
             config,
             was_set: state.is_some(),
@@ -349,7 +349,7 @@ impl ConsumerStore {
     pub fn update_config(&mut self, config: ConsumerConfig) -> StoreResult<()> {
         self.check_open()?;
         self.config = config;
-        self.write_from = Timestamp::ZERO;
+        self.write_from = Instant::EARLIEST;
         match &mut self.files {
             Some(files) => files.change_meta(&self.config),
             None => Ok(()),
@@ -364,7 +364,7 @@ impl ConsumerStore {
 
     /// Returns the time at which [`ConsumerStore::start_write`] is next due. Returns `None` if
     /// `o.dat` is current, or while a write is in progress.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         if self.closed || self.is_writing() {
             None
         } else if self.has_changes() {
@@ -375,23 +375,17 @@ impl ConsumerStore {
     }
 
     /// Returns when `o.dat` is to be written, if it lacks changes that the log has.
-    fn state_due(&self) -> Option<Timestamp> {
+    fn state_due(&self) -> Option<Instant> {
         self.files.as_ref()?.log.state_due
     }
 
-    fn is_state_due(&self, now: Timestamp) -> bool {
+    fn is_state_due(&self, now: Instant) -> bool {
         self.state_due().is_some_and(|due| due <= now)
     }
 
     /// Whether a write would start at `now` if it were [hurried](ConsumerStore::hurry).
-    pub fn can_hurry(&self, now: Timestamp) -> bool {
+    pub fn can_hurry(&self, now: Instant) -> bool {
         self.next_deadline().is_some() && (self.has_changes() || self.is_state_due(now))
-    }
-
-    /// Shifts the time of the next write after a step of the wall clock.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.write_from]);
-        step.shift(self.files.as_mut().and_then(|files| files.log.state_due.as_mut()));
     }
 
     /// Whether the state is kept in files.
@@ -428,23 +422,23 @@ impl ConsumerStore {
 
     /// Makes the next write due at once.
     pub fn hurry(&mut self) {
-        self.write_from = Timestamp::ZERO;
+        self.write_from = Instant::EARLIEST;
     }
 
     /// Makes the next write due no sooner than `until`, unless it is hurried later.
-    pub(super) fn postpone(&mut self, until: Timestamp) {
+    pub(super) fn postpone(&mut self, until: Instant) {
         self.write_from = self.write_from.max(until);
     }
 
     /// Whether the next write was made due at once.
     pub fn is_hurried(&self) -> bool {
-        self.write_from == Timestamp::ZERO
+        self.write_from == Instant::EARLIEST
     }
 
     /// Slightly delays the write that an upcoming delivery causes. If the acknowledgement follows
     /// immediately, one write covers both changes, and the confirmation does not wait for two
     /// writes.
-    pub fn linger(&mut self, now: Timestamp) {
+    pub fn linger(&mut self, now: Instant) {
         if !self.dirty && !self.is_hurried() && !self.is_state_due(now) {
             self.postpone(now.saturating_add(LINGER));
         }
@@ -459,24 +453,24 @@ impl ConsumerStore {
         &mut self,
         durable: Option<StreamSequence>,
         is_awaited: bool,
-        now: Timestamp,
+        now: Now,
     ) -> Option<Arc<DiskJob>> {
-        if self.next_deadline().is_none_or(|deadline| deadline > now) {
+        if self.next_deadline().is_none_or(|deadline| deadline > now.steady) {
             return None;
         }
         // With a `sync_interval`, an append to the log needs no job. However, the reply to an API
         // request waits for a job to finish.
         let is_requested = self.is_hurried() && !self.files.as_ref()?.is_synced();
-        self.write_from = now.saturating_add(WRITE_INTERVAL);
+        self.write_from = now.steady.saturating_add(WRITE_INTERVAL);
 
         let is_large = self.state.entries() > SMALL_STATE;
         let prefers_log = is_awaited || is_large || self.state_due().is_some();
         let needs_job = is_requested || self.files.as_ref()?.has_first_writes();
-        let appends = self.dirty && prefers_log && !needs_job && !self.is_state_due(now);
+        let appends = self.dirty && prefers_log && !needs_job && !self.is_state_due(now.steady);
         let job = if appends && self.append(durable, now) {
             self.files.as_mut().filter(|files| files.is_synced())?.log_job()
         } else {
-            self.state_job(durable, false, now)?
+            self.state_job(durable, false, now.wall)?
         };
 
         let job = Arc::new(job);
@@ -485,7 +479,7 @@ impl ConsumerStore {
     }
 
     /// Writes the changes to the log. Returns `false` if `o.dat` must be written instead.
-    fn append(&mut self, durable: Option<StreamSequence>, now: Timestamp) -> bool {
+    fn append(&mut self, durable: Option<StreamSequence>, now: Now) -> bool {
         let Some(files) = &mut self.files else { return false };
         self.dirty = !files.append(&self.state, durable, now);
         self.was_set |= !self.dirty;
@@ -513,11 +507,7 @@ impl ConsumerStore {
 
     /// With a `sync_interval`, writes the changes to the log at once, even while a job writes
     /// `o.dat`. Returns whether all changes of the state now survive a crash of the process.
-    pub(super) fn write_without_sync(
-        &mut self,
-        durable: Option<StreamSequence>,
-        now: Timestamp,
-    ) -> bool {
+    pub(super) fn write_without_sync(&mut self, durable: Option<StreamSequence>, now: Now) -> bool {
         if !self.can_write_without_sync() {
             return false;
         }
@@ -548,7 +538,7 @@ impl ConsumerStore {
     /// Makes a write of the state due immediately.
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
-        self.write_from = Timestamp::ZERO;
+        self.write_from = Instant::EARLIEST;
         // The state has changed since it was read, so its times must not be converted.
         files.written = None;
         files.log.require_state();

@@ -15,13 +15,13 @@ mod log;
 
 impl ConsumerStore {
     /// Writes the state if it is due.
-    fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn tick(&mut self, now: Now) -> StoreResult<()> {
         self.check_open()?;
         if self.start_write(None, false, now).is_some() { self.end_write() } else { Ok(()) }
     }
 }
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 const DIR: &str = "/streams/TEST/obs/tap";
 
 fn config(ack_policy: AckPolicy) -> ConsumerConfig {
@@ -42,7 +42,7 @@ fn pair(consumer: u64, stream: u64) -> SequencePair {
 }
 
 fn deliver(store: &mut ConsumerStore, consumer: u64, stream: u64, count: u64) -> StoreResult<()> {
-    store.update_delivered(consumer.into(), stream.into(), count, NOW)
+    store.update_delivered(consumer.into(), stream.into(), count, NOW.wall)
 }
 
 fn ack(store: &mut ConsumerStore, consumer: u64, stream: u64) -> StoreResult<()> {
@@ -159,7 +159,7 @@ fn acking_a_message_that_is_no_longer_pending_fails_but_clears_its_redelivery_co
 fn force_update_refuses_inconsistent_states_but_accepts_older_states() {
     let mut store = memory(AckPolicy::Explicit);
     let at = |stream: u64| {
-        let delivery = PendingDelivery { sequence: 1.into(), timestamp: NOW };
+        let delivery = PendingDelivery { sequence: 1.into(), timestamp: NOW.wall };
         [(StreamSequence::new(stream), delivery)].into()
     };
     let base = ConsumerState { delivered: pair(100, 122), ..ConsumerState::default() };
@@ -175,19 +175,19 @@ fn force_update_refuses_inconsistent_states_but_accepts_older_states() {
             StoreError::BadPendingEntry(50),
         ),
     ] {
-        assert_eq!(store.force_update(bad, NOW), Err(error));
+        assert_eq!(store.force_update(bad, NOW.wall), Err(error));
     }
     let good = ConsumerState { ack_floor: pair(50, 72), pending: at(75), ..base };
-    assert_eq!(store.force_update(good.clone(), NOW), Ok(()));
+    assert_eq!(store.force_update(good.clone(), NOW.wall), Ok(()));
     let older = ConsumerState { delivered: pair(99, 122), ..good };
-    assert_eq!(store.force_update(older.clone(), NOW), Ok(()));
+    assert_eq!(store.force_update(older.clone(), NOW.wall), Ok(()));
     assert_eq!(state(&store), &older);
 }
 
 #[test]
 fn start_position_can_be_set_advanced_and_reset() {
     let mut store = memory(AckPolicy::Explicit);
-    store.set_starting(10.into(), NOW).expect("memory");
+    store.set_starting(10.into(), NOW.wall).expect("memory");
     assert_eq!((state(&store).delivered, state(&store).ack_floor), (pair(0, 10), pair(0, 10)));
     store.update_starting(5.into());
     assert_eq!(state(&store).delivered, pair(0, 10));
@@ -197,7 +197,7 @@ fn start_position_can_be_set_advanced_and_reset() {
     none.update_starting(15.into());
     assert_eq!(state(&none).ack_floor, pair(0, 15));
     deliver(&mut store, 1, 16, 1).expect("valid");
-    store.reset(3.into(), NOW).expect("memory");
+    store.reset(3.into(), NOW.wall).expect("memory");
     assert_eq!((state(&store).delivered, state(&store).ack_floor), (pair(0, 3), pair(0, 3)));
     assert!(pending(&store).is_empty());
 }
@@ -207,8 +207,8 @@ fn nameless_or_closed_store_returns_errors() {
     let nameless = ConsumerStore::in_memory("", config(AckPolicy::None)).map(|_| ());
     assert_eq!(nameless, Err(StoreError::BadConsumerConfig));
     let mut store = memory(AckPolicy::None);
-    assert_eq!(store.stop(NOW), Ok(()));
-    assert_eq!(store.stop(NOW), Ok(()));
+    assert_eq!(store.stop(NOW.wall), Ok(()));
+    assert_eq!(store.stop(NOW.wall), Ok(()));
     assert_eq!(store.state().map(|_| ()), Err(StoreError::Closed));
     assert_eq!(deliver(&mut store, 1, 1, 1), Err(StoreError::Closed));
 }
@@ -218,7 +218,7 @@ fn nameless_or_closed_store_returns_errors() {
 #[test]
 fn empty_state_is_eight_bytes() {
     let empty = ConsumerState::default();
-    assert_eq!(codec::encode(&empty, NOW), [0x16, 2, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(codec::encode(&empty, NOW.wall), [0x16, 2, 0, 0, 0, 0, 0, 0]);
     assert_eq!(codec::decode(&[0x16, 2, 0, 0, 0, 0, 0, 0]), Ok(empty));
 }
 
@@ -256,7 +256,7 @@ fn pending_and_redelivered_entries_below_the_ack_floor_round_trip() {
         stream_end: 300.into(),
         run: Some(super::run::DeliveryRun { first: 2.into(), filters: u64::MAX }),
     };
-    assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
+    assert_eq!(codec::decode(&codec::encode(&state, NOW.wall)), Ok(state));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn redelivery_count_of_an_exhausted_message_at_the_ack_floor_round_trips() {
     deliver(&mut store, 2, 2, 2).expect("valid");
     ack(&mut store, 1, 1).expect("pending");
 
-    let decoded = codec::decode(&codec::encode(state(&store), NOW)).expect("valid");
+    let decoded = codec::decode(&codec::encode(state(&store), NOW.wall)).expect("valid");
     assert_eq!(decoded.ack_floor, pair(2, 2));
     assert_eq!(decoded.redelivered, [(2.into(), 1)].into());
 }
@@ -316,7 +316,7 @@ proptest! {
         }
         state.redelivered =
             redelivered.into_iter().map(|(stream, count)| (stream.into(), count)).collect();
-        prop_assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
+        prop_assert_eq!(codec::decode(&codec::encode(&state, NOW.wall)), Ok(state));
     }
 
     #[test]
@@ -437,24 +437,24 @@ fn changes_are_written_when_due_and_recovered() {
         let files = TestFiles::new(encryption);
         let mut store = files.open().expect("new");
         assert!(!store.is_written(), "it is to be durable");
-        store.tick(Timestamp::ZERO).expect("written");
+        store.tick(Now::ZERO).expect("written");
         assert_eq!(store.next_deadline(), None);
         deliver(&mut store, 1, 1, 1).expect("valid");
-        assert!(store.next_deadline().is_some_and(|deadline| deadline <= NOW));
+        assert!(store.next_deadline().is_some_and(|deadline| deadline <= NOW.steady));
         store.tick(NOW).expect("written");
         deliver(&mut store, 2, 2, 1).expect("valid");
         let due = NOW.saturating_add(WRITE_INTERVAL);
-        assert_eq!(store.next_deadline(), Some(due));
+        assert_eq!(store.next_deadline(), Some(due.steady));
         store.tick(NOW).expect("not yet");
         let reopened = files.open().expect("valid");
         assert_eq!(pending(&reopened), [1], "only what was written");
-        store.tick(due).expect("written");
+        store.tick(NOW.advanced_to(due.steady)).expect("written");
         let written = state(&store).clone();
         assert_eq!(store.next_deadline(), None);
         assert_eq!(state(&files.open().expect("valid")), &written);
         assert_eq!(files.read("o.dat").starts_with(&[22, 2]), files.encryption.is_none());
         ack(&mut store, 1, 1).expect("pending");
-        store.stop(due).expect("written");
+        store.stop(due.wall).expect("written");
         assert_eq!(pending(&files.open().expect("valid")), [2]);
     }
 }
@@ -463,14 +463,14 @@ fn changes_are_written_when_due_and_recovered() {
 fn explicitly_set_positions_are_due_for_writing_at_once() {
     let files = TestFiles::new(None);
     let mut store = files.open().expect("new");
-    store.set_starting(22.into(), NOW).expect("written");
+    store.set_starting(22.into(), NOW.wall).expect("written");
     assert_eq!(state(&files.open().expect("valid")).delivered, pair(0, 22));
     let forced = ConsumerState { delivered: pair(5, 6), ..ConsumerState::default() };
     store.tick(NOW).expect("durable");
-    store.force_update(forced.clone(), NOW).expect("valid");
+    store.force_update(forced.clone(), NOW.wall).expect("valid");
     store.tick(NOW).expect("written");
     assert_eq!(state(&files.open().expect("valid")), &forced);
-    store.reset(3.into(), NOW).expect("open");
+    store.reset(3.into(), NOW.wall).expect("open");
     store.tick(NOW).expect("written");
     assert_eq!(state(&files.open().expect("valid")).ack_floor, pair(0, 3));
     assert_eq!(store.next_deadline(), None);
@@ -484,9 +484,9 @@ fn a_write_that_fails_is_tried_again() {
     files.disk.set_fault(files.disk.calls() + 1, Fault::Fail);
     assert!(store.tick(NOW).is_err());
     let due = store.next_deadline().expect("still to be written");
-    assert_eq!(due, NOW.saturating_add(WRITE_INTERVAL));
+    assert_eq!(due, NOW.steady.saturating_add(WRITE_INTERVAL));
     files.disk.clear_faults();
-    store.tick(due).expect("written");
+    store.tick(NOW.advanced_to(due)).expect("written");
     assert_eq!(pending(&files.open().expect("valid")), [1]);
 }
 
@@ -518,7 +518,7 @@ fn the_ack_floor_advances_to_just_before_the_next_pending_message() {
         assert_eq!(state(&store).ack_floor, pair(5, 165));
     }
     let expected = state(&store).clone();
-    store.stop(NOW).expect("written");
+    store.stop(NOW.wall).expect("written");
     assert_eq!(*state(&files.open().expect("valid")), expected);
 }
 
@@ -529,11 +529,11 @@ fn a_redelivery_count_cleared_by_an_ack_that_returned_not_found_stays_cleared_on
     let mut store = files.open_with(config.clone()).expect("new");
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 1, 2).expect("valid");
-    store.stop(NOW).expect("written");
+    store.stop(NOW.wall).expect("written");
     let mut store = files.open_with(config.clone()).expect("valid");
     assert_eq!((pending(&store).len(), state(&store).redelivered.len()), (0, 1));
     assert_eq!(ack(&mut store, 2, 1), Err(StoreError::MessageNotFound));
-    store.stop(NOW).expect("written");
+    store.stop(NOW.wall).expect("written");
     let store = files.open_with(config).expect("valid");
     assert!(state(&store).redelivered.is_empty());
 }
@@ -541,7 +541,7 @@ fn a_redelivery_count_cleared_by_an_ack_that_returned_not_found_stays_cleared_on
 #[test]
 fn corrupt_state_fails_the_opening() {
     let files = TestFiles::new(None);
-    files.open().expect("new").stop(NOW).expect("durable");
+    files.open().expect("new").stop(NOW.wall).expect("durable");
     let path = Path::new(DIR).join("o.dat");
     files.disk.write_atomic(&path, &[22, 9, 1], Durability::Synced).expect("written");
     assert_eq!(files.open().map(|_| ()), Err(StoreError::UnsupportedVersion(9)));
@@ -557,9 +557,9 @@ fn a_truncated_state_or_key_file_is_an_error_only_if_the_store_was_ever_synced()
     for (encryption, file) in [(None, "o.dat"), (secret.clone(), "o.dat"), (secret, "meta.key")] {
         for is_synced in [false, true] {
             let files = TestFiles::new(encryption.clone());
-            files.open().expect("new").set_starting(1.into(), NOW).expect("written");
+            files.open().expect("new").set_starting(1.into(), NOW.wall).expect("written");
             if is_synced {
-                files.open().expect("intact").stop(NOW).expect("durable");
+                files.open().expect("intact").stop(NOW.wall).expect("durable");
             }
 
             let whole = files.read(file);
@@ -574,7 +574,7 @@ fn a_truncated_state_or_key_file_is_an_error_only_if_the_store_was_ever_synced()
 #[test]
 fn encryption_keys_can_be_changed_and_a_missing_key_is_reported() {
     let mut files = TestFiles::new(None);
-    files.open().expect("new").set_starting(22.into(), NOW).expect("written");
+    files.open().expect("new").set_starting(22.into(), NOW.wall).expect("written");
     let previous = EncryptionConfig::new("third", "$G", Cipher::Aes).with_previous_key("second");
     for encryption in [
         key("second", Cipher::ChaCha),
@@ -598,7 +598,7 @@ fn encryption_keys_can_be_changed_and_a_missing_key_is_reported() {
 fn deleting_removes_the_directory() {
     let files = TestFiles::new(None);
     let mut store = files.open().expect("new");
-    store.set_starting(1.into(), NOW).expect("written");
+    store.set_starting(1.into(), NOW.wall).expect("written");
     store.delete().expect("removed");
     assert!(!files.disk.exists(Path::new(DIR)));
     assert_eq!(store.delete(), Ok(()));
@@ -615,7 +615,7 @@ fn power_loss_at_any_call_leaves_a_state_that_was_written() {
         (files, store)
     };
     let write = |store: &mut ConsumerStore, sequence: u64| -> StoreResult<()> {
-        store.set_starting(sequence.into(), NOW)?;
+        store.set_starting(sequence.into(), NOW.wall)?;
         store.tick(NOW)
     };
     let run = |files: &mut TestFiles, mut store: ConsumerStore| -> StoreResult<()> {

@@ -385,8 +385,8 @@ fn info_reports_the_times_of_the_last_delivery_and_acknowledgement() {
     fixture.advance_millis(10);
     fixture.ack(1);
     let info = fixture.info();
-    assert_eq!(info.delivered.last_active, Some(delivered));
-    assert_eq!(info.ack_floor.last_active, Some(fixture.now));
+    assert_eq!(info.delivered.last_active, Some(delivered.wall));
+    assert_eq!(info.ack_floor.last_active, Some(fixture.now.wall));
 }
 
 #[test]

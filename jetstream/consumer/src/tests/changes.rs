@@ -186,7 +186,7 @@ fn reset_is_allowed_only_where_the_deliver_policy_permits() {
     let mut fixture = Fixture::new(push(|config| {
         config.deliver_policy = DeliverPolicy::ByStartTime;
         let time = START.saturating_add(Duration::from_secs(1));
-        config.opt_start_time = Some(time.to_date_time());
+        config.opt_start_time = Some(time.wall.to_date_time());
     }));
     fixture.publish_many(2);
     fixture.advance_millis(1_000);
@@ -390,7 +390,7 @@ fn consumer_behind_the_streams_first_message_continues_at_that_message() {
     fixture.store.compact(1_000_000.into()).expect("compacted");
     while fixture.store.poll_effect().is_some() {}
     let mut new = new_consumer(fixture.consumer.config().clone());
-    new.store.force_update(state, START).expect("a valid state");
+    new.store.force_update(state, START.wall).expect("a valid state");
     new.recovering = true;
     let mut turn = Turn {
         store: StoreRef::Free(&mut *fixture.store),

@@ -4,24 +4,21 @@
 //! once when it was set forward.
 
 use super::*;
-use jetstream_util::clock::WallClock;
+use jetstream_util::time::Timestamp;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl Fixture {
     /// Sets the clock, as the driver does.
     fn set_clock(&mut self, to: Timestamp) {
-        let mut clock = WallClock::new(self.now, Duration::ZERO);
-        let step = clock.look(to, Duration::ZERO).expect("a step");
-        self.consumer.clock_stepped(step);
-        self.now = to;
+        self.consumer.clock_stepped(self.now.set_wall(to));
     }
 }
 
 /// Calls the test with a clock that is set back, and one that is set forward.
 fn both_ways(test: impl Fn(&dyn Fn(&mut Fixture))) {
-    test(&|fixture| fixture.set_clock(fixture.now.saturating_sub(HOUR)));
-    test(&|fixture| fixture.set_clock(fixture.now.saturating_add(HOUR)));
+    test(&|fixture| fixture.set_clock(fixture.now.wall.saturating_sub(HOUR)));
+    test(&|fixture| fixture.set_clock(fixture.now.wall.saturating_add(HOUR)));
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn nats_headers_for_the_original_stream_are_stripped_from_a_dead_letter() {
          Nats-Dead-Letter-Consumer: C\r\nNats-Dead-Letter-Subject: foo\r\n\
          Nats-Dead-Letter-Sequence: 1\r\nNats-Dead-Letter-Deliveries: 1\r\n\
          Nats-Dead-Letter-Reason: max_deliver\r\nNats-Dead-Letter-Msg-Id: a\r\n\r\n",
-        START.nanos()
+        START.wall.nanos()
     );
     assert_eq!(text(&one_letter(&mut f).header), expected);
 }

@@ -8,7 +8,7 @@ fn message_keeps_its_subject_header_and_payload() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_with("orders.1", b"NATS/1.0\r\nA: b\r\n\r\n", "hello");
     fixture.deliver();
-    let nanos = START.nanos();
+    let nanos = START.wall.nanos();
     assert_eq!(
         fixture.take_got(),
         [Got {
@@ -80,7 +80,7 @@ fn names_with_percent_signs_are_literal_in_ack_subjects() {
         };
         let mut consumer = Consumer::new(&mut turn, new).expect("a consumer");
         let message = NewMessage { subject: b"foo", payload: b"x", ..NewMessage::default() };
-        turn.store.with(|store| store.store_message(message, START)).expect("stored");
+        turn.store.with(|store| store.store_message(message, START.wall)).expect("stored");
         consumer.stored(1.into(), b"foo");
         consumer.deliver(&mut turn, Budget::default());
         let reply = std::iter::from_fn(|| consumer.poll_effect()).find_map(|effect| match effect {
@@ -262,7 +262,7 @@ fn replays_at_its_pace(ack_policy: AckPolicy) {
     let mut store = memory(stream(|_| {}));
     for (at, subject) in [(0, "a"), (500, "b"), (500, "c"), (2_000, "d")] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        let stored = START.saturating_sub(Duration::from_secs(60));
+        let stored = START.wall.saturating_sub(Duration::from_secs(60));
         let stored = stored.saturating_add(Duration::from_millis(at));
         store.store_message(message, stored).expect("stored");
         while store.poll_effect().is_some() {}
@@ -293,7 +293,7 @@ fn replay_at_the_original_pace_also_delays_a_pull_consumer() {
     let mut store = memory(stream(|_| {}));
     for at in [0, 100] {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
-        let stored = START.saturating_sub(Duration::from_secs(1));
+        let stored = START.wall.saturating_sub(Duration::from_secs(1));
         let stored = stored.saturating_add(Duration::from_millis(at));
         store.store_message(message, stored).expect("stored");
         while store.poll_effect().is_some() {}
@@ -337,7 +337,7 @@ fn last_per_subject_delivers_the_last_of_each_subject_and_then_new_messages() {
     let mut store = memory(stream(|_| {}));
     for subject in ["a.1", "a.2", "a.1", "b", "a.2", "a.3"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START).expect("stored");
+        store.store_message(message, START.wall).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let mut fixture = Fixture::on(
@@ -377,7 +377,7 @@ fn multi_filter_consumer_of_many_wildcards_gets_each_message_once() {
 fn idle_consumer_is_small_and_has_no_work() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.deliver();
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     assert!(!fixture.consumer.is_ready());
     assert!(size_of::<Consumer>() <= 1_600, "{} bytes", size_of::<Consumer>());
     fixture.publish_many(100);
@@ -428,7 +428,7 @@ fn last_per_subject_counts_each_subject_once_however_many_messages_it_has() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 2));
     for subject in ["p.a", "p.b", "p.c", "c.a", "c.b", "c.c", "p.b", "p.c"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START).expect("stored");
+        store.store_message(message, START.wall).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -450,7 +450,7 @@ fn last_per_subject_moves_the_ack_floor_to_just_before_the_first_unacked_message
     for subject in ["e.1", "e.1", "d.1", "d.1", "d.1", "d.1", "d.1", "e.2", "e.2", "e.2", "o", "o"]
     {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START).expect("stored");
+        store.store_message(message, START.wall).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -473,7 +473,7 @@ fn redeliveries_precede_the_remaining_initial_messages_of_last_per_subject() {
     for n in 0..20 {
         let subject = format!("foo.{n}");
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START).expect("stored");
+        store.store_message(message, START.wall).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -536,7 +536,7 @@ fn rate_limited_message_that_is_purged_before_delivery_leaves_no_timer() {
     fixture.pass_on(None);
     fixture.turn(|consumer, turn| super::purged(consumer, turn, None));
     fixture.advance_millis(60_000);
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     assert!(fixture.take_got().is_empty());
 }
 
@@ -570,7 +570,7 @@ fn late_notifications_of_stored_messages_cause_no_duplicate_delivery_or_count() 
     fixture.deliver();
     let message = NewMessage { subject: b"foo", ..NewMessage::default() };
     for _ in 0..3 {
-        fixture.store.store_message(message, START).expect("stored");
+        fixture.store.store_message(message, START.wall).expect("stored");
     }
     while fixture.store.poll_effect().is_some() {}
     fixture.consumer.stored(1.into(), b"foo");

@@ -21,13 +21,13 @@ impl RandomSource for Counter {
 }
 
 /// Opens the stream and the consumer that are stored on a disk.
-fn open(disk: &SimDisk, now: Timestamp) -> Fixture {
+fn open(disk: &SimDisk, now: Now) -> Fixture {
     let config = stream(|config| config.storage = StorageType::File);
-    let created = START.to_date_time();
+    let created = START.wall.to_date_time();
     let path = PathBuf::from("/jetstream/S");
     let shared = Arc::new(disk.clone());
     let options = FileStoreOptions::new(shared, path.clone(), created, Box::new(Counter(0)));
-    let store = FileStore::open(options, config, now).expect("a store");
+    let store = FileStore::open(options, config, now.wall).expect("a store");
     let directory = ConsumerDirectory {
         disk: Arc::new(disk.clone()),
         path: path.join("obs"),
@@ -39,16 +39,16 @@ fn open(disk: &SimDisk, now: Timestamp) -> Fixture {
     let config = checked(pull(|config| config.ack_wait = 1_000_000_000), store.config());
     let files =
         ConsumerStore::in_files(Arc::new(directory), NAME, created, config.clone()).expect("files");
-    let new = NewConsumer { store: files, recovering: now > START, ..new_consumer(config) };
+    let new = NewConsumer { store: files, recovering: now != START, ..new_consumer(config) };
     let mut fixture = Fixture::with_at(Box::new(store), new, now);
     while fixture.store.poll_effect().is_some() {}
     fixture
 }
 
-fn close(mut fixture: Fixture) -> Timestamp {
+fn close(mut fixture: Fixture) -> Now {
     let now = fixture.now;
     fixture.consumer.stop(now).expect("written");
-    fixture.store.stop(now).expect("written");
+    fixture.store.stop(now.wall).expect("written");
     now
 }
 
@@ -81,8 +81,8 @@ fn state_is_written_soon_after_a_change() {
     fixture.store.sync().expect("synced");
     fixture.pull("r", "2");
     fixture.ack(1);
-    let soon = fixture.now.saturating_add(Duration::from_millis(100));
-    assert!(fixture.consumer.next_deadline().is_some_and(|at| at <= soon));
+    let soon = fixture.now.steady.saturating_add(Duration::from_millis(100));
+    assert!(fixture.consumer.next_deadline(fixture.now).is_some_and(|at| at <= soon));
     fixture.advance_millis(100);
     fixture.ack(2);
     fixture.advance_millis(100);
@@ -164,10 +164,11 @@ fn consumer_recovers_from_a_power_loss_after_any_operation() {
             let acked = acknowledged.iter().find(|(acked, _)| *acked == sequence);
             if let Some((_, at)) = acked {
                 // An acknowledgement that was written before the power loss survives.
-                let is_written = crashed.saturating_since(*at) >= Duration::from_millis(140);
+                let is_written =
+                    crashed.steady.saturating_since(at.steady) >= Duration::from_millis(140);
                 assert!(!is_written || !seen.contains(&sequence), "{stop}: {sequence}");
             } else {
-                assert!(seen.contains(&sequence), "{stop}: {sequence} was lost after {first}");
+                assert!(seen.contains(&sequence), "{stop}: {sequence} was lost after {first:?}");
             }
         }
     }
@@ -182,7 +183,7 @@ fn after_a_truncation_only_a_reset_that_was_beyond_the_streams_end_keeps_its_pos
         let to = Some(StreamSequence::new(reset));
         fixture.turn(|consumer, turn| consumer.reset(turn, to)).expect("allowed");
         // The stream loses its end, and gives those sequences to other messages.
-        fixture.store.truncate(1.into(), START).expect("open");
+        fixture.store.truncate(1.into(), START.wall).expect("open");
 
         for _ in 0..2 {
             fixture = open(&disk, close(fixture).saturating_add(Duration::from_secs(1)));

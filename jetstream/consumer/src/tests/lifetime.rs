@@ -30,7 +30,7 @@ fn ephemeral_reports_a_threshold_of_five_seconds_and_expires_shortly_after_it() 
 #[test]
 fn durable_never_expires_without_an_inactive_threshold() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     fixture.advance_millis(1_000_000);
     assert!(!asks_to_be_deleted(&fixture));
     let mut fixture = Fixture::new(pull(|config| config.inactive_threshold = SECOND));
@@ -151,7 +151,7 @@ fn creation_and_deletion_are_announced() {
     fixture.pull("c", "1");
     fixture.publish("foo", "");
     assert!(!fixture.consumer.is_ready());
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     assert!(fixture.statuses.is_empty() && fixture.got.is_empty());
 }
 
@@ -174,7 +174,7 @@ fn paused_consumer_delivers_nothing_until_the_pause_ends() {
     fixture.publish_many(2);
     fixture.take_got();
     fixture.take_events();
-    let until = START.saturating_add(Duration::from_secs(10)).to_date_time();
+    let until = START.saturating_add(Duration::from_secs(10)).wall.to_date_time();
     fixture.turn(|consumer, turn| consumer.pause(turn, Some(until))).expect("written");
     assert_eq!(fixture.take_events(), [Event::Pause { paused: true, until }]);
     fixture.publish_many(1);
@@ -197,7 +197,7 @@ fn paused_consumer_delivers_nothing_until_the_pause_ends() {
 #[test]
 fn pause_ends_early_when_asked() {
     let mut fixture = Fixture::new(push(|_| {}));
-    let until = START.saturating_add(Duration::from_secs(3_600)).to_date_time();
+    let until = START.saturating_add(Duration::from_secs(3_600)).wall.to_date_time();
     fixture.turn(|consumer, turn| consumer.pause(turn, Some(until))).expect("written");
     fixture.publish_many(1);
     assert!(fixture.take_got().is_empty());
@@ -224,7 +224,7 @@ fn pause_raises_the_required_api_level_and_stores_pause_until_in_utc() {
 
 #[test]
 fn consumer_created_paused_reports_the_pause_and_delivers_nothing() {
-    let until = START.saturating_add(Duration::from_secs(5)).to_date_time();
+    let until = START.saturating_add(Duration::from_secs(5)).wall.to_date_time();
     let mut fixture = Fixture::new(push(|config| config.pause_until = Some(until)));
     assert_eq!(fixture.take_events(), [Event::Created, Event::Pause { paused: true, until }]);
     fixture.publish_many(1);
@@ -236,7 +236,7 @@ fn consumer_created_paused_reports_the_pause_and_delivers_nothing() {
 #[test]
 fn pull_requests_wait_and_expire_during_a_pause() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    let until = START.saturating_add(Duration::from_secs(5)).to_date_time();
+    let until = START.saturating_add(Duration::from_secs(5)).wall.to_date_time();
     fixture.turn(|consumer, turn| consumer.pause(turn, Some(until))).expect("written");
     fixture.publish_many(1);
     fixture.pull("short", r#"{"batch":1,"expires":1000000000}"#);
@@ -249,7 +249,7 @@ fn pull_requests_wait_and_expire_during_a_pause() {
 
 #[test]
 fn pause_until_in_the_past_does_not_pause() {
-    let until = START.saturating_sub(Duration::from_secs(5)).to_date_time();
+    let until = START.wall.saturating_sub(Duration::from_secs(5)).to_date_time();
     let mut fixture = Fixture::new(push(|config| config.pause_until = Some(until)));
     assert_eq!(fixture.take_events(), [Event::Created]);
     fixture.publish_many(1);

@@ -29,7 +29,7 @@ use jetstream_store::{BulkCause, NewMessage, Store, StoreEffect};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-pub(super) const START: Timestamp = Timestamp::from_seconds(1_700_000_000);
+pub(super) const START: Now = Now::from_seconds(1_700_000_000);
 pub(super) const STREAM: &str = "S";
 pub(super) const NAME: &str = "C";
 
@@ -77,7 +77,7 @@ pub(super) struct Fixture {
     pub(super) store: Box<dyn Store>,
     pub(super) consumer: Consumer,
     pub(super) deaf: Deaf,
-    pub(super) now: Timestamp,
+    pub(super) now: Now,
     pub(super) got: Vec<Got>,
     pub(super) statuses: Vec<Status>,
     pub(super) events: Vec<Event>,
@@ -159,7 +159,7 @@ pub(super) fn checked(mut config: ConsumerConfig, stream: &StreamConfig) -> Cons
 pub(super) fn new_consumer(config: ConsumerConfig) -> NewConsumer {
     NewConsumer {
         name: NAME.to_owned(),
-        created: START.to_date_time(),
+        created: START.wall.to_date_time(),
         store: ConsumerStore::in_memory(NAME, config).expect("a name"),
         context: context(),
         seed: 1,
@@ -185,7 +185,7 @@ impl Fixture {
         Fixture::with_at(store, new, START)
     }
 
-    pub(super) fn with_at(mut store: Box<dyn Store>, new: NewConsumer, now: Timestamp) -> Fixture {
+    pub(super) fn with_at(mut store: Box<dyn Store>, new: NewConsumer, now: Now) -> Fixture {
         let deaf = Deaf::default();
         let mut turn = Turn {
             store: StoreRef::Free(&mut *store),
@@ -210,10 +210,10 @@ impl Fixture {
 
     /// The same consumer after a restart, from the encoded form of its state.
     pub(super) fn restarted(self) -> Fixture {
-        let encoded = codec::encode(self.consumer.store().state().expect("a state"), self.now);
+        let encoded = codec::encode(self.consumer.store().state().expect("a state"), self.now.wall);
         let state = codec::decode(&encoded).expect("a valid state");
         let mut new = new_consumer(self.consumer.config().clone());
-        new.store.force_update(state, self.now).expect("a consistent state");
+        new.store.force_update(state, self.now.wall).expect("a consistent state");
         Fixture::with_at(self.store, NewConsumer { recovering: true, ..new }, self.now)
     }
 
@@ -276,7 +276,7 @@ impl Fixture {
             payload: payload.as_bytes(),
             ttl: MessageTtl::Unset,
         };
-        let stored = self.store.store_message(message, self.now).expect("no limit refuses");
+        let stored = self.store.store_message(message, self.now.wall).expect("no limit refuses");
         self.pass_on(Some(subject));
         stored.sequence.get()
     }
@@ -361,14 +361,15 @@ impl Fixture {
 
     /// Moves time forward, stopping at every deadline on the way.
     pub(super) fn advance(&mut self, by: Duration) {
-        let end = self.now.saturating_add(by);
+        let end = self.now.steady.saturating_add(by);
         for _ in 0..100_000 {
-            let Some(deadline) = self.consumer.next_deadline().filter(|at| *at <= end) else {
-                self.now = end;
+            let Some(deadline) = self.consumer.next_deadline(self.now).filter(|at| *at <= end)
+            else {
+                self.now = self.now.advanced_to(end);
                 self.deliver();
                 return;
             };
-            self.now = self.now.max(deadline);
+            self.now = self.now.advanced_to(deadline);
             self.turn(tick);
             self.deliver();
         }

@@ -2,6 +2,7 @@
 //! the counts are correct.
 
 use super::*;
+use jetstream_util::time::Timestamp;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -111,7 +112,10 @@ impl Model {
             if known.delivered == 0 && !known.loose {
                 assert!(sequence > self.highest, "first deliveries are in order");
             } else {
-                assert!(known.again_from.is_some_and(|from| from <= now), "{sequence} too early");
+                assert!(
+                    known.again_from.is_some_and(|from| from <= now.wall),
+                    "{sequence} too early"
+                );
             }
             assert!(!self.is_past_last(&known), "{sequence} too often");
             assert_eq!(count, known.delivered + 1, "{sequence}");
@@ -119,7 +123,7 @@ impl Model {
             let known = self.messages.get_mut(&sequence).expect("a published message");
             known.delivered += 1;
             known.loose = false;
-            known.again_from = Some(now.saturating_add(ACK_WAIT));
+            known.again_from = Some(now.wall.saturating_add(ACK_WAIT));
         }
         let info = self.fixture.info();
         let unseen = |(sequence, known): &(&u64, &ModelMessage)| {
@@ -235,24 +239,24 @@ impl Model {
             Operation::Nak(at) => {
                 if let Some(sequence) = self.pick(at) {
                     self.respond(sequence, "-NAK");
-                    self.known(sequence).again_from = Some(now);
+                    self.known(sequence).again_from = Some(now.wall);
                 }
             }
             Operation::NakLater(at, millis) => {
                 if let Some(sequence) = self.pick(at) {
                     self.respond(sequence, &format!("-NAK {millis}ms"));
                     let from = now.saturating_add(Duration::from_millis(millis.into()));
-                    self.known(sequence).again_from = Some(from);
+                    self.known(sequence).again_from = Some(from.wall);
                 }
             }
             Operation::Progress(at) => {
                 // Skip a message whose ack wait has already passed, because it may be redelivered
                 // at any moment.
                 if let Some(sequence) = self.pick(at)
-                    && self.known(sequence).again_from.is_some_and(|from| from > now)
+                    && self.known(sequence).again_from.is_some_and(|from| from > now.wall)
                 {
                     self.respond(sequence, "+WPI");
-                    self.known(sequence).again_from = Some(now.saturating_add(ACK_WAIT));
+                    self.known(sequence).again_from = Some(now.wall.saturating_add(ACK_WAIT));
                 }
             }
             Operation::Remove(at) => {
@@ -282,16 +286,19 @@ impl Model {
                 self.purge(Some(subject), 0);
             }
             Operation::Advance(millis) => {
-                let end = now.saturating_add(Duration::from_millis(millis.into()));
-                while let Some(deadline) =
-                    self.fixture.consumer.next_deadline().filter(|deadline| *deadline <= end)
+                let end = now.steady.saturating_add(Duration::from_millis(millis.into()));
+                while let Some(deadline) = self
+                    .fixture
+                    .consumer
+                    .next_deadline(self.fixture.now)
+                    .filter(|deadline| *deadline <= end)
                 {
-                    self.fixture.now = self.fixture.now.max(deadline);
+                    self.fixture.now = self.fixture.now.advanced_to(deadline);
                     self.fixture.turn(super::tick);
                     self.fixture.deliver();
                     self.observe();
                 }
-                self.fixture.now = end;
+                self.fixture.now = self.fixture.now.advanced_to(end);
             }
             Operation::Fail(at) => {
                 let state = self.fixture.consumer.store().state().expect("open");
@@ -304,7 +311,7 @@ impl Model {
                     let known = self.known(sequence);
                     known.delivered = known.delivered.saturating_sub(1);
                     known.loose = true;
-                    known.again_from = Some(now);
+                    known.again_from = Some(now.wall);
                 }
             }
             Operation::Restart => self.restart(),
@@ -343,9 +350,9 @@ impl Model {
         let state = self.fixture.consumer.store().state().expect("open").clone();
         let mut new = new_consumer(config);
         if state.has_delivered() {
-            new.store.force_update(state, self.fixture.now).expect("a valid state");
+            new.store.force_update(state, self.fixture.now.wall).expect("a valid state");
         } else {
-            new.store.set_starting(StreamSequence::ZERO, self.fixture.now).expect("memory");
+            new.store.set_starting(StreamSequence::ZERO, self.fixture.now.wall).expect("memory");
         }
         new.recovering = true;
         let now = self.fixture.now;
@@ -364,7 +371,7 @@ impl Model {
             if let Some(pending) = state.pending.get(&(*sequence).into()) {
                 let redelivered = state.redelivered.get(&(*sequence).into()).copied().unwrap_or(0);
                 known.delivered = redelivered + 1;
-                known.again_from = Some(pending.timestamp.saturating_add(ACK_WAIT).min(now));
+                known.again_from = Some(pending.timestamp.saturating_add(ACK_WAIT).min(now.wall));
             }
         }
         self.highest = self.highest.max(state.delivered.stream.get());

@@ -100,7 +100,7 @@ fn first_client_is_pinned_and_others_wait() {
     let shown = info::PriorityGroupInfo {
         group: "A".to_owned(),
         pinned_client_id: id.clone(),
-        pinned_ts: START,
+        pinned_ts: START.wall,
     };
     assert_eq!(info.priority_groups, [shown]);
     assert_eq!(info.num_waiting, 1);

@@ -96,7 +96,7 @@ fn new_leader_resends_unacked_messages_to_an_mqtt_session_but_not_to_a_queue_gro
         let mut fixture = with_full_window("$MQTT.sub.x", group).restarted();
         let now = fixture.now;
         // Like a shard, start the consumer as if its deliver subject had no interest.
-        fixture.consumer.set_active(false, now);
+        fixture.consumer.set_active(false, now.steady);
         fixture.consumer.interest_changed(true, now);
         fixture.deliver();
         assert_eq!(fixture.take_got().len(), expected, "{group}");
@@ -126,7 +126,7 @@ fn heartbeats_report_the_last_delivery() {
 fn no_heartbeats_are_sent_without_a_subscriber() {
     let mut fixture = Fixture::new(push(|config| config.idle_heartbeat = SECOND));
     fixture.consumer.interest_changed(false, START);
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     fixture.advance_millis(5_000);
     assert!(fixture.statuses.is_empty());
 }

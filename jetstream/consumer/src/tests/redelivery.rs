@@ -56,7 +56,7 @@ fn backoff_gives_each_redelivery_its_own_wait() {
         while fixture.take_got().is_empty() {
             fixture.advance_millis(1);
         }
-        let waited = fixture.now.saturating_since(delivered);
+        let waited = fixture.now.steady.saturating_since(delivered.steady);
         let late = waited.checked_sub(Duration::from_millis(millis));
         assert!(late.is_some_and(|late| late <= Duration::from_millis(2)), "{waited:?}");
         delivered = fixture.now;
@@ -274,7 +274,7 @@ fn deleted_message_does_not_acknowledge_others_of_an_ack_all_consumer() {
     fixture.take_got();
     fixture.remove(2);
     assert_eq!(fixture.info().num_ack_pending, 2);
-    assert_eq!(fixture.info().ack_floor.last_active, Some(fixture.now));
+    assert_eq!(fixture.info().ack_floor.last_active, Some(fixture.now.wall));
     fixture.advance_millis(102);
     assert_eq!(fixture.take_sequences(), [1, 3]);
     fixture.ack_again(3);
@@ -471,7 +471,7 @@ fn expired_messages_count_as_acknowledged() {
     fixture.pull("r", "100");
     fixture.advance_millis(3_000);
     let now = fixture.now;
-    fixture.store.tick(now).expect("expired");
+    fixture.store.tick(now.wall).expect("expired");
     fixture.pass_on(None);
     assert_eq!(fixture.store.fast_state().messages, 0);
     assert_eq!(fixture.positions(), ((100, 100), (100, 100)));
@@ -533,9 +533,9 @@ fn the_redelivery_timer_does_not_fire_repeatedly_during_a_long_backoff() {
     fixture.advance_millis(560);
     assert_eq!(fixture.take_sequences(), [1, 1, 1]);
     let mut looks = 0;
-    let end = fixture.now.saturating_add(Duration::from_millis(1_900));
-    while let Some(deadline) = fixture.consumer.next_deadline().filter(|at| *at <= end) {
-        fixture.now = deadline;
+    let end = fixture.now.steady.saturating_add(Duration::from_millis(1_900));
+    while let Some(deadline) = fixture.consumer.next_deadline(fixture.now).filter(|at| *at <= end) {
+        fixture.now = fixture.now.advanced_to(deadline);
         fixture.turn(super::tick);
         looks += 1;
     }

@@ -241,6 +241,6 @@ fn a_closed_consumer_keeps_its_positions() {
     fixture.publish_many(3);
     fixture.ack(1);
     let consumer = &mut fixture.consumer;
-    consumer.stop(Timestamp::ZERO).expect("it is in memory");
+    consumer.stop(Now::ZERO).expect("it is in memory");
     assert_eq!((consumer.first_retained().get(), consumer.recorded_position().get()), (2, 3));
 }

@@ -6,7 +6,7 @@
 use super::account::AccountSpec;
 use crate::shard::{AccountOpener, ClosingAssets, Host, OpenedAccount, Shard, StreamKey};
 use jetstream_api::error::ApiError;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl Shard {
     /// Sets an account's limits on a single-shard server. An unknown account is added, and its
@@ -19,7 +19,7 @@ impl Shard {
     pub fn set_account(
         &mut self,
         spec: AccountSpec,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let verdict = self.admit_account(&spec, now, out);
@@ -36,7 +36,7 @@ impl Shard {
     pub fn admit_account(
         &mut self,
         spec: &AccountSpec,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let Some(limits) = &spec.limits else { return Ok(()) };
@@ -56,7 +56,7 @@ impl Shard {
         &mut self,
         spec: AccountSpec,
         is_admitted: bool,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         self.apply_opened_account(spec, is_admitted, None, now, out);
@@ -69,7 +69,7 @@ impl Shard {
         spec: AccountSpec,
         is_admitted: bool,
         opened: Option<OpenedAccount>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let name = &spec.name;
@@ -87,7 +87,7 @@ impl Shard {
 
     /// Removes an account and stops its streams, which waits for the disk. File streams are
     /// recovered if the account is added again.
-    pub fn remove_account(&mut self, name: &str, now: Timestamp, out: &mut dyn Host) {
+    pub fn remove_account(&mut self, name: &str, now: Now, out: &mut dyn Host) {
         while let Some(closing) = self.remove_account_step(name, now, out) {
             closing.run_now(&mut self.context(now, out));
         }
@@ -98,7 +98,7 @@ impl Shard {
     pub fn remove_account_step(
         &mut self,
         name: &str,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Option<ClosingAssets> {
         self.accounts.disable(name)?;
@@ -271,7 +271,7 @@ mod tests {
                 asks_elsewhere: false,
                 owns_cluster_traffic: false,
             };
-            engine.set_account(spec, Timestamp::from_seconds(1), &mut World::default())
+            engine.set_account(spec, Now::from_seconds(1), &mut World::default())
         };
         assert!(add("A").is_ok() && add("B").is_ok());
         assert!(add("C").is_err_and(|error| error.err_code == 10028));

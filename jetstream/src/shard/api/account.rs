@@ -23,7 +23,7 @@ use jetstream_api::responses::{
     InitiationResponse, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames,
 };
 use jetstream_disk::{SCRATCH_DIR, hide_dir_in};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use sublist::subject::Tokenized;
@@ -43,7 +43,7 @@ fn gather_names(
     request: &Request<'_>,
     subject: String,
     exchange: &mut Exchange,
-    then: impl FnOnce(&mut Shard, PendingRequest, AssetList, Timestamp, &mut dyn Host) + Send + 'static,
+    then: impl FnOnce(&mut Shard, PendingRequest, AssetList, Now, &mut dyn Host) + Send + 'static,
 ) -> HandlerResult {
     let pending = PendingRequest::new(request);
     let account = request.account.to_owned();
@@ -168,7 +168,7 @@ impl Shard {
 
     /// Deletes this shard's streams of an account, one in each turn, and then passes the purge to
     /// the next shard.
-    fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
+    fn purge_shard(&mut self, mut purge: Purge, now: Now, out: &mut dyn Host) {
         // Fail if streams of the account are still being opened, because the purge would miss those
         // streams.
         let is_settled = check_not_opening(&self.catalog, &purge.account);
@@ -190,7 +190,7 @@ impl Shard {
         &mut self,
         mut purge: Purge,
         mut names: Vec<String>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let Some(name) = names.pop() else {
@@ -213,7 +213,7 @@ impl Shard {
         });
     }
 
-    fn end_purge(&mut self, purge: Purge, now: Timestamp, out: &mut dyn Host) {
+    fn end_purge(&mut self, purge: Purge, now: Now, out: &mut dyn Host) {
         let Purge { account, requester, outcome, .. } = purge;
         self.exchange.remove_waiting(requester.bytes());
         let cx = &mut self.context(now, out);

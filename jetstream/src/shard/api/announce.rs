@@ -48,7 +48,7 @@ impl<'a> ReplyTo<'a> {
             AssetId::Stream(_) => {
                 let info = entry.stream_info(InfoOptions::announced(is_new), cx);
                 if is_new && entry.stream.is_replicated() {
-                    entry.change_stream(cx, |it, cx| it.stream.advise(Action::Create, cx.now));
+                    entry.change_stream(cx, |it, cx| it.stream.advise(Action::Create, cx.now.wall));
                 }
                 let call = match announcement {
                     Announcement::Updated if is_cancel_move(request.0) => StreamCall::CancelMove,

@@ -111,7 +111,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let cost = if waits { Cost::Waits } else { Cost::Trivial };
         let cost =
             if Consumer::searches_at_start(&config) { entry.cost_of_scan(cost) } else { cost };
-        let new = (name.as_str(), cx.now.to_date_time());
+        let new = (name.as_str(), cx.now.wall.to_date_time());
         let disk = cx.files.disk().clone();
         let files = entry.consumer_files(new, config, cx);
         let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
@@ -206,7 +206,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let id = named(entry, request)?;
         let paused = entry.with_consumer(id, cx, |it, turn| {
             it.consumer.pause(turn, body.pause_until)?;
-            ApiResult::Ok(PauseResponse::new(it.consumer.config(), turn.now))
+            ApiResult::Ok(PauseResponse::new(it.consumer.config(), turn.now.wall))
         });
         let paused = paused.ok_or(ErrorKind::ConsumerNotFound)??;
         Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))

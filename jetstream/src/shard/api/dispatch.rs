@@ -22,7 +22,7 @@ use jetstream_api::limits::MAX_REQUEST_BYTES;
 use jetstream_api::message::Incoming;
 use jetstream_api::responses::Success;
 use jetstream_api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster, is_served_by_asset};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// Request bodies longer than this are decoded by a job.
 pub(crate) const LONG_BODY: usize = 16 << 10;
@@ -35,7 +35,7 @@ impl Shard {
         account: &str,
         message: &Incoming,
         requester: &dyn Requester,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         if let Some(id) = self.consumer_to_reset(account, &message.subject) {
@@ -96,9 +96,10 @@ impl Shard {
     }
 
     /// Counts a request against the queue limits. Returns whether to serve it.
-    pub fn takes_request(&mut self, account: &str, call: &Call<'_>, now: Timestamp) -> bool {
+    pub fn takes_request(&mut self, account: &str, call: &Call<'_>, now: Now) -> bool {
         let can_gather = !self.exchange.is_full();
-        let takes = self.requests.takes(account, call, can_gather, self.files.settings(), now);
+        let takes =
+            self.requests.takes(account, call, can_gather, self.files.settings(), now.steady);
         if !takes {
             self.accounts.count_dropped_request(account);
         }
@@ -115,7 +116,7 @@ impl Shard {
         &mut self,
         request: &Request<'_>,
         (command, warning): ParsedRequest,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         if let Some(warning) = warning {
@@ -134,7 +135,7 @@ impl Shard {
         &mut self,
         request: &Request<'_>,
         command: Command,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> HandlerResult {
         let (owner, name) = (request.account, request.call.stream());

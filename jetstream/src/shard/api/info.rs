@@ -89,7 +89,7 @@ impl InfoOptions {
             mirror: stream.mirror_info(cx.now),
             sources: stream.sources_info(cx.now),
             alternates,
-            ts: cx.now,
+            ts: cx.now.wall,
             did_create: self.did_create,
         }
     }

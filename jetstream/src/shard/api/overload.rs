@@ -11,14 +11,13 @@ use crate::shard::Settings;
 use crate::shard::advisory::DroppedRequests;
 use jetstream_api::message::Incoming;
 use jetstream_api::subjects::{Call, ConsumerCall, StreamCall};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::BTreeMap;
 
 /// The input that arrived at one time.
 #[derive(Debug, Default)]
 pub(crate) struct Burst {
-    at: Timestamp,
+    at: Instant,
     count: u64,
     bytes: u64,
 }
@@ -36,7 +35,7 @@ impl Burst {
         &mut self,
         message: &Incoming,
         settings: &Settings,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let (count, bytes) = (settings.max_buffered_messages, settings.max_buffered_bytes);
         let size = message.subject.len() + message.header.len() + message.payload.len();
@@ -44,7 +43,7 @@ impl Burst {
     }
 
     /// Counts one more message. Returns `false` if the message exceeds the limit.
-    fn takes(&mut self, bytes: u64, max: BurstLimit, now: Timestamp) -> bool {
+    fn takes(&mut self, bytes: u64, max: BurstLimit, now: Instant) -> bool {
         if self.at != now {
             *self = Burst { at: now, ..Burst::default() };
         }
@@ -73,7 +72,7 @@ const SPARED_REQUESTS: u64 = 64;
 
 impl RequestBurst {
     /// Counts one more request. Returns `false` if the request exceeds `limit`.
-    fn takes(&mut self, account: &str, limit: u64, now: Timestamp) -> bool {
+    fn takes(&mut self, account: &str, limit: u64, now: Instant) -> bool {
         if self.all.at != now {
             self.by_account.clear();
         }
@@ -91,7 +90,7 @@ impl RequestBurst {
 pub(crate) struct Requests {
     /// The time at which the driver took the current backlog, if the driver needs several turns to
     /// dispatch the backlog.
-    backlog: Option<Timestamp>,
+    backlog: Option<Instant>,
     changes: RequestBurst,
     infos: RequestBurst,
     dropped_changes: u64,
@@ -99,18 +98,12 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Follows a step of the wall clock.
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.changes.all.at, &mut self.infos.all.at]);
-        step.shift(self.backlog.iter_mut());
-    }
-
     /// Returns the arrival time of a message that is dispatched now.
-    pub(crate) fn arrival(&self, now: Timestamp) -> Timestamp {
+    pub(crate) fn arrival(&self, now: Instant) -> Instant {
         self.backlog.unwrap_or(now)
     }
 
-    pub(crate) fn set_backlog(&mut self, taken: Option<Timestamp>) {
+    pub(crate) fn set_backlog(&mut self, taken: Option<Instant>) {
         self.backlog = taken;
     }
 
@@ -122,7 +115,7 @@ impl Requests {
         call: &Call<'_>,
         can_gather: bool,
         settings: &Settings,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let now = self.arrival(now);
         let (burst, max, dropped) = if is_info_request(call) {
@@ -138,7 +131,7 @@ impl Requests {
     }
 
     /// When dropped requests must be reported.
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let changes = (self.dropped_changes > 0).then_some(self.changes.all.at);
         let infos = (self.dropped_infos > 0).then_some(self.infos.all.at);
         // One advisory reports a whole backlog.
@@ -176,7 +169,7 @@ mod tests {
     #[test]
     fn requests_dropped_during_a_backlog_are_reported_once_when_the_backlog_ends() {
         let settings = Settings { info_queue_limit: 2, ..Settings::new("/js", 1, 1) };
-        let (mut requests, at) = (Requests::default(), Timestamp::from_nanos);
+        let (mut requests, at) = (Requests::default(), Instant::from_nanos);
         requests.set_backlog(Some(at(1)));
         let mut takes =
             |account, time| requests.takes(account, &Call::AccountInfo, true, &settings, at(time));

@@ -195,8 +195,8 @@ impl<'a> Request<'a> {
         let ApiResponse { header, json, is_error, .. } = response;
 
         let replies_in = cx.settings.replies_in(account);
-        let is_delayed =
-            response.is_delayed && cx.replies.delay(replies_in, &message.reply, &json, cx.now);
+        let is_delayed = response.is_delayed
+            && cx.replies.delay(replies_in, &message.reply, &json, cx.now.steady);
         if !is_delayed && !message.reply.is_empty() {
             if let Some(awaited) = response.awaits {
                 let held =
@@ -344,7 +344,7 @@ impl ShardContext<'_> {
     /// Sends a cluster's reply after half a second, so that a better reply from another server can
     /// arrive first.
     pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>) {
-        self.replies.delay(self.settings.replies_in(""), reply, &json, self.now);
+        self.replies.delay(self.settings.replies_in(""), reply, &json, self.now.steady);
     }
 }
 

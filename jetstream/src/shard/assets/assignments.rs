@@ -13,7 +13,7 @@ use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::subjects::{Call, StreamCall};
 use jetstream_disk::if_exists;
 use jetstream_store::error::StoreError;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -39,7 +39,7 @@ impl Shard {
         config: StreamConfig,
         created: DateTime,
         is_replica: bool,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Poll<Result<(StreamId, bool), ApiError>> {
         if self.open_ahead(account, &config, created, is_replica, now, out) {
@@ -114,7 +114,7 @@ impl Shard {
         &mut self,
         id: Option<StreamId>,
         requested: Option<ReplyTo<'_>>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let call = Call::Stream { stream: "", call: StreamCall::Delete };
@@ -133,7 +133,7 @@ impl Shard {
         &mut self,
         id: Option<ConsumerId>,
         requested: Option<ReplyTo<'_>>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let (entry, mut cx) = self.split(id, now, out);
@@ -171,7 +171,7 @@ impl Shard {
         config: &StreamConfig,
         created: DateTime,
         is_replica: bool,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> bool {
         let key = StreamKey::new(account, &config.name);
@@ -224,13 +224,7 @@ impl Shard {
 
     /// Drops the stores that jobs have opened or created for a change of a stream's assignment, if
     /// the change has not used them.
-    pub fn close_opened(
-        &mut self,
-        account: &str,
-        stream: &str,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub fn close_opened(&mut self, account: &str, stream: &str, now: Now, out: &mut dyn Host) {
         let is_new = self.openings.is_created_ahead(account, stream);
         if self.openings.take(&StreamKey::new(account, stream)).is_some() && is_new {
             // Ignore the error. A directory that remains is later treated as an orphan.
@@ -289,7 +283,7 @@ impl Shard {
         account: &str,
         stream: &str,
         to: &Path,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> io::Result<()> {
         let disk = self.files.disk().clone();
@@ -347,7 +341,7 @@ mod tests {
             ..StreamConfig::default()
         };
         let call = |Bench { engine, now, world, .. }: &mut Bench| {
-            engine.host_stream("$G", config.clone(), now.to_date_time(), false, *now, world)
+            engine.host_stream("$G", config.clone(), now.wall.to_date_time(), false, *now, world)
         };
         assert!(call(&mut bench).is_pending() && call(&mut bench).is_pending());
         bench.settle();

@@ -17,7 +17,7 @@ use jetstream_consumer::{Consumer, NewConsumer, ReplyInterest, Turn, UniversalIn
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreRef;
 use jetstream_stream::Stream;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::sync::Arc;
 
 /// The parameters for opening a consumer's own store on any thread.
@@ -53,7 +53,7 @@ pub(crate) struct ConsumerBuilder {
     seed: u64,
     visible: StreamSequence,
     stream_is_replicated: bool,
-    now: Timestamp,
+    now: Now,
     recovering: bool,
     asleep: bool,
 }
@@ -96,7 +96,7 @@ impl ConsumerBuilder {
         if let Some(state) = state
             && !store.has_state()
         {
-            store.force_update(state, self.now)?;
+            store.force_update(state, self.now.wall)?;
         }
         let mut consumer = self.build_with(messages, store, &UniversalInterest)?;
         if let Some(state) = committed {
@@ -152,7 +152,7 @@ mod tests {
             let mut store =
                 ConsumerStore::in_memory("c", ConsumerConfig::default()).expect("a store");
             if let Some(stored) = stored {
-                store.force_update(delivered(stored), bench.now).expect("a valid state");
+                store.force_update(delivered(stored), bench.now.wall).expect("a valid state");
             }
             let built = bench.engine.with_stream(id, bench.now, &mut bench.world, |entry, cx| {
                 let builder = ConsumerBuilder::new("$G", &entry.stream, ("c", DateTime::ZERO), cx)?;

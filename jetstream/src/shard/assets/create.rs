@@ -26,7 +26,7 @@ use jetstream_store::file::disk_error;
 use jetstream_stream::context::{MemoryStaging, StagingArea};
 use jetstream_stream::{Action, RecentIds, Stream, StreamContext};
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -85,7 +85,7 @@ impl Shard {
         request: &Request<'_>,
         requested: &StreamConfig,
         pedantic: bool,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> HandlerResult {
         let account = request.account;
@@ -128,7 +128,7 @@ impl Shard {
     }
 
     /// Deletes a mirror of a single server with its consumers, and creates the mirror again.
-    pub(crate) fn start_over(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn start_over(&mut self, id: StreamId, now: Now, out: &mut dyn Host) {
         let Some(entry) = self.streams.get(id) else { return };
         if !entry.stream.config().starts_over() || entry.queue.phase() == Phase::Ending {
             return;
@@ -162,11 +162,11 @@ impl Shard {
         config: StreamConfig,
         request: Option<&Request<'_>>,
         replaced: Option<OfflineStream>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> ApiResult<Option<StreamId>> {
         let name = StreamKey::new(account, &config.name);
-        let new = NewStream { account, config, created: now, is_replica: false };
+        let new = NewStream { account, config, created: now.wall, is_replica: false };
         let create = self.store_creator(&new, now);
         if new.config.storage == StorageType::Memory {
             return self.add_new_stream(new, create(), now, out).map(Some);
@@ -177,7 +177,7 @@ impl Shard {
         let _charge = self.backlog.charge(requester.as_ref().map_or(0, PendingRequest::bytes));
         let creation = Creation {
             config: new.config,
-            created: now,
+            created: now.wall,
             requester,
             store: store.clone(),
             replaced,
@@ -195,7 +195,7 @@ impl Shard {
 
     /// Adds a stream whose files a job is creating, and answers the request. Waits for the files if
     /// the job has not finished.
-    pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn end_creation(&mut self, name: StreamKey, now: Now, out: &mut dyn Host) {
         let Some(Creation { config, created, requester, store, replaced, .. }) =
             self.creations.0.remove(&name)
         else {
@@ -225,7 +225,7 @@ impl Shard {
         &mut self,
         request: &Request<'_>,
         id: Option<StreamId>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> HandlerResult {
         let (entry, cx) = self.split(id, now, out);
@@ -242,7 +242,7 @@ impl Shard {
     pub(crate) fn store_creator(
         &self,
         new: &NewStream<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> impl FnOnce() -> NewStore + Send + use<> {
         let NewStream { account, ref config, created, is_replica } = *new;
         let mut siblings =
@@ -265,7 +265,7 @@ impl Shard {
             if has_leftovers {
                 // Write the configuration again. The leftover files of another stream, or of an
                 // interrupted creation, have a different configuration or none.
-                store.update_config(config, now)?;
+                store.update_config(config, now.wall)?;
             }
             if is_replica {
                 store.sync()?;
@@ -280,7 +280,7 @@ impl Shard {
         &mut self,
         new: NewStream<'_>,
         store: NewStore,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> ApiResult<StreamId> {
         let (account, name, is_replica) = (new.account, &new.config.name, new.is_replica);
@@ -315,7 +315,7 @@ impl Shard {
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
             entry.write_stream(cx, |entry, cx| {
                 if !is_replica {
-                    entry.stream.advise(Action::Create, now);
+                    entry.stream.advise(Action::Create, now.wall);
                     entry.stream.start(now);
                 }
                 if cx.settings.clustered.is_none() {
@@ -332,7 +332,7 @@ impl Shard {
         &mut self,
         NewStream { account, config, created, is_replica }: NewStream<'_>,
         (store, ids): (Box<dyn Store>, Option<Box<RecentIds>>),
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
         start: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>),
     ) -> StreamId {

@@ -15,7 +15,7 @@ use crate::shard::timers::Asset;
 use crate::shard::{ClosingAssets, Host, Shard, StreamEntry, StreamId};
 use jetstream_api::error::ErrorKind;
 use jetstream_store::error::StoreError;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl Shard {
     /// Like [`Shard::delete_stream`], for a stream that may be offline or missing.
@@ -23,9 +23,9 @@ impl Shard {
         &mut self,
         account: &str,
         name: &str,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
-        then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Timestamp, &mut dyn Host)
+        then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Now, &mut dyn Host)
         + Send
         + 'static,
     ) {
@@ -56,10 +56,10 @@ impl Shard {
     pub(crate) fn delete_stream(
         &mut self,
         id: StreamId,
-        then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Timestamp, &mut dyn Host)
+        then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Now, &mut dyn Host)
         + Send
         + 'static,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
@@ -89,7 +89,7 @@ impl Shard {
     fn delete_lone_stream(
         &mut self,
         id: StreamId,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> ApiResult<Option<SyncTarget>> {
         let started = self.with_stream(id, now, out, |entry, cx| {
@@ -116,12 +116,7 @@ impl Shard {
     }
 
     /// Takes a stream that has no consumers out of the engine, and frees its name and subjects.
-    fn take_stream(
-        &mut self,
-        id: StreamId,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<StreamEntry> {
+    fn take_stream(&mut self, id: StreamId, now: Now, out: &mut dyn Host) -> Option<StreamEntry> {
         let mut entry = *self.streams.remove(id)?;
         entry.subscriptions.end(entry.consumers.ids(), &mut self.context(now, out));
         entry.queue.close(&mut self.ready);
@@ -137,7 +132,7 @@ impl Shard {
 
     /// Stops a stream and removes it from the engine. The stream's files are kept. This function
     /// blocks on the disk, so use it only when the server stops all of JetStream.
-    pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
+    pub fn unload_stream(&mut self, id: StreamId, now: Now, out: &mut dyn Host) {
         let mut closing = ClosingAssets::default();
         while !self.unload_step(id, &mut closing, now, out) {}
         closing.run_now(&mut self.context(now, out));
@@ -145,7 +140,7 @@ impl Shard {
 
     /// Begins to stop a stream, while other streams are served. The stream's files are closed once
     /// it is neither running nor [`is_opening`](crate::shard::Openings::is_opening).
-    pub fn start_unloading(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
+    pub fn start_unloading(&mut self, id: StreamId, now: Now, out: &mut dyn Host) {
         let entry = self.streams.get(id).filter(|entry| entry.queue.phase() != Phase::Ending);
         let Some(key) = entry.map(StreamEntry::key) else { return };
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
@@ -172,7 +167,7 @@ impl Shard {
         &mut self,
         id: StreamId,
         closing: &mut ClosingAssets,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> bool {
         if self.with_stream(id, now, out, |it, cx| it.unload_consumers(closing, cx)) == Some(false)

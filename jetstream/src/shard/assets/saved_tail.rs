@@ -15,7 +15,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::disk_error;
 use jetstream_stream::StoreTail;
 use jetstream_stream::context::StagingArea;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::path::PathBuf;
 
 /// The name of the staging store. It cannot collide with the name of a batch's store, because those
@@ -28,12 +28,12 @@ pub struct SavedTail {
     files: Files,
     staging: FileStaging,
     dir: PathBuf,
-    now: Timestamp,
+    now: Now,
 }
 
 impl SavedTail {
     /// Locates the saved tail of a stream, without touching a file.
-    pub fn of(files: &Files, account: &str, stream: &str, now: Timestamp) -> SavedTail {
+    pub fn of(files: &Files, account: &str, stream: &str, now: Now) -> SavedTail {
         let dir = files.stream_dir(account, stream);
         let staging = FileStaging::new(files, account, &dir, now);
         SavedTail { files: files.clone(), staging, dir: paths::batches(&dir).join(NAME), now }
@@ -100,7 +100,7 @@ mod tests {
         let [end, all] = [3, 0].map(|it| StoreTail::read(store, it, usize::MAX).expect("readable"));
         let expected = format!("{all:?}");
 
-        let now = store.fast_state().last_time;
+        let now = Now::from_wall(store.fast_state().last_time);
         let merge = |tail| SavedTail::of(&files, "$G", "S", now).merge(tail, false).expect("room");
         merge(end);
         merge(all);

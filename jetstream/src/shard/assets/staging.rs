@@ -11,7 +11,7 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, disk_error};
 use jetstream_stream::Stream;
 use jetstream_stream::context::StagingArea;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::path::{Path, PathBuf};
 
 /// One staging store per batch, each in its own directory. The stores are encrypted like their
@@ -20,16 +20,11 @@ pub(crate) struct FileStaging {
     files: Files,
     account: String,
     dir: PathBuf,
-    now: Timestamp,
+    now: Now,
 }
 
 impl FileStaging {
-    pub(crate) fn new(
-        files: &Files,
-        account: &str,
-        stream_dir: &Path,
-        now: Timestamp,
-    ) -> FileStaging {
+    pub(crate) fn new(files: &Files, account: &str, stream_dir: &Path, now: Now) -> FileStaging {
         let dir = paths::batches(stream_dir);
         FileStaging { files: files.clone(), account: account.to_owned(), dir, now }
     }
@@ -78,7 +73,7 @@ impl StagingArea for FileStaging {
         options.block_size = MAX_BLOCK_SIZE;
         options.encryption = self.files.settings().encryption(&self.account);
         options.is_temporary = true;
-        Ok(Box::new(FileStore::open(options, config, self.now)?))
+        Ok(Box::new(FileStore::open(options, config, self.now.wall)?))
     }
 }
 

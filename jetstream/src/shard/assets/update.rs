@@ -7,7 +7,7 @@ use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::limits::{Limits, raises_age};
 use jetstream_stream::Stream;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The configuration that a stream must adopt, and the outcome of storing the new configuration.
 pub(crate) type UpdateOutcome = (StreamConfig, StoreResult<()>);
@@ -30,7 +30,7 @@ impl StreamUpdate {
 
     /// Like [`StreamUpdate::store`] for a standalone server, where only the store remembers the
     /// configuration. After an error, the stream therefore runs with the store's configuration.
-    pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Timestamp) -> UpdateOutcome {
+    pub(crate) fn store_or_refuse(self, store: &mut dyn Store, now: Now) -> UpdateOutcome {
         match self.store(store, now) {
             (_, Err(error)) => (store.config().clone(), Err(error)),
             stored => stored,
@@ -39,14 +39,14 @@ impl StreamUpdate {
 
     /// Gives the configuration to `store`, on any thread. The stream adopts the configuration even
     /// after an error, because the meta group has committed the configuration.
-    pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> UpdateOutcome {
+    pub(crate) fn store(self, store: &mut dyn Store, now: Now) -> UpdateOutcome {
         let mut update = || {
             if self.expires_first {
                 // Updating with the old configuration expires the messages that are due, as a Go
                 // follower may already have done.
-                store.update_config(store.config().clone(), now)?;
+                store.update_config(store.config().clone(), now.wall)?;
             }
-            store.update_config(self.limits.applied_to(&self.config), now)?;
+            store.update_config(self.limits.applied_to(&self.config), now.wall)?;
             // Sync the new configuration now. A replica may otherwise not sync for minutes, and
             // recovery expires messages by the `max_age` that it finds on disk.
             if self.follows_log { store.sync().map(drop) } else { Ok(()) }

@@ -31,7 +31,7 @@ use jetstream_store::file::FileStore;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::source_positions::{ExportedPositions, MAX_IDENTITY_BYTES};
 use jetstream_store::{DiscardNewCheck, NewMessage, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now, Timestamp};
 use parser::compat::quote::quote;
 use parser::line::has_no_separator;
 use std::fmt::Display;
@@ -159,7 +159,7 @@ impl StreamBuilder {
     pub(super) fn for_backup(
         plan: &Plan,
         state: BackupState,
-        now: Timestamp,
+        now: Now,
     ) -> Result<StreamBuilder, ApiError> {
         let mut builder = StreamBuilder::new(plan, now)?;
         let store = builder.filled.store();
@@ -195,7 +195,7 @@ impl StreamBuilder {
     pub(super) fn for_tar(
         plan: &Plan,
         meta: &StreamMeta,
-        now: Timestamp,
+        now: Now,
     ) -> Result<StreamBuilder, ApiError> {
         if meta.config.name != plan.config.name {
             return Err(failed("stream names do not match"));
@@ -210,14 +210,14 @@ impl StreamBuilder {
         let config = store.config().clone();
         let unlimited =
             StreamConfig { max_msgs: -1, max_bytes: -1, max_msgs_per_subject: -1, ..config };
-        store.update_config(unlimited, now).map_err(failed)?;
+        store.update_config(unlimited, now.wall).map_err(failed)?;
         Ok(builder)
     }
 
-    fn new(plan: &Plan, now: Timestamp) -> Result<StreamBuilder, ApiError> {
+    fn new(plan: &Plan, now: Now) -> Result<StreamBuilder, ApiError> {
         // Use a new creation time, because that is the only way to tell a source on a Go server
         // that sequences may be reused.
-        let created = now.to_date_time();
+        let created = now.wall.to_date_time();
         // Ignore `first_seq`. It may have been configured after messages were stored, so the backup
         // can have lower sequences.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
@@ -266,7 +266,7 @@ impl StreamBuilder {
         &mut self,
         plan: &Plan,
         backup: ConsumerBackup,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         let ConsumerBackup { name, created, mut config, state } = backup;
         // A mirror or source may still listen on the old subject, and would acknowledge new
@@ -280,7 +280,7 @@ impl StreamBuilder {
         checked.map_err(|error| not_added(&name, error))?;
         self.memory_bytes += encoded_size(&config) as u64 + state.entries() as u64 * ENTRY_BYTES;
 
-        let created = created.unwrap_or_else(|| now.to_date_time());
+        let created = created.unwrap_or_else(|| now.wall.to_date_time());
         let meta = ConsumerMeta { created, name: name.clone(), config };
         if state.entries() > MAX_UNCHECKED_ENTRIES {
             self.unchecked.push((meta.clone(), state));
@@ -296,7 +296,7 @@ impl StreamBuilder {
         plan: &Plan,
         meta: &ConsumerMeta,
         state: ConsumerState,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         let ConsumerMeta { created, name, config } = meta.clone();
         let opened = open_consumer(&self.directory, plan.config.storage, &name, created, config);
@@ -306,9 +306,9 @@ impl StreamBuilder {
         let state = ConsumerState { run: None, ..state };
         let not_set =
             |error| failed(format!("failed to set consumer {} state: {error}", quote(&name)));
-        store.force_update(state, now).map_err(not_set)?;
+        store.force_update(state, now.wall).map_err(not_set)?;
         if store.is_in_files() {
-            return store.stop(now).map_err(not_set);
+            return store.stop(now.wall).map_err(not_set);
         }
         self.consumers_in_memory.push(store);
         Ok(())
@@ -362,7 +362,7 @@ impl StreamBuilder {
         &mut self,
         plan: &Plan,
         message: &BackupMessage,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         let BackupMessage { subject, timestamp, sequence, header, payload } = message;
         // A stream can store subjects with wildcards, but never a subject that would break a
@@ -389,7 +389,7 @@ impl StreamBuilder {
         let leaves_markers = plan.config.subject_delete_marker_ttl > 0;
         if !leaves_markers
             && !plan.config.sealed
-            && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now)
+            && ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now.wall)
         {
             // The expired message's sequence becomes part of the next gap.
             return Ok(());
@@ -406,11 +406,11 @@ impl StreamBuilder {
         &mut self,
         message: NewMessage<'_>,
         timestamp: Timestamp,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         let store = self.filled.store();
         let check = DiscardNewCheck::Skip;
-        let stored = store.store_raw_message(message, self.next, timestamp, check, now)?;
+        let stored = store.store_raw_message(message, self.next, timestamp, check, now.wall)?;
         self.filled.drop_effects();
         self.stored_bytes += stored.bytes;
         self.next = self.next.next();
@@ -418,10 +418,10 @@ impl StreamBuilder {
     }
 
     /// Skips the sequences below `sequence`.
-    fn skip_to(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    fn skip_to(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         let gap = sequence.get().saturating_sub(self.next.get());
         if gap > 0 {
-            self.filled.store().skip_many(self.next, gap, now)?;
+            self.filled.store().skip_many(self.next, gap, now.wall)?;
             self.memory_bytes += (gap / SKIPPED_PER_BYTE).min(GAP_BYTES);
             self.next = sequence;
         }
@@ -434,7 +434,7 @@ impl StreamBuilder {
         plan: Plan,
         claim: Claim,
         removals: Option<Removals>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<CompleteStream, ApiError> {
         if let Some(removals) = &removals {
             self.remove(removals, now).map_err(failed)?;
@@ -468,7 +468,7 @@ impl StreamBuilder {
         let memory = match self.filled {
             TargetStore::Files(mut store) => {
                 store.sync().map_err(failed)?;
-                store.stop(now).map_err(failed)?;
+                store.stop(now.wall).map_err(failed)?;
                 kept::save_restored(plan.files.disk(), &plan.dir, kept_through).map_err(failed)?;
                 None
             }
@@ -490,7 +490,7 @@ impl StreamBuilder {
     }
 
     /// Removes the messages that had been removed from the stream of a tar.
-    fn remove(&mut self, removals: &Removals, now: Timestamp) -> StoreResult<()> {
+    fn remove(&mut self, removals: &Removals, now: Now) -> StoreResult<()> {
         let mut from = StreamSequence::new(1);
         while let Some(sequence) = self.filled.store().next_sequence_from(from) {
             if removals.contains(sequence) {
@@ -525,7 +525,7 @@ impl StreamBuilder {
     }
 
     /// Applies the settings that were disabled while the store was being filled.
-    fn configure(&mut self, config: &StreamConfig, now: Timestamp) -> StoreResult<()> {
+    fn configure(&mut self, config: &StreamConfig, now: Now) -> StoreResult<()> {
         self.filled.drop_effects();
         let store = self.filled.store();
         if config.first_seq > 0 && store.fast_state().last_seq.is_zero() {
@@ -538,7 +538,7 @@ impl StreamBuilder {
         let per_subject = StreamConfig { max_msgs_per_subject, ..store.config().clone() };
         for config in [per_subject, config.clone()] {
             if *store.config() != config {
-                store.update_config(config, now)?;
+                store.update_config(config, now.wall)?;
             }
         }
         Ok(())
@@ -556,14 +556,14 @@ impl CompleteStream {
         self,
         config: &StreamConfig,
         created: Option<DateTime>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<PlacedStream, ApiError> {
         let CompleteStream { plan, memory, mut contents } = self;
         contents.is_updated |= plan.config != *config;
         let is_changed = created.is_some() || plan.config != *config;
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
-                store.update_config(config.clone(), now)?;
+                store.update_config(config.clone(), now.wall)?;
                 // Sync even with a `sync_interval`. Files with a different creation time belong to
                 // another stream, so the next startup would set them aside.
                 store.sync()?;

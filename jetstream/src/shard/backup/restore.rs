@@ -32,9 +32,8 @@ use jetstream_api::subjects::{Call, StreamCall};
 use jetstream_store::Store;
 use jetstream_stream::sourcing::StreamSourceInfo;
 use jetstream_stream::{Action, RecentIds};
-use jetstream_util::clock::ClockStep;
 use jetstream_util::text::friendly_bytes;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Instant, Now};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -81,10 +80,6 @@ impl Restores {
     pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.running.keys().copied().map(Target::Restore)
     }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        self.running.values_mut().for_each(|it| step.shift([&mut it.deadline, &mut it.started]));
-    }
 }
 
 /// An archive being unpacked.
@@ -117,9 +112,9 @@ pub(crate) struct ActiveRestore {
     /// name is reserved meanwhile.
     placing: Option<DirectoryHold>,
     received_bytes: u64,
-    deadline: Timestamp,
+    deadline: Instant,
     client: Value,
-    started: Timestamp,
+    started: Instant,
 }
 
 impl ActiveRestore {
@@ -129,7 +124,7 @@ impl ActiveRestore {
 
     /// Handles a chunk; an empty one ends the archive.
     pub(crate) fn receive_chunk(&mut self, message: &Incoming, cx: &mut ShardContext<'_>) {
-        self.deadline = cx.now.saturating_add(CHUNK_WAIT);
+        self.deadline = cx.now.steady.saturating_add(CHUNK_WAIT);
         self.received_bytes += message.payload.len() as u64;
         if message.reply.is_empty() {
             let label = self.label();
@@ -221,7 +216,7 @@ impl ActiveRestore {
     ) -> Option<RestoreProgress> {
         let now = cx.now;
         self.has_job = false;
-        self.deadline = now.saturating_add(CHUNK_WAIT);
+        self.deadline = now.steady.saturating_add(CHUNK_WAIT);
         if let Some(error) = self.failed.clone() {
             match step {
                 RestoreProgress::Placed(Ok((placed, _))) => {
@@ -257,9 +252,9 @@ impl ActiveRestore {
 
     /// Ends a restore whose client has stopped sending chunks.
     pub(crate) fn tick(&mut self, cx: &mut ShardContext<'_>) {
-        if self.deadline > cx.now || !self.chunks.is_empty() {
+        if self.deadline > cx.now.steady || !self.chunks.is_empty() {
             // While chunks wait to be unpacked, the client is not responsible for the delay.
-            let deadline = self.deadline.max(cx.now.saturating_add(CHUNK_WAIT));
+            let deadline = self.deadline.max(cx.now.steady.saturating_add(CHUNK_WAIT));
             return cx.schedule.arm(Asset::Restore(self.id), Some(deadline));
         }
         let text = format!("restore for stream {} is stalled", self.label());
@@ -276,14 +271,14 @@ impl ActiveRestore {
     ) {
         self.close(cx);
         let ActiveRestore { account, config, received_bytes, client, started, .. } = &*self;
-        let event = TransferEvent::RestoreComplete(*started, *received_bytes);
+        let event = TransferEvent::RestoreComplete(cx.now.timestamp_of(*started), *received_bytes);
         cx.advise_transfer(account, &config.name, event, client);
 
         let call = Call::Stream { stream: &config.name, call: StreamCall::Create };
         let kind = call.response_type();
         let size = friendly_bytes(i64::try_from(*received_bytes).unwrap_or(i64::MAX));
         let label = self.label();
-        let took = crate::shard::elapsed(*started, cx.now);
+        let took = crate::shard::elapsed(*started, cx.now.steady);
         let is_held = info.is_ok() && self.created.is_some();
         let json = match info {
             Ok(body) => {
@@ -339,7 +334,7 @@ impl Shard {
         &mut self,
         request: &Request<'_>,
         config: &StreamConfig,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> HandlerResult {
         let (account, name) = (request.account, request.call.stream());
@@ -364,7 +359,7 @@ impl Shard {
         config: StreamConfig,
         created: Option<DateTime>,
         client: Value,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(RestoreId, RestoreStarted), ApiError> {
         if self.restores.of(account).count() >= MAX_RESTORES {
@@ -390,7 +385,7 @@ impl Shard {
 
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
-        let deadline = now.saturating_add(CHUNK_WAIT);
+        let deadline = now.steady.saturating_add(CHUNK_WAIT);
         let restoring = ActiveRestore {
             id,
             is_ended: false,
@@ -409,7 +404,7 @@ impl Shard {
             received_bytes: 0,
             deadline,
             client,
-            started: now,
+            started: now.steady,
         };
         self.restores.running.insert(id, Box::new(restoring));
         self.schedule.arm(Asset::Restore(id), Some(deadline));
@@ -429,7 +424,7 @@ impl Shard {
     pub(crate) fn with_restore<R>(
         &mut self,
         id: RestoreId,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
         f: impl FnOnce(&mut ActiveRestore, &mut ShardContext<'_>) -> R,
     ) -> Option<R> {
@@ -447,7 +442,7 @@ impl Shard {
         &mut self,
         id: RestoreId,
         step: RestoreProgress,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let outcome = match self.with_restore(id, now, out, |it, cx| it.end_job(step, cx)).flatten()
@@ -470,7 +465,7 @@ impl Shard {
         &mut self,
         id: RestoreId,
         complete: Box<CompleteStream>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let Some(restoring) = self.restores.running.get(&id) else {
@@ -490,7 +485,7 @@ impl Shard {
         let task = move || {
             catalog.await_directory_removal();
             RestoreProgress::Placed(complete.place(&config, created, now).map(|mut placed| {
-                let ids = RecentIds::of(&mut *placed.store, now);
+                let ids = RecentIds::of(&mut *placed.store, now.wall);
                 (Box::new(placed), ids)
             }))
         };
@@ -527,7 +522,7 @@ impl Shard {
         restore: RestoreId,
         placed: PlacedStream,
         ids: Option<Box<RecentIds>>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let PlacedStream { store, contents } = placed;
@@ -569,7 +564,7 @@ impl Shard {
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
             entry.sync.kept.through = kept_through;
-            entry.stream.advise(Action::Create, now);
+            entry.stream.advise(Action::Create, now.wall);
             entry.suspend(cx);
         });
 
@@ -613,7 +608,7 @@ impl Shard {
         restore: RestoreId,
         stream: StreamId,
         outcome: ApiResult<()>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let restoring = self.restores.running.get_mut(&restore);

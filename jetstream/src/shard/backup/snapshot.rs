@@ -33,9 +33,8 @@ use jetstream_consumer::store::files::encode_meta;
 use jetstream_consumer::store::state::ConsumerState;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::text::friendly_bytes;
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Instant, Now};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -160,12 +159,6 @@ impl Snapshots {
     pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.by_id.keys().copied().map(Target::SnapshotAck)
     }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        for snapshot in self.by_id.values_mut() {
-            step.shift([&mut snapshot.started].into_iter().chain(&mut snapshot.deadline));
-        }
-    }
 }
 
 /// A snapshot being sent.
@@ -193,10 +186,10 @@ pub(crate) struct Snapshot {
     chunks: u64,
     phase: SnapshotPhase,
     /// When waiting ends.
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
     queued: bool,
     client: Value,
-    started: Timestamp,
+    started: Instant,
 }
 
 impl Snapshot {
@@ -233,7 +226,7 @@ impl Snapshot {
     }
 
     fn wait(&mut self, time: Duration, cx: &mut ShardContext<'_>) {
-        self.deadline = Some(cx.now.saturating_add(time));
+        self.deadline = Some(cx.now.steady.saturating_add(time));
         cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
     }
 
@@ -285,7 +278,7 @@ impl Snapshot {
 
         if error.is_some() || is_last {
             // If reading the archive has found corruption, the store's maintenance is now due.
-            cx.schedule.arm(Asset::Stream(self.stream), Some(cx.now));
+            cx.schedule.arm(Asset::Stream(self.stream), Some(cx.now.steady));
         }
         if let Some(error) = error {
             return self.end(End::Failed(&error.to_string()), cx);
@@ -319,7 +312,7 @@ impl Snapshot {
 
     /// Handles a snapshot's deadline.
     pub(crate) fn tick(&mut self, cx: &mut ShardContext<'_>) {
-        if self.deadline.is_none_or(|deadline| deadline > cx.now) {
+        if self.deadline.is_none_or(|deadline| deadline > cx.now.steady) {
             return cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
         }
         match self.phase {
@@ -353,11 +346,11 @@ impl Snapshot {
         if let Some(dir) = self.dir.take() {
             cx.remove_temporary(account, dir);
         }
-        let event = TransferEvent::SnapshotComplete(started, end.error());
+        let event = TransferEvent::SnapshotComplete(cx.now.timestamp_of(started), end.error());
         cx.advise_transfer(&self.account, &self.name, event, &self.client);
 
         let size = friendly_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
-        let took = crate::shard::elapsed(started, cx.now);
+        let took = crate::shard::elapsed(started, cx.now.steady);
         let label = format!("'{account} > {name}'");
         match end.error() {
             None => {
@@ -461,8 +454,8 @@ impl TarEntry {
         (!config.mem_storage).then_some(TarEntry { name, meta, state: Ok(state) })
     }
 
-    fn encode(self, now: Timestamp) -> jetstream_store::ConsumerSnapshot {
-        let state = self.state.map(|state| codec::encode(&state, now).into());
+    fn encode(self, now: Now) -> jetstream_store::ConsumerSnapshot {
+        let state = self.state.map(|state| codec::encode(&state, now.wall).into());
         jetstream_store::ConsumerSnapshot { name: self.name, meta: self.meta.into(), state }
     }
 }
@@ -599,7 +592,8 @@ fn take_archive(
     let take = move |store: &mut dyn Store| match consumers {
         CapturedConsumers::Tar(entries) => {
             let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
-            let wanted = jetstream_store::SnapshotRequest { check_messages, consumers, now };
+            let wanted =
+                jetstream_store::SnapshotRequest { check_messages, consumers, now: now.wall };
             TakenSnapshot { allowance, config, dir: None, archive: store.snapshot(wanted) }
         }
         CapturedConsumers::Backup(backups) => {
@@ -620,7 +614,7 @@ fn take_archive(
                     let position = if saved.is_some() && is_same { history.end() } else { None };
                     let state =
                         StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
-                    let writer = BackupWriter::new(frozen, consumers, created, now);
+                    let writer = BackupWriter::new(frozen, consumers, created, now.wall);
                     let archive = Box::new(writer.incremental(position, after));
                     Ok(jetstream_store::Snapshot { state, archive })
                 });
@@ -683,7 +677,7 @@ fn add_snapshot(
         deadline: None,
         queued: true,
         client: request.requester.info(),
-        started: cx.now,
+        started: cx.now.steady,
     };
 
     cx.snapshots.by_id.insert(id, Box::new(snapshot));

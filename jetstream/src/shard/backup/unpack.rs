@@ -10,7 +10,7 @@ use crate::shard::accounts::usage::{self, Claim};
 use jetstream_api::config::StorageType;
 use jetstream_api::error::ApiError;
 use jetstream_store::file::compression::StreamDecoder;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use jetstream_util::work_counter;
 
 /// Bytes that one step decompresses or stores; its last chunk or message may exceed this.
@@ -131,7 +131,7 @@ impl Unpacker {
 
     /// Unpacks a part of the input that has arrived. Returns `false` when there is nothing more to
     /// unpack.
-    pub(super) fn unpack(&mut self, now: Timestamp) -> Result<bool, ApiError> {
+    pub(super) fn unpack(&mut self, now: Now) -> Result<bool, ApiError> {
         let (mut work, mut rounds) = (0, 0);
         while work < BYTES_AT_A_TIME {
             let cost = match self.take_item(now)? {
@@ -150,7 +150,7 @@ impl Unpacker {
     }
 
     /// Ends the input.
-    pub(super) fn finish(self, now: Timestamp) -> Result<CompleteStream, ApiError> {
+    pub(super) fn finish(self, now: Now) -> Result<CompleteStream, ApiError> {
         let Unpacker { plan, budget, reader, builder, .. } = self;
         let removals = match reader {
             Reader::Unknown(start) if start.is_empty() => return Err(failed("EOF")),
@@ -181,7 +181,7 @@ impl Unpacker {
     }
 
     /// Adds the next item to the stream, and returns its cost within a step.
-    fn take_item(&mut self, now: Timestamp) -> Result<Option<usize>, ApiError> {
+    fn take_item(&mut self, now: Now) -> Result<Option<usize>, ApiError> {
         let plan = &self.plan;
         let item = match &mut self.reader {
             Reader::Unknown(_) => None,
@@ -236,6 +236,7 @@ mod tests {
     use crate::shard::tests::*;
     use jetstream_store::file::archive::{ArchiveWriter, Entry};
     use jetstream_store::file::compression::StreamEncoder;
+    use jetstream_util::time::Timestamp;
 
     /// Restores the stream `S` from an archive of its metadata and these files.
     fn restore_files(bench: &mut Bench, files: &[(&str, &str)]) -> Value {
@@ -257,7 +258,7 @@ mod tests {
         for name in ["../fail1.txt", "/fail2.txt", "msgs/../../fail3.txt"] {
             let mut bench = Bench::on(disk.clone());
             let (mut tar, mut archive) = (Vec::new(), Vec::new());
-            let mut writer = ArchiveWriter::new(bench.now);
+            let mut writer = ArchiveWriter::new(bench.now.wall);
             writer.entry(&Entry { name, content: b"x" }, &mut tar);
             writer.finish(&mut tar);
             let mut encoder = StreamEncoder::default();

@@ -4,8 +4,7 @@
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::{Level, ShardContext};
 use jetstream_disk::{CheckpointNeed, Journal};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// How long a file's data may be durable only in the journal. Each busy file costs one sync in this
@@ -15,13 +14,13 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// Invariant: the timer runs only for the journal segment in which it was started.
 #[derive(Default)]
 pub(crate) struct CheckpointTimer {
-    at: Option<Timestamp>,
+    at: Option<Instant>,
     segment: u64,
 }
 
 impl CheckpointTimer {
     /// Updates the timer from the journal's state. Returns whether a checkpoint is due.
-    fn poll(&mut self, (need, segment): (CheckpointNeed, u64), now: Timestamp) -> bool {
+    fn poll(&mut self, (need, segment): (CheckpointNeed, u64), now: Instant) -> bool {
         if std::mem::replace(&mut self.segment, segment) != segment || need == CheckpointNeed::None
         {
             self.at = None;
@@ -32,12 +31,8 @@ impl CheckpointTimer {
         self.at.take_if(|at| *at <= now).is_some() || need == CheckpointNeed::Now
     }
 
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.at
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.at);
     }
 }
 
@@ -45,7 +40,7 @@ impl ShardContext<'_> {
     /// Queues a checkpoint if one is due and no other shard runs one.
     pub(crate) fn spawn_due_checkpoint(&mut self) {
         let Some(journal) = self.files.disk().journal() else { return };
-        if self.commits.checkpoint.poll(journal.checkpoint_need(), self.now)
+        if self.commits.checkpoint.poll(journal.checkpoint_need(), self.now.steady)
             && journal.claim_checkpoint()
         {
             let disk = self.files.disk().clone();
@@ -66,7 +61,7 @@ mod tests {
 
     #[test]
     fn checkpoint_by_another_shard_restarts_the_interval() {
-        let (mut timer, at) = (CheckpointTimer::default(), Timestamp::from_seconds);
+        let (mut timer, at) = (CheckpointTimer::default(), Instant::from_seconds);
         assert!(!timer.poll((Later, 1), at(0)));
         assert!(!timer.poll((Later, 2), at(20)));
         assert!(!timer.poll((Later, 2), at(49)));

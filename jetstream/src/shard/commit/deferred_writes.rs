@@ -6,7 +6,7 @@
 
 use crate::shard::ConsumerId;
 use jetstream_consumer::Consumer;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 
 /// The maximum number of writes that share one sync. The number is limited because a publisher is
 /// waiting for that sync.
@@ -25,11 +25,11 @@ impl DeferredWrites {
         &mut self,
         id: ConsumerId,
         consumer: &mut Consumer,
-        until: Timestamp,
-        now: Timestamp,
+        until: Instant,
+        now: Now,
     ) {
         let store = consumer.store();
-        let is_due = store.next_deadline().is_some_and(|deadline| deadline <= now);
+        let is_due = store.next_deadline().is_some_and(|deadline| deadline <= now.steady);
         let is_small = store.state().is_ok_and(|state| state.entries() <= MAX_ENTRIES);
         let can_join = self.0.len() < MAX_WRITES && !self.0.contains(&id);
         if is_due && is_small && can_join && !store.is_hurried() {

@@ -22,8 +22,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::Store;
 use jetstream_stream::Stream;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ pub(crate) struct SyncState {
     is_dirty: bool,
     job: SyncJob,
     /// When to sync the data that was acknowledged without a sync.
-    late_at: Option<Timestamp>,
+    late_at: Option<Instant>,
     reservation: Reservation,
     pub(crate) kept: KeptMessages,
     /// Sequences beyond the stream's end that its recovered consumers had delivered.
@@ -65,11 +64,6 @@ impl SyncState {
     /// Keeps a sequence for [`StreamEntry::recover_last_writes`].
     pub(crate) fn record_lost_delivery(&mut self, last: StreamSequence) {
         self.lost_deliveries.push(last);
-    }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.late_at);
-        self.kept.clock_stepped(step);
     }
 }
 
@@ -89,7 +83,7 @@ pub(crate) struct GroupCommit {
     /// Directories from which entries were removed.
     vacated: BTreeMap<PathBuf, VacatedDirectory>,
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
-    unsynced: BTreeSet<(Timestamp, StreamId)>,
+    unsynced: BTreeSet<(Instant, StreamId)>,
     /// Streams whose stores take no writes until they are opened again.
     broken: BTreeSet<StreamId>,
     pub(super) checkpoint: CheckpointTimer,
@@ -148,7 +142,7 @@ impl GroupCommit {
     }
 
     /// Schedules a sync of a stream at `at`, unless one is due sooner.
-    pub(crate) fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Timestamp) {
+    pub(crate) fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Instant) {
         if state.late_at.is_none_or(|known| at < known) {
             if let Some(known) = state.late_at.replace(at) {
                 self.unsynced.remove(&(known, id));
@@ -158,7 +152,7 @@ impl GroupCommit {
     }
 
     /// Takes the streams whose periodic sync is due.
-    pub(crate) fn take_late(&mut self, now: Timestamp) -> Vec<StreamId> {
+    pub(crate) fn take_late(&mut self, now: Instant) -> Vec<StreamId> {
         let pop_due = || {
             self.unsynced.first().filter(|(at, _)| *at <= now)?;
             self.unsynced.pop_first().map(|(_, id)| id)
@@ -178,15 +172,8 @@ impl GroupCommit {
         self.dirty.is_empty() && self.hurried.is_empty() && self.vacated.is_empty()
     }
 
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.unsynced.first().map(|(at, _)| *at).into_iter().chain(self.checkpoint.deadline()).min()
-    }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        let mut unsynced = Vec::from_iter(std::mem::take(&mut self.unsynced));
-        step.shift(unsynced.iter_mut().map(|(at, _)| at));
-        self.unsynced.extend(unsynced);
-        self.checkpoint.clock_stepped(step);
     }
 }
 
@@ -231,7 +218,7 @@ impl StreamEntry {
             && let Commit::Lazy(interval) = commit
             && in_files
         {
-            cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(interval));
+            cx.commits.sync_later(self.id, &mut self.sync, cx.now.steady.saturating_add(interval));
             if self.needs_reservation() {
                 return self.commit_with_reservation(cx);
             }
@@ -270,7 +257,7 @@ impl StreamEntry {
 
         for id in self.sync.deferred_writes.take() {
             if let Some(entry) = self.consumers.get_mut(id)
-                && entry.consumer.store().can_hurry(cx.now)
+                && entry.consumer.store().can_hurry(cx.now.steady)
             {
                 entry.consumer.hurry();
                 self.write_consumer(id, cx);
@@ -360,7 +347,7 @@ impl StreamEntry {
             let delivered = std::mem::take(&mut entry.sync.lost_deliveries).into_iter();
             entry.stream.skip_delivered(delivered, cx.now);
             if entry.sync.reservation.may_have_file() {
-                cx.commits.sync_later(entry.id, &mut entry.sync, cx.now);
+                cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.steady);
             }
         });
     }
@@ -388,14 +375,22 @@ impl StreamEntry {
     pub(crate) fn sync_late(&mut self, cx: &mut ShardContext<'_>) {
         self.sync.late_at = None;
         if !matches!(self.store_state(), StoreState::Free(_)) || self.sync.job != SyncJob::None {
-            cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(WAIT_FOR_STORE));
+            cx.commits.sync_later(
+                self.id,
+                &mut self.sync,
+                cx.now.steady.saturating_add(WAIT_FOR_STORE),
+            );
         } else if !self.stream.is_replicated()
             && let Some(disk) = self.stream.start_sync()
         {
             self.sync.job = SyncJob::Background;
             cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, false));
             if self.sync.reservation.may_have_file() {
-                cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(RESERVED_FOR));
+                cx.commits.sync_later(
+                    self.id,
+                    &mut self.sync,
+                    cx.now.steady.saturating_add(RESERVED_FOR),
+                );
             }
         } else if let Some(release) = self.release_reservation(None, cx)
             && let StoreState::Free(store) = self.store_state()
@@ -493,7 +488,7 @@ impl StreamEntry {
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        if entry.consumer.store().next_deadline().is_none_or(|deadline| deadline > cx.now) {
+        if entry.consumer.store().next_deadline().is_none_or(|deadline| deadline > cx.now.steady) {
             return;
         }
 
@@ -531,7 +526,7 @@ fn last_durable(stream: &Stream) -> Option<StreamSequence> {
 mod tests {
     use super::*;
     use crate::shard::tests::Bench;
-    use jetstream_util::clock::WallClock;
+    use jetstream_util::time::{Now, Timestamp};
 
     #[test]
     fn a_dirty_stream_is_queued_for_sync_once_and_only_after_a_running_awaited_sync_ends() {
@@ -562,7 +557,7 @@ mod tests {
 
     #[test]
     fn each_stream_is_synced_at_the_earliest_of_its_own_deadlines() {
-        let (mut commits, at) = (GroupCommit::default(), Timestamp::from_nanos);
+        let (mut commits, at) = (GroupCommit::default(), Instant::from_nanos);
         for (id, deadlines) in [(1, [30, 10]), (2, [20, 40])] {
             let mut state = SyncState::default();
             for it in deadlines {
@@ -580,16 +575,17 @@ mod tests {
         let mut bench = Bench::new();
         bench.create("S", "");
         let id = bench.engine.streams.values().next().expect("a stream").id();
-        let at = Timestamp::from_seconds;
+        bench.now = Now::from_seconds(100);
+        let at = |bench: &Bench, seconds| bench.now.instant_of(Timestamp::from_seconds(seconds));
         let sync_at = |bench: &mut Bench, seconds| {
+            let deadline = at(bench, seconds);
             let entry = bench.engine.streams.get_mut(id).expect("a stream");
-            bench.engine.commits.sync_later(id, &mut entry.sync, at(seconds));
+            bench.engine.commits.sync_later(id, &mut entry.sync, deadline);
         };
 
         sync_at(&mut bench, 160);
-        let step = WallClock::new(at(100), Duration::ZERO).look(at(1000), Duration::ZERO);
-        bench.engine.clock_stepped(step.expect("a step"));
+        bench.engine.clock_stepped(bench.now.set_wall(Timestamp::from_seconds(1000)));
         sync_at(&mut bench, 1001);
-        assert_eq!(bench.engine.commits.unsynced, BTreeSet::from([(at(1001), id)]));
+        assert_eq!(bench.engine.commits.unsynced, BTreeSet::from([(at(&bench, 1001), id)]));
     }
 }

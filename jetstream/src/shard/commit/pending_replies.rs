@@ -19,9 +19,8 @@ use jetstream_api::responses::{EmptyBody, Response};
 use jetstream_api::subjects::{Call, ConsumerCall, StreamCall};
 use jetstream_consumer::info::RESET_TYPE;
 use jetstream_disk::{DiskJob, hide_dir};
-use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::{Charge, Meter};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -200,14 +199,14 @@ const RETRY_REMOVAL_AFTER: Duration = Duration::from_secs(10);
 
 /// The hidden directories of a deletion that has failed.
 struct FailedRemoval {
-    retry_at: Timestamp,
+    retry_at: Instant,
     account: String,
     hidden: Vec<PathBuf>,
 }
 
 /// A reply that is delayed until a given time.
 struct DelayedReply {
-    at: Timestamp,
+    at: Instant,
     account: String,
     reply: Bytes,
     json: Vec<u8>,
@@ -266,7 +265,7 @@ impl PendingReplies {
         account: &str,
         reply: &Bytes,
         json: &[u8],
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let has_room = self.delayed.len() < MAX_DELAYED;
         if has_room {
@@ -282,24 +281,19 @@ impl PendingReplies {
     }
 
     /// The next delayed reply whose time has come.
-    fn pop_due(&mut self, now: Timestamp) -> Option<DelayedReply> {
+    fn pop_due(&mut self, now: Instant) -> Option<DelayedReply> {
         self.delayed.front().filter(|delayed| delayed.at <= now)?;
         self.delayed.pop_front()
     }
 
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let retry = self.failed_removals.front().map(|failed| failed.retry_at);
         self.delayed.front().map(|delayed| delayed.at).into_iter().chain(retry).min()
     }
 
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.delayed.iter_mut().map(|delayed| &mut delayed.at));
-        step.shift(self.failed_removals.iter_mut().map(|failed| &mut failed.retry_at));
-    }
-
     /// Sends the delayed replies whose time has come.
-    pub(crate) fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
-        while let Some(DelayedReply { account, reply, json, .. }) = self.pop_due(now) {
+    pub(crate) fn send_delayed(&mut self, now: Now, out: &mut dyn Host) {
+        while let Some(DelayedReply { account, reply, json, .. }) = self.pop_due(now.steady) {
             if !reply.is_empty() {
                 out.send(&account, ClientId::API, Outgoing::answer(&reply, &json));
             }
@@ -417,7 +411,7 @@ impl ShardContext<'_> {
 
     /// Repeats the failed removals that are due.
     pub(crate) fn retry_removals(&mut self) {
-        while self.replies.failed_removals.front().is_some_and(|it| it.retry_at <= self.now)
+        while self.replies.failed_removals.front().is_some_and(|it| it.retry_at <= self.now.steady)
             && let Some(FailedRemoval { account, hidden, .. }) =
                 self.replies.failed_removals.pop_front()
         {
@@ -465,7 +459,7 @@ impl ShardContext<'_> {
                 let text = format!("Could not remove a stream or consumer of '{account}': {error}");
                 cx.out.log(Level::Warn, &text);
                 if !hidden.is_empty() {
-                    let retry_at = now.saturating_add(RETRY_REMOVAL_AFTER);
+                    let retry_at = now.steady.saturating_add(RETRY_REMOVAL_AFTER);
                     let failed = FailedRemoval { retry_at, account: account.clone(), hidden };
                     cx.replies.failed_removals.push_back(failed);
                 }
@@ -522,7 +516,7 @@ mod tests {
 
     #[test]
     fn delayed_replies_are_bounded_and_sent_when_due() {
-        let (mut replies, now) = (PendingReplies::default(), Timestamp::ZERO);
+        let (mut replies, now) = (PendingReplies::default(), Instant::EARLIEST);
         let kept = (0..=MAX_DELAYED).filter(|_| replies.delay("A", &Bytes::new(), b"{}", now));
         assert_eq!(kept.count(), MAX_DELAYED);
         assert!(replies.pop_due(now).is_none());

@@ -10,7 +10,7 @@ use jetstream_consumer::Consumer;
 use jetstream_disk::DiskJob;
 use jetstream_stream::Stream;
 use jetstream_util::parallel::ParallelFor;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ enum StoppedAsset {
 impl ClosingAssets {
     /// Writes and closes everything, and returns warnings for the log. This function blocks on the
     /// disk.
-    pub fn run(self, parallel_for: &ParallelFor, now: Timestamp) -> Vec<String> {
+    pub fn run(self, parallel_for: &ParallelFor, now: Now) -> Vec<String> {
         let stop = |asset: &Mutex<StoppedAsset>| match &mut *asset.lock() {
             StoppedAsset::Stream(stream) => {
                 let error = match stream.start_stop(now) {

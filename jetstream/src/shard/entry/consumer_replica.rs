@@ -30,7 +30,7 @@ use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::StoreRef;
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::collections::VecDeque;
 use std::task::Poll;
 
@@ -137,7 +137,7 @@ impl ConsumerEntry {
     }
 
     /// Tells the consumer whether its deliver subject has interest.
-    pub(super) fn interest_changed(&mut self, active: bool, now: Timestamp) {
+    pub(super) fn interest_changed(&mut self, active: bool, now: Now) {
         if self.consumer.must_resend(active)
             && let Some(unsent) = &mut self.unsent
         {
@@ -222,9 +222,9 @@ impl ConsumerEntry {
 
     /// Encodes the state that a backup would save. Returns `None` if the state has more than
     /// `max_entries` [entries](ConsumerState::entries).
-    pub fn encode_for_backup(&self, max_entries: usize, now: Timestamp) -> Option<Vec<u8>> {
+    pub fn encode_for_backup(&self, max_entries: usize, now: Now) -> Option<Vec<u8>> {
         let state = self.consumer.committed_state().unwrap_or(self.consumer.store().last_state());
-        (state.entries() <= max_entries).then(|| codec::encode(state, now))
+        (state.entries() <= max_entries).then(|| codec::encode(state, now.wall))
     }
 
     /// The pull requests that wait, or whose messages wait for a commit.
@@ -282,19 +282,19 @@ impl ConsumerEntry {
     }
 
     /// The committed state, for a snapshot.
-    pub fn encode_state(&mut self, now: Timestamp) -> Option<Bytes> {
+    pub fn encode_state(&mut self, now: Now) -> Option<Bytes> {
         let ready = self.consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
         // Return `None` if no state is committed yet. An empty state would be mistaken for one that
         // starts at the first message.
-        ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
+        ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now.wall).into()))
     }
 
     /// Returns a function that does the work of [`ConsumerEntry::encode_state`], if the state is so
     /// large that a job should encode it.
-    pub fn slow_encoding(&self, now: Timestamp) -> Option<impl FnOnce() -> Vec<u8> + Send + use<>> {
+    pub fn slow_encoding(&self, now: Now) -> Option<impl FnOnce() -> Vec<u8> + Send + use<>> {
         let state =
             self.consumer.committed_state().filter(|it| it.entries() > LARGE_STATE)?.clone();
-        Some(move || codec::encode(&state, now))
+        Some(move || codec::encode(&state, now.wall))
     }
 }
 
@@ -388,7 +388,7 @@ impl StreamEntry {
         if let Some(state) = state.clone()
             && leads
         {
-            store.force_update(state, cx.now)?;
+            store.force_update(state, cx.now.wall)?;
         }
         let clock_skew = self.stream.replica_status().clock_skew;
         Ok(move |mut messages: StoreRef<'_>| {
@@ -499,7 +499,7 @@ impl StreamEntry {
         }
 
         let Some(files) = self.files_of(id, cx) else { return };
-        match files.open_updated().map(|mut store| store.start_stop(cx.now)) {
+        match files.open_updated().map(|mut store| store.start_stop(cx.now.wall)) {
             Ok(None) => {}
             // No reply waits for this write.
             Ok(Some(write)) => {

@@ -225,7 +225,7 @@ impl StreamEntry {
             opened => opened.and_then(Result::ok),
         };
         let earlier = earlier.filter(ConsumerStore::has_state).and_then(|mut store| {
-            store.convert_stored_times(cx.now);
+            store.convert_stored_times(cx.now.wall);
             store.state().ok().cloned()
         });
         // No log has the initial state of a replica, so the state must be saved in its files.
@@ -325,7 +325,8 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Result<(), DirectoryError> {
         // The Go server writes no creation time for some unnamed consumers.
-        let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
+        let created =
+            if meta.created.is_zero() { cx.now.wall.to_date_time() } else { meta.created };
         let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
         let own =
             own.map_or_else(|| self.consumer_files((&name, created), meta.config, cx).open(), Ok);
@@ -384,7 +385,7 @@ impl StreamEntry {
             self.pump_consumer(id, cx);
         }
         self.set_consumer_offline(&name, None, cx);
-        if self.stream.copy_connected(&config, cx.now) {
+        if self.stream.copy_connected(&config, cx.now.steady) {
             self.pump_stream(cx);
         }
         // For a stream that is still starting, these checks run when the startup ends.
@@ -496,7 +497,7 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Option<Box<ConsumerEntry>> {
         let entry = self.consumers.remove(id)?;
-        if self.stream.copy_disconnected(entry.consumer.config(), cx.now) {
+        if self.stream.copy_disconnected(entry.consumer.config(), cx.now.steady) {
             self.pump_stream(cx);
         }
         cx.parents.remove(&id);

@@ -22,7 +22,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use jetstream_store::Access;
 use jetstream_stream::{Stream, StreamEffect};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use jetstream_util::work_counter;
 use smallvec::SmallVec;
 
@@ -59,7 +59,7 @@ impl ReplyInterest for Listeners<'_> {
 }
 
 /// Builds the `Turn` that a consumer of `stream` needs for one call.
-fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Timestamp) -> Turn<'a> {
+fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Now) -> Turn<'a> {
     let visible = stream.committed_sequence();
     Turn { store: stream.store(), interest, visible, now }
 }
@@ -219,9 +219,9 @@ impl StreamEntry {
             cx.for_cluster.add_proposer(self.id);
         }
         let deadline = if self.maintenance.is_queued() {
-            self.stream.own_deadline()
+            self.stream.own_deadline(cx.now)
         } else {
-            self.stream.next_deadline()
+            self.stream.next_deadline(cx.now)
         };
         cx.schedule.arm(Asset::Stream(self.id), deadline);
 
@@ -373,7 +373,7 @@ impl StreamEntry {
             }
         }
 
-        cx.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline());
+        cx.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline(cx.now));
         if entry.consumer.wants_write() {
             cx.commits.hurry(id);
         }
@@ -477,12 +477,12 @@ fn confirm_job(
     let due = if is_skipped || has_passed_on(entry, worker, job) {
         Some(reply)
     } else {
-        entry.stream.hold_confirmation(job, reply, cx.now)
+        entry.stream.hold_confirmation(job, reply, cx.now.steady)
     };
     if let Some(reply) = due {
         cx.out.send(&entry.account, entry.id.client(), Outgoing::answer(&reply, b""));
     } else {
-        cx.schedule.arm(Asset::Stream(entry.id), entry.stream.own_deadline());
+        cx.schedule.arm(Asset::Stream(entry.id), entry.stream.own_deadline(cx.now));
     }
 }
 
@@ -561,7 +561,7 @@ mod tests {
             for number in 0..100 {
                 bench.consumer("s", &format!("c{number}"), r#","filter_subject":"s.*""#);
             }
-            bench.now = Timestamp::from_nanos(bench.now.nanos() + 1_001_000_000_000);
+            bench.now = bench.now.saturating_add(Duration::from_secs(1_001));
             let longest = bench.longest_turn("o", "", "x");
             assert!(longest <= MAX_STEPS, "{storage}: {longest} steps in one turn");
             let left = if rest.contains("marker") { 1_000 } else { 0 };

@@ -20,8 +20,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_disk::{DiskJob, Durability, SharedDisk, SideFile};
 use jetstream_store::Store;
 use jetstream_store::limits::limit;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -78,7 +77,7 @@ struct Durable {
 }
 
 impl Durable {
-    fn expiry(&self, absent_since: Timestamp) -> Option<Timestamp> {
+    fn expiry(&self, absent_since: Instant) -> Option<Instant> {
         let threshold = limit(self.inactive_threshold).map(Duration::from_nanos)?;
         Some(absent_since.saturating_add(threshold))
     }
@@ -94,7 +93,7 @@ pub(crate) struct KeptMessages {
     /// The [`Record::sources`] whose direct consumers were lost in a restart. The stream keeps all
     /// messages for them, including new messages.
     absent_sources: Vec<String>,
-    started_at: Timestamp,
+    started_at: Instant,
     stored: Option<Box<Record>>,
     /// The last change of the file has failed.
     has_failed: bool,
@@ -105,10 +104,6 @@ impl KeptMessages {
     /// acknowledgements of other consumers remove no message up to this sequence.
     pub(super) fn awaited_through(&self) -> StreamSequence {
         self.absent.last().map_or(StreamSequence::ZERO, |durable| durable.through)
-    }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.started_at]);
     }
 }
 
@@ -179,7 +174,7 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     {
         let sources = record.sources.iter().take(MAX_DURABLES).cloned();
         entry.sync.kept.absent_sources = sources.collect();
-        entry.sync.kept.started_at = cx.now;
+        entry.sync.kept.started_at = cx.now.steady;
         await_sources(entry, cx);
     }
     entry.sync.kept.stored = stored.map(Box::new);
@@ -206,7 +201,7 @@ fn await_durables(entry: &mut StreamEntry, durables: &[Durable], cx: &mut ShardC
         cx.out.log(Level::Info, &text);
     }
     entry.sync.kept.absent = absent;
-    entry.sync.kept.started_at = cx.now;
+    entry.sync.kept.started_at = cx.now.steady;
     expire_durables(entry, cx);
 }
 
@@ -216,7 +211,7 @@ fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let kept = &mut entry.sync.kept;
     let awaited = kept.awaited_through();
     let since = kept.started_at;
-    kept.absent.retain(|durable| durable.expiry(since).is_none_or(|at| at > cx.now));
+    kept.absent.retain(|durable| durable.expiry(since).is_none_or(|at| at > cx.now.steady));
     let next = kept.absent.iter().filter_map(|durable| durable.expiry(since)).min();
 
     if kept.awaited_through() < awaited {
@@ -237,7 +232,7 @@ fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let until = entry.sync.kept.started_at.saturating_add(COPY_RETURN_TIMEOUT);
     let consumers = &entry.consumers;
     let absent = &mut entry.sync.kept.absent_sources;
-    absent.retain(|name| cx.now < until && consumers.id_of(name).is_none());
+    absent.retain(|name| cx.now.steady < until && consumers.id_of(name).is_none());
     let waits = !absent.is_empty();
 
     let kept_all = entry.stream.keeps_all();
@@ -326,7 +321,7 @@ pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
         entry.sync.kept.stored = if changed.is_ok() { record.map(Box::new) } else { None };
         let had_failed = std::mem::replace(&mut entry.sync.kept.has_failed, changed.is_err());
         let Err(error) = changed else { return };
-        cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.saturating_add(RETRY_AFTER));
+        cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.steady.saturating_add(RETRY_AFTER));
         if !had_failed {
             let label = entry.label();
             let text = format!("Could not record which messages stream {label} keeps: {error}");

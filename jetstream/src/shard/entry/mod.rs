@@ -357,7 +357,11 @@ impl StreamEntry {
 
         if let Some(trace) = trace {
             self.tracer.publish(inbound(message, Origin::Client), trace, &mut self.stream, cx.now);
-        } else if self.burst.takes_message(&message, cx.settings, cx.requests.arrival(cx.now)) {
+        } else if self.burst.takes_message(
+            &message,
+            cx.settings,
+            cx.requests.arrival(cx.now.steady),
+        ) {
             self.stream.start_publish(inbound(message, Origin::Client), cx.now);
         } else {
             return self.change_stream(cx, |entry, _| entry.stream.dropped(&message.reply));
@@ -512,7 +516,6 @@ impl StreamEntries {
         for entry in self.entries.values_mut() {
             entry.stream.clock_stepped(step);
             entry.consumers.clock_stepped(step);
-            entry.sync.clock_stepped(step);
         }
     }
 

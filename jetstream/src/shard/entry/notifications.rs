@@ -118,7 +118,7 @@ mod tests {
     use crate::shard::consumer_set::tests::{entry, store};
     use jetstream_consumer::UniversalInterest;
     use jetstream_store::lease::StoreRef;
-    use jetstream_util::time::Timestamp;
+    use jetstream_util::time::Now;
 
     #[test]
     fn removal_is_reported_once_to_each_remaining_consumer() {
@@ -128,7 +128,7 @@ mod tests {
         }
         notifications.begin_removal(Removal::Bulk(BulkCause::Other), &set);
         set.remove(ConsumerId::new(2));
-        let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
+        let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Now::ZERO);
         let mut turn =
             Turn { store: StoreRef::Free(store), interest: &UniversalInterest, visible, now };
         let mut notified = Vec::new();

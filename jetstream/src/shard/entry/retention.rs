@@ -18,7 +18,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{Access, Store};
 use jetstream_stream::{Demand, Stream};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use jetstream_util::work_counter;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -74,7 +74,7 @@ pub(crate) struct FailedReleases {
 }
 
 impl FailedReleases {
-    fn next_retry(&self, now: Timestamp) -> Timestamp {
+    fn next_retry(&self, now: Instant) -> Instant {
         now.saturating_add(Duration::from_secs(MAX_RETRY_SECONDS.min(self.retries + 1)))
     }
 }
@@ -94,7 +94,7 @@ fn keep_failed(
     if failed.waiting.len() < MAX_FAILED {
         failed.waiting.push_back(release);
     }
-    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now)));
+    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now.steady)));
 }
 
 /// Repeats a stream's failed releases, before its next input.
@@ -103,7 +103,7 @@ pub(crate) fn retry_failed(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let Some(failed) = &mut entry.queue.failed_releases else { return };
     failed.retries += 1;
     failed.is_retrying = true;
-    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now)));
+    cx.schedule.arm(Asset::FailedReleases(entry.id), Some(failed.next_retry(cx.now.steady)));
     entry.queue.push_release(Release::Retry, cx.backlog, cx.ready);
 }
 
@@ -137,7 +137,7 @@ impl Range {
         self,
         stream: &mut Stream,
         consumers: &mut ConsumerSet,
-        now: Timestamp,
+        now: Now,
     ) -> Result<Option<Range>, (StreamSequence, StoreError)> {
         let Range { first, last, only_consumed, prepared } = self;
         if !stream.removes_acknowledged() {

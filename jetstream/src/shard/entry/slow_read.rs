@@ -42,8 +42,8 @@ const MAX_RETRIED: usize = 256;
 /// or job arms that timer in a stream that is only read. Reads do not pass the current time to the
 /// store, so the store's own deadline may be long past.
 pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
-    let idle_at = cx.now.saturating_add(DEFAULT_CACHE_EXPIRE);
-    let deadline = entry.stream.next_deadline().map(|deadline| deadline.max(idle_at));
+    let idle_at = cx.now.steady.saturating_add(DEFAULT_CACHE_EXPIRE);
+    let deadline = entry.stream.next_deadline(cx.now).map(|deadline| deadline.max(idle_at));
     cx.schedule.arm(Asset::Stream(entry.id), deadline);
 }
 
@@ -198,7 +198,8 @@ impl StreamEntry {
     }
 
     fn arm_held_gets(&self, cx: &mut ShardContext<'_>) {
-        cx.schedule.arm(Asset::HeldGets(self.id), Some(cx.now.saturating_add(RETRY_INTERVAL)));
+        cx.schedule
+            .arm(Asset::HeldGets(self.id), Some(cx.now.steady.saturating_add(RETRY_INTERVAL)));
     }
 
     /// Resumes an unfinished reply.

@@ -13,7 +13,7 @@ use jetstream_consumer::Consumer;
 use jetstream_consumer::store::{ConsumerStore, codec};
 use jetstream_disk::DiskJob;
 use jetstream_store::error::StoreResult;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -61,7 +61,7 @@ impl StateWrites {
         files: ConsumerFiles,
         former: Option<Consumer>,
         after_write: F,
-        now: Timestamp,
+        now: Now,
     ) -> (JobClass, impl FnOnce() -> StoreResult<ConsumerStore> + use<F>) {
         let state = replica.committed_state().cloned();
         let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
@@ -82,14 +82,14 @@ impl StateWrites {
             let mut store = files.open_updated()?;
             if let Some(state) = state {
                 if let Some(first_entry) = first_entry {
-                    first_entry.get_or_init(|| codec::encode(&state, now).into());
+                    first_entry.get_or_init(|| codec::encode(&state, now.wall).into());
                 }
-                store.force_update(state, now)?;
+                store.force_update(state, now.wall)?;
             }
             if !store.is_in_files() {
                 return Ok(store);
             }
-            store.stop(now)?;
+            store.stop(now.wall)?;
             after_write()?;
             files.open()
         };

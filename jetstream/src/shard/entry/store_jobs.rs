@@ -17,7 +17,7 @@ use jetstream_disk::DiskJob;
 use jetstream_store::Store;
 use jetstream_store::lease::StoreLease;
 use jetstream_stream::{PurgedStore, count_expired};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::sync::Arc;
 
 /// The cost of a piece of work on a store.
@@ -149,7 +149,7 @@ impl StoreHandle<'_> {
         {
             // The error can be ignored here, because the log entry gets the same error when it is
             // applied again.
-            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
+            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now.wall);
             self.spawn(cost, truncate, cx, |_, (), _| {});
         } else if self.entry.stream.has_more()
             && self.entry.stream.has_rollup()
@@ -310,7 +310,7 @@ impl StreamEntry {
             if position < MAX_CONSUMERS_PER_TURN {
                 self.tick_consumer(consumer, cx);
             } else {
-                cx.schedule.arm(Asset::Consumer(consumer), Some(cx.now));
+                cx.schedule.arm(Asset::Consumer(consumer), Some(cx.now.steady));
             }
         }
     }
@@ -397,7 +397,7 @@ impl StreamEntry {
     /// Leases the store for its maintenance. A busy stream is checked again when it has caught up.
     pub(crate) fn maintenance_job(
         &mut self,
-        due: Timestamp,
+        due: Now,
         backlog: &Backlog,
         jobs: &mut JobQueue,
     ) -> Option<Job> {
@@ -408,7 +408,7 @@ impl StreamEntry {
         };
         jobs.begin_maintenance();
         let class = JobClass::Maintenance;
-        let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due));
+        let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due.wall));
         Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
             if let Some((entry, result)) = entry.zip(result) {
                 entry.stream.end_maintenance(result);
@@ -575,10 +575,10 @@ mod tests {
         bench.create("s", r#","subjects":["s"],"max_age":60000000000"#);
         bench.publish_in("$G", "s", "", "", "old");
         bench.settle();
-        bench.now = Timestamp::from_nanos(bench.now.nanos() + 61_000_000_000);
+        bench.now = bench.now.saturating_add(Duration::from_secs(61));
         let Bench { engine, world, now, .. } = &mut bench;
         engine.tick(*now, world);
-        assert!(engine.next_deadline().is_none_or(|at| at > *now), "nothing else is due");
+        assert!(engine.next_deadline().is_none_or(|at| at > now.steady), "nothing else is due");
         bench.publish_in("$G", "s", "before", "", "x");
         let Bench { engine, .. } = &mut bench;
         let maintenance = std::iter::from_fn(|| engine.next_job())

@@ -27,7 +27,7 @@ use jetstream_store::{Access, PurgeRequest, Store};
 use jetstream_stream::{
     ApplyError, PurgedStore, Repairs, ReplicaStatus, Standby, Stream, count_expired,
 };
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::task::Poll;
 
 /// Removes the messages that a snapshot does not have.
@@ -290,7 +290,7 @@ impl StreamEntry {
         &mut self,
         (is_slow, cost): (bool, Cost),
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-        finish: impl FnOnce(&mut Stream, T, Timestamp) -> R + Send + 'static,
+        finish: impl FnOnce(&mut Stream, T, Now) -> R + Send + 'static,
         event: fn(StreamId, R) -> ShardEvent,
         cx: &mut ShardContext<'_>,
     ) -> Poll<R> {
@@ -431,7 +431,7 @@ impl StreamEntry {
         // Recovery enforces the limits that it finds, so they must be durable before later
         // messages.
         let update = move |store: &mut dyn Store| {
-            store.update_config(config, now)?;
+            store.update_config(config, now.wall)?;
             store.sync()
         };
 

@@ -22,7 +22,7 @@ use jetstream_store::keys::Secrets;
 use jetstream_store::limits::{Limits, raises_age};
 use jetstream_store::memory::MemoryStore;
 use jetstream_util::parallel::{ParallelFor, on_half};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -182,7 +182,7 @@ impl Files {
         account: &str,
         config: &StreamConfig,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         self.create_store(account, config, created, true, now)
     }
@@ -195,7 +195,7 @@ impl Files {
         stored: &StreamMeta,
         wanted: &StreamConfig,
         is_replica: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
         if is_replica {
@@ -209,7 +209,7 @@ impl Files {
         let files = if is_replica { &self.for_replica() } else { self };
         let mut store = files.open_store(account, &first, stored.created, now)?;
         if stored.config != wanted {
-            store.update_config(wanted, now)?;
+            store.update_config(wanted, now.wall)?;
         }
         Ok(store)
     }
@@ -220,10 +220,10 @@ impl Files {
         account: &str,
         config: &StreamConfig,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         let mut store = self.for_replica().open_store(account, config, created, now)?;
-        store.update_config(config.clone(), now)?;
+        store.update_config(config.clone(), now.wall)?;
         store.sync()?;
         Ok(store)
     }
@@ -237,7 +237,7 @@ impl Files {
         config: &StreamConfig,
         created: DateTime,
         are_parents_durable: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         if config.storage == StorageType::Memory {
             return Ok(Box::new(self.memory_store(config.clone())?));
@@ -246,7 +246,7 @@ impl Files {
         let mut options = self.options(account, dir, created);
         // The two parents are the account's directory and its `streams` subdirectory.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
-        Ok(Box::new(FileStore::open(options, config.clone(), now)?))
+        Ok(Box::new(FileStore::open(options, config.clone(), now.wall)?))
     }
 
     /// Creates the store of a stream in memory.
@@ -261,9 +261,9 @@ impl Files {
         config: &StreamConfig,
         dir: PathBuf,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<FileStore> {
-        FileStore::open(self.options(account, dir, created), config.clone(), now)
+        FileStore::open(self.options(account, dir, created), config.clone(), now.wall)
     }
 
     fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {

@@ -19,7 +19,7 @@ use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::keys::{Keys, Secrets};
 use jetstream_store::memory_budget::MemoryBudget;
 use jetstream_stream::Stream;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -96,7 +96,7 @@ impl StreamFiles {
     ///
     /// # Errors
     /// The files cannot be read or decrypted.
-    pub fn open_store(&self, meta: &StreamMeta, now: Timestamp) -> StoreResult<Box<dyn Store>> {
+    pub fn open_store(&self, meta: &StreamMeta, now: Now) -> StoreResult<Box<dyn Store>> {
         let random = self.files.secrets()();
         let mut options = FileStoreOptions::new(self.disk.layer(), &self.dir, meta.created, random);
         options.encryption = self.files.settings().encryption(&self.account);
@@ -107,7 +107,7 @@ impl StreamFiles {
             allow_msg_schedules: false,
             ..meta.config.clone()
         };
-        Ok(Box::new(FileStore::open(options, timeless, now)?))
+        Ok(Box::new(FileStore::open(options, timeless, now.wall)?))
     }
 
     /// Begins to check the block files.
@@ -123,7 +123,7 @@ impl StreamFiles {
     ///
     /// # Errors
     /// The rest of the batch cannot be read.
-    pub fn finish_batch(&self, stream: &mut Stream, now: Timestamp) -> StoreResult<()> {
+    pub fn finish_batch(&self, stream: &mut Stream, now: Now) -> StoreResult<()> {
         // No consumer is open, so the stream cannot know which messages have interest, and must
         // store all of them.
         stream.restart_interest(false);
@@ -132,7 +132,7 @@ impl StreamFiles {
 
     /// Whether the replica's server stopped during a recovery from a power loss, and left a
     /// [`SavedTail`].
-    pub fn has_saved_tail(&self, now: Timestamp) -> bool {
+    pub fn has_saved_tail(&self, now: Now) -> bool {
         SavedTail::of(&self.files, &self.account, &self.name, now).may_exist()
     }
 

@@ -21,7 +21,7 @@ use jetstream_consumer::store::files::was_never_synced;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_util::text;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use open::{OpenedAccount, OpeningClaim};
 use opened::OpenedStores;
 use std::path::PathBuf;
@@ -128,9 +128,9 @@ fn give_up_consumer(
 fn make_unreplicated(
     store: &mut dyn Store,
     config: &mut StreamConfig,
-    now: Timestamp,
+    now: Now,
 ) -> StoreResult<()> {
-    store.update_config(StreamConfig { num_replicas: 1, ..config.clone() }, now)?;
+    store.update_config(StreamConfig { num_replicas: 1, ..config.clone() }, now.wall)?;
     config.num_replicas = 1;
     store.sync()?;
     Ok(())
@@ -143,7 +143,7 @@ impl Shard {
         &mut self,
         account: &str,
         before: Option<OpenedAccount>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let (dirs, before) = match before {
@@ -181,12 +181,7 @@ impl Shard {
 
     /// Starts a bounded part of the streams and consumers that [`Shard::apply_opened_account`] got.
     /// Returns whether more are left.
-    pub fn recover_account_step(
-        &mut self,
-        account: &str,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> bool {
+    pub fn recover_account_step(&mut self, account: &str, now: Now, out: &mut dyn Host) -> bool {
         let recovery = self.accounts.replace_recovery(account, None);
         let Some(mut recovery) = recovery else { return false };
         let has_more = self.recover_step(account, &mut recovery, now, out);
@@ -235,7 +230,7 @@ impl Shard {
         &mut self,
         account: &str,
         recovery: &mut Recovery,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> bool {
         if recovery.starting.is_none() {
@@ -277,7 +272,7 @@ impl Shard {
         account: &str,
         dir: PathBuf,
         error: &DirectoryError,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         let name = name_of(&dir);
@@ -315,7 +310,7 @@ impl Shard {
         path: PathBuf,
         found: FoundStream,
         opened: &mut OpenedStores,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Option<StartingStream> {
         let FoundStream { meta, offline, consumers } = found;

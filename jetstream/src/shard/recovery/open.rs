@@ -18,7 +18,7 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::job_queue::JobQueue;
 use crate::shard::{Level, ShardEvent, ShardId, StreamKey};
 use jetstream_api::config::StreamMeta;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -96,7 +96,7 @@ impl Files {
 
 impl AccountOpener {
     /// Opens the streams and their consumers. This function blocks on the disk.
-    pub fn open(self, now: Timestamp) -> OpenedAccount {
+    pub fn open(self, now: Now) -> OpenedAccount {
         let (claim, files) = (self.claim, self.files);
         claim.catalog.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);

@@ -10,7 +10,7 @@ use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_stream::RecentIds;
 use jetstream_util::parallel::all_of;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
@@ -38,7 +38,7 @@ impl OpenedStores {
         files: &Files,
         account: &str,
         dirs: &[PathBuf],
-        now: Timestamp,
+        now: Now,
     ) -> (Vec<Result<FoundStream, DirectoryError>>, OpenedStores) {
         let mut found = all_of(files.parallel_for(), dirs, |dir| files.find_stream(account, dir));
         let listed = all_of(files.parallel_for(), dirs, |dir| files.consumer_dirs(dir));
@@ -69,7 +69,7 @@ impl OpenedStores {
         let stores = all_of(files.parallel_for(), &runnable, |stream| {
             let config = repaired(stream.meta.config.clone());
             let mut store = files.open_store(account, &config, stream.meta.created, now);
-            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now.wall));
             (config, store, ids)
         });
 
@@ -126,9 +126,9 @@ impl OpenedStores {
         account: &str,
         config: StreamConfig,
         mut store: StoreResult<Box<dyn Store>>,
-        now: Timestamp,
+        now: Now,
     ) -> OpenedStores {
-        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now.wall));
         let name = config.name.clone();
         let account = account.to_owned();
         let stream =
@@ -177,7 +177,7 @@ mod tests {
     fn opened_store_can_be_taken_once_and_only_with_the_same_account_and_config() {
         let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
         let mut opened =
-            OpenedStores::stream("A", config.clone(), Err(StoreError::Closed), Timestamp::ZERO);
+            OpenedStores::stream("A", config.clone(), Err(StoreError::Closed), Now::ZERO);
         assert!(opened.take_stream("B", &config).is_none());
         assert!(opened.take_stream("A", &StreamConfig { max_msgs: 7, ..config.clone() }).is_none());
         assert!(opened.take_stream("A", &config).is_some());

@@ -15,7 +15,7 @@ use crate::shard::{
     Host, Requester, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target,
 };
 use jetstream_api::message::Incoming;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The maximum number of a stream's waiting inputs that are dispatched in one turn.
 const MAX_DISPATCHED_PER_TURN: usize = 256;
@@ -55,7 +55,7 @@ impl Shard {
     }
 
     /// Does a bounded part of the work that waits for a stream.
-    pub(crate) fn run_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn run_stream(&mut self, id: StreamId, now: Now, out: &mut dyn Host) {
         let (Some(entry), mut cx) = self.split(Some(id), now, out) else { return };
         if entry.queue.phase() != Phase::Running {
             return;
@@ -73,7 +73,7 @@ impl Shard {
     }
 
     /// Dispatches a bounded number of a stream's inputs. Returns whether it needs another turn.
-    fn dispatch_queued(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) -> bool {
+    fn dispatch_queued(&mut self, id: StreamId, now: Now, out: &mut dyn Host) -> bool {
         for dispatched in 0..MAX_DISPATCHED_PER_TURN {
             if dispatched > 0 && out.is_turn_over() {
                 break;
@@ -99,7 +99,7 @@ impl Shard {
         true
     }
 
-    fn dispatch(&mut self, waiting: WaitingInput, now: Timestamp, out: &mut dyn Host) {
+    fn dispatch(&mut self, waiting: WaitingInput, now: Now, out: &mut dyn Host) {
         match waiting.into_input() {
             Input::Message { target, account, message, requester } => {
                 self.receive(target, &account, message, &requester, now, out);
@@ -113,12 +113,7 @@ impl Shard {
 
     /// Serves the requests that are queued under a stream's name. Once that stream exists, the
     /// remaining requests move to its queue, ahead of any message for the stream.
-    pub(crate) fn dispatch_requests(
-        &mut self,
-        name: StreamKey,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(crate) fn dispatch_requests(&mut self, name: StreamKey, now: Now, out: &mut dyn Host) {
         let step = move |shard: &mut Shard, now, out: &mut dyn Host| {
             let mut queue = shard.backlog.unblock_name(&name);
             for dispatched in 0.. {
@@ -154,7 +149,7 @@ impl Shard {
     }
 
     /// Does one step, and queues the next one.
-    pub(crate) fn run_step(&mut self, mut next: NextStep, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn run_step(&mut self, mut next: NextStep, now: Now, out: &mut dyn Host) {
         let awaited = match next(self, now, out) {
             Progress::Done(()) => return,
             Progress::More => None,

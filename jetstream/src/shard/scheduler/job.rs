@@ -5,7 +5,7 @@
 
 use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use jetstream_disk::DiskJob;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::fmt;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 const MAX_FLUSHES: usize = 256;
 
 /// The rest of some work, which runs under the shard's lock.
-pub(crate) type Continuation = Box<dyn FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send>;
+pub(crate) type Continuation = Box<dyn FnOnce(&mut Shard, Now, &mut dyn Host) + Send>;
 
 /// The rest of some work on a stream. It gets no entry if the stream is gone by then.
 pub(crate) trait Rest:
@@ -82,7 +82,7 @@ impl Job {
     pub(crate) fn new<T: Send + 'static>(
         class: JobClass,
         work: impl FnOnce() -> T + Send + 'static,
-        done: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
+        done: impl FnOnce(&mut Shard, T, Now, &mut dyn Host) + Send + 'static,
     ) -> Job {
         let run = move || -> Continuation {
             let result = work();

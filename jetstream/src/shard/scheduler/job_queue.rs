@@ -2,7 +2,7 @@
 
 use super::job::{Job, JobClass};
 use crate::shard::{Host, Shard, StreamId};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::VecDeque;
 
 /// The maximum number of long jobs that run at once, and likewise of unlinks. The other threads
@@ -31,7 +31,7 @@ pub(crate) struct JobQueue {
     writing: usize,
     /// The streams whose maintenance is due, and since when. Their jobs are created only when a
     /// thread is free, because creating a job makes the store unavailable to its stream.
-    maintenance_due: VecDeque<(StreamId, Timestamp)>,
+    maintenance_due: VecDeque<(StreamId, Now)>,
     maintaining: usize,
     long: FairQueue,
     /// Separate from `long`, so that nothing waits behind thousands of unlinks.
@@ -95,7 +95,7 @@ impl JobQueue {
     }
 
     /// Records that a stream's maintenance is due.
-    pub(crate) fn push_maintenance(&mut self, stream: StreamId, since: Timestamp) {
+    pub(crate) fn push_maintenance(&mut self, stream: StreamId, since: Now) {
         self.maintenance_due.push_back((stream, since));
     }
 
@@ -105,7 +105,7 @@ impl JobQueue {
     }
 
     /// The next stream whose maintenance is due and may begin.
-    pub(crate) fn pop_maintenance(&mut self) -> Option<(StreamId, Timestamp)> {
+    pub(crate) fn pop_maintenance(&mut self) -> Option<(StreamId, Now)> {
         if self.can_maintain() { self.maintenance_due.pop_front() } else { None }
     }
 
@@ -126,7 +126,7 @@ impl JobQueue {
         class: JobClass,
         account: &str,
         work: impl FnOnce() -> T + Send + 'static,
-        done: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
+        done: impl FnOnce(&mut Shard, T, Now, &mut dyn Host) + Send + 'static,
     ) {
         self.push(account, Job::new(class, work, done));
     }
@@ -244,9 +244,9 @@ mod tests {
     fn a_maintenance_job_waits_while_the_maximum_number_of_maintenance_jobs_is_running() {
         let mut queue = JobQueue::default();
         (0..MAX_MAINTENANCE).for_each(|_| queue.begin_maintenance());
-        queue.push_maintenance(StreamId::new(7), Timestamp::ZERO);
+        queue.push_maintenance(StreamId::new(7), Now::ZERO);
         assert!(!queue.has_next() && queue.pop_maintenance().is_none());
         queue.finished(Maintenance);
-        assert_eq!(queue.pop_maintenance(), Some((StreamId::new(7), Timestamp::ZERO)));
+        assert_eq!(queue.pop_maintenance(), Some((StreamId::new(7), Now::ZERO)));
     }
 }

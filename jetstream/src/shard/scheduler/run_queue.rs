@@ -3,7 +3,7 @@
 
 use crate::shard::{ConsumerId, Host, Shard, SnapshotId, StreamId};
 use jetstream_stream::DirectGet;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::VecDeque;
 
 /// The maximum number of consumers that one step starts, stops or deletes.
@@ -20,8 +20,7 @@ pub(crate) enum Progress<T> {
 }
 
 /// Does the next step of unfinished work.
-pub(crate) type NextStep =
-    Box<dyn FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<()> + Send>;
+pub(crate) type NextStep = Box<dyn FnMut(&mut Shard, Now, &mut dyn Host) -> Progress<()> + Send>;
 
 /// Work for one turn. An id may outlive its asset, in which case the work is skipped.
 pub(crate) enum RunnableTask {
@@ -83,7 +82,7 @@ impl RunQueue {
     /// Calls `step` in a later turn.
     pub(crate) fn push_call(
         &mut self,
-        step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
+        step: impl FnOnce(&mut Shard, Now, &mut dyn Host) + Send + 'static,
     ) {
         let call = steps(|_, _, _| Progress::Done(()), |shard, (), now, out| step(shard, now, out));
         self.push(RunnableTask::Step(call));
@@ -92,8 +91,8 @@ impl RunQueue {
 
 /// Work that calls `step` once in each turn until it is done. `then` gets the result.
 pub(crate) fn steps<T>(
-    mut step: impl FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<T> + Send + 'static,
-    then: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
+    mut step: impl FnMut(&mut Shard, Now, &mut dyn Host) -> Progress<T> + Send + 'static,
+    then: impl FnOnce(&mut Shard, T, Now, &mut dyn Host) + Send + 'static,
 ) -> NextStep {
     let mut then = Some(then);
     Box::new(move |shard, now, out| match step(shard, now, out) {

@@ -2,7 +2,6 @@
 //! short turns.
 
 use super::*;
-use jetstream_util::clock::WallClock;
 use jetstream_util::work_counter;
 
 pub(crate) const MESSAGES: usize = 20_000;
@@ -54,7 +53,7 @@ impl Bench {
 
     #[track_caller]
     fn pass_in_short_turns(&mut self, seconds: i64) {
-        self.now = Timestamp::from_seconds(self.now.seconds() + seconds);
+        self.now = self.now.saturating_add(Duration::from_secs(seconds.unsigned_abs()));
         self.in_short_turns("o", "x");
     }
 
@@ -155,9 +154,8 @@ fn many_messages_reach_max_deliver_in_short_turns() {
 fn clock_step_preserves_the_remaining_ack_wait_of_all_messages() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     bench.pull_all();
-    let mut clock = WallClock::new(bench.now, Duration::ZERO);
-    bench.now = Timestamp::from_seconds(bench.now.seconds() + 3_600);
-    bench.engine.clock_stepped(clock.look(bench.now, Duration::ZERO).expect("a step"));
+    let wall = bench.now.wall.saturating_add(Duration::from_secs(3_600));
+    bench.engine.clock_stepped(bench.now.set_wall(wall));
     bench.pass_in_short_turns(29);
     assert!(bench.pull_all().is_empty());
     bench.pass_in_short_turns(2);
@@ -191,7 +189,7 @@ fn consumer_with_a_large_backlog_is_recovered_in_short_turns() {
     let limited = r#","max_age":100000000000"#;
     let mut bench = Bench::on(disk).with_backlog(limited, &filtered, MESSAGES);
     bench.pull_all();
-    bench.now = Timestamp::from_seconds(bench.now.seconds() + 20);
+    bench.now = bench.now.saturating_add(Duration::from_secs(20));
     for number in 0..MESSAGES {
         bench.publish_in("$G", &format!("s.{}.{number}", number % 2), "", "", "x");
     }
@@ -200,7 +198,7 @@ fn consumer_with_a_large_backlog_is_recovered_in_short_turns() {
     while let Some(closing) = engine.remove_account_step("$G", *now, world) {
         assert_eq!(closing.run(engine.files().parallel_for(), *now), [] as [String; 0]);
     }
-    *now = Timestamp::from_seconds(now.seconds() + 90);
+    *now = now.saturating_add(Duration::from_secs(90));
     let opened = engine.account_opener(&deletion::global()).expect("it is gone").open(*now);
     engine.apply_opened_account(deletion::global(), true, Some(opened), *now, world);
     while let (taken, true) = work_counter::of(|| engine.recover_account_step("$G", *now, world)) {

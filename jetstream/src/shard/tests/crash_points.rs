@@ -215,7 +215,7 @@ fn sealed_with(cipher: Option<Cipher>) -> Settings {
 
 /// Opens the stream `S` and its consumer `c` as a startup with AES does, and returns the consumer's
 /// position in the stream.
-fn open_with_aes(disk: &Arc<SimDisk>, now: Timestamp) -> Result<u64, Box<dyn Error>> {
+fn open_with_aes(disk: &Arc<SimDisk>, now: Now) -> Result<u64, Box<dyn Error>> {
     let secrets: Secrets = Arc::new(|| Box::new(CountingSource(0)));
     let files = Files::new(sealed_with(Some(Cipher::Aes)), disk.clone(), secrets);
     let dir = Path::new("/js/$G/streams/S");

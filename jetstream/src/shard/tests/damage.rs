@@ -300,7 +300,7 @@ fn a_block_file_missing_from_the_index_is_renamed_to_blk_bad_and_not_loaded() {
 fn reports_a_loss(server: &mut TestServer) -> bool {
     let id = server.engine.hosted("$G", "TEST").expect("a stream");
     let stream = &mut server.engine.entry_mut(id).expect("a stream").stream;
-    let findings = stream.findings(stream.created());
+    let findings = stream.findings(Now::from_wall(stream.created()));
     findings.iter().any(|finding| finding.kind == jetstream_api::problem::Kind::MessagesLost)
 }
 

@@ -84,7 +84,7 @@ impl WatchedBench {
     }
 
     fn tick_after(&mut self, seconds: i64) {
-        self.bench.now = Timestamp::from_seconds(self.bench.now.seconds() + seconds);
+        self.bench.now = self.bench.now.saturating_add(Duration::from_secs(seconds.unsigned_abs()));
         self.bench.engine.tick(self.bench.now, &mut self.bench.world);
     }
 }
@@ -102,7 +102,9 @@ fn periodic_and_requested_syncs_of_a_stream_share_one_job() {
         for is_periodic in [is_periodic_first, !is_periodic_first] {
             let Bench { engine, world, now, .. } = &mut watched.bench;
             if is_periodic {
-                for id in engine.commits.take_late(now.saturating_add(Duration::from_secs(2))) {
+                for id in
+                    engine.commits.take_late(now.steady.saturating_add(Duration::from_secs(2)))
+                {
                     engine.with_stream(
                         id,
                         now.saturating_add(Duration::from_secs(2)),
@@ -444,8 +446,7 @@ impl WatchedBench {
     /// Starts after the duplicate window has passed, so that no message is read for its id.
     pub(crate) fn restarted(disk: Arc<SimDisk>) -> WatchedBench {
         let (accounts, later) = ([("$G", tiers(AccountLimits::UNLIMITED))], 1_700_010_000);
-        let bench =
-            Bench::started(disk.clone(), settings(), &accounts, Timestamp::from_seconds(later));
+        let bench = Bench::started(disk.clone(), settings(), &accounts, Now::from_seconds(later));
         WatchedBench { bench, disk, in_jobs: DiskWork::default() }
     }
 

@@ -12,6 +12,7 @@
 use super::test_server::TestServer;
 use super::*;
 use jetstream_store::memory_budget::{MemoryBudget, Purpose};
+use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 use serde_json::json;
 
@@ -74,7 +75,7 @@ impl LargeStream {
             server.consumer("S", config.clone());
         }
 
-        let began = server.now;
+        let began = server.now.wall;
         for first in (0..subjects * VERSIONS).step_by(PER_MILLISECOND as usize) {
             let names = (first..first + PER_MILLISECOND).map(|n| subject(n % subjects));
             server.store_with_payload("S", names, &[b'x'; PAYLOAD_BYTES]);
@@ -470,7 +471,7 @@ const CHANGES: &[Operation] = &[
     }),
     ("lower max_age", CostFactor::Result, |it| {
         let last_expired = it.state("first_seq") + 100;
-        let age = it.server.now.nanos() - it.time_of(last_expired).nanos();
+        let age = it.server.now.wall.nanos() - it.time_of(last_expired).nanos();
         it.lower("max_age", age, 0);
     }),
     ("publish at max_msgs", CostFactor::Result, |it| {

@@ -8,7 +8,7 @@ pub(crate) const SHARDS: usize = 3;
 /// The shards of one server, each with its own host.
 pub(crate) struct Server {
     pub shards: Vec<(Shard, World)>,
-    pub now: Timestamp,
+    pub now: Now,
     pub requests: u64,
 }
 
@@ -58,7 +58,7 @@ impl Server {
         let engines = Shard::shards(count, settings, &disk, &secrets, 7).into_iter();
         let mut server = Server {
             shards: engines.map(|engine| (engine, World::default())).collect(),
-            now: Timestamp::from_seconds(1_700_000_000),
+            now: Now::from_seconds(1_700_000_000),
             requests: 0,
         };
         assert!(server.set_account(&spec("$SYS", None)));

@@ -64,7 +64,7 @@ fn requests_during_one_backlog_count_towards_info_queue_limit_across_shard_turns
     let settings = Settings { info_queue_limit: 3, ..settings() };
     let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
     let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);
-    bench.engine.set_backlog(Some(bench.now));
+    bench.engine.set_backlog(Some(bench.now.steady));
     for _ in 0..5 {
         bench.publish_in("$G", "$JS.API.STREAM.NAMES", "answer", "", "");
         bench.now = bench.now.saturating_add(std::time::Duration::from_millis(2));

@@ -11,6 +11,7 @@ use jetstream_store::file::compression::compress_block;
 use jetstream_store::file::index_db::{IndexFile, IndexedBlock};
 use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::json;
 
 type TarFiles = Vec<(String, Vec<u8>)>;

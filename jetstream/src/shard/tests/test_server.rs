@@ -220,7 +220,7 @@ impl Host for Router {
 pub(crate) struct TestServer {
     pub engine: Shard,
     router: Router,
-    pub now: Timestamp,
+    pub now: Now,
     /// The seed of the next startup. With the same seed, an engine repeats its random subjects.
     pub seed: u64,
     disk: Arc<SimDisk>,
@@ -251,7 +251,7 @@ impl TestServer {
         let disk = Arc::new(disk);
         let accounts =
             accounts.iter().map(|(name, tiers)| ((*name).to_owned(), tiers.clone())).collect();
-        let now = Timestamp::from_seconds(1_700_000_000);
+        let now = Now::from_seconds(1_700_000_000);
         let seed = 7;
         let mut server = TestServer {
             engine: engine(&settings, &disk, seed),
@@ -331,7 +331,7 @@ impl TestServer {
         entry
             .stream
             .store()
-            .with(|store| store.skip_many(next, count, self.now))
+            .with(|store| store.skip_many(next, count, self.now.wall))
             .expect("they are skipped");
         notice_changes(&mut entry.stream, self.now);
         self.run();
@@ -375,7 +375,7 @@ impl TestServer {
         for subject in subjects {
             let subject = subject.as_bytes();
             let message = jetstream_store::NewMessage { subject, payload, ..Default::default() };
-            stream.store().with(|store| store.store_message(message, self.now)).expect("room");
+            stream.store().with(|store| store.store_message(message, self.now.wall)).expect("room");
         }
         notice_changes(stream, self.now);
     }
@@ -439,13 +439,13 @@ impl TestServer {
 
     /// Advances the clock, and runs each timer at its deadline.
     pub(crate) fn after(&mut self, time: Duration) {
-        let end = self.now.saturating_add(time);
+        let end = self.now.steady.saturating_add(time);
         for _ in 0..100_000 {
             let Some(at) = self.engine.next_deadline().filter(|at| *at <= end) else {
-                self.now = end;
+                self.now = self.now.advanced_to(end);
                 return;
             };
-            self.now = self.now.max(at);
+            self.now = self.now.advanced_to(at);
             self.engine.tick(self.now, &mut self.router);
             self.run();
         }
@@ -728,7 +728,7 @@ pub(crate) fn both(test: impl Fn(&mut TestServer, &str)) {
 }
 
 /// Tells a stream that its store was changed directly.
-fn notice_changes(stream: &mut jetstream_stream::Stream, now: Timestamp) {
+fn notice_changes(stream: &mut jetstream_stream::Stream, now: Now) {
     let lease = stream.lend_store();
     stream.take_back_store(&lease, now);
 }

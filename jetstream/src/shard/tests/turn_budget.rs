@@ -12,6 +12,7 @@ use super::*;
 use jetstream_api::headers;
 use jetstream_store::file::archive::{ArchiveWriter, Entry};
 use jetstream_store::file::compression::StreamEncoder;
+use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 
 /// The number of steps that one call of the engine may take for a megabyte of input, which
@@ -54,7 +55,7 @@ impl Bench {
             });
         }
         loop {
-            if engine.next_deadline().is_some_and(|at| at <= *now) {
+            if engine.next_deadline().is_some_and(|at| at <= now.steady) {
                 turn(&mut || engine.tick(*now, world));
             }
             turn(&mut || engine.start_commit(*now, world));
@@ -62,7 +63,7 @@ impl Bench {
                 job.run();
                 turn(&mut || engine.finish(&job, *now, world));
             }
-            let is_due = engine.next_deadline().is_some_and(|at| at <= *now);
+            let is_due = engine.next_deadline().is_some_and(|at| at <= now.steady);
             if !(is_due || engine.has_work() || engine.has_uncommitted() || engine.has_jobs()) {
                 return longest;
             }
@@ -437,7 +438,7 @@ fn store_maintenance_takes_short_turns() {
     bench.after(1);
     bench.api("STREAM.PURGE.s", r#"{"filter":"s.*","keep":4000}"#);
     for (seconds, left) in [(130, 4_000), (130, 4_000), (1_000, 0)] {
-        bench.now = Timestamp::from_nanos(bench.now.nanos() + seconds * 1_000_000_000);
+        bench.now = bench.now.saturating_add(Duration::from_secs(seconds));
         let longest = bench.longest_turn("o", "", "x");
         assert!(longest <= MAX_STEPS, "after {seconds} s: {longest} steps in one turn");
         assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], left);
@@ -640,8 +641,8 @@ fn check_many_pending(retention: &str) {
         bench.settle();
     };
     pull(&mut bench);
-    bench.now = Timestamp::from_seconds(bench.now.seconds() + 31);
-    while bench.engine.next_deadline().is_some_and(|at| at <= bench.now) {
+    bench.now = bench.now.saturating_add(Duration::from_secs(31));
+    while bench.engine.next_deadline().is_some_and(|at| at <= bench.now.steady) {
         let Bench { engine, world, now, .. } = &mut bench;
         assert!(work_counter::of(|| engine.tick(*now, world)).0 <= MAX_STEPS);
         bench.settle();

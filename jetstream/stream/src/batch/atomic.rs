@@ -23,9 +23,8 @@ use jetstream_disk::DiskJob;
 use jetstream_store::error::StoreResult;
 use jetstream_store::{DiscardNewCheck, NewMessage, Store};
 use jetstream_util::base62::short_hash_of_bytes;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use jetstream_util::work_counter;
 use std::sync::Arc;
 
@@ -59,7 +58,7 @@ struct AtomicBatch {
     last: u64,
     /// The batch sequence at which [`AtomicBatches::any_staged`] begins.
     search_from: u64,
-    deadline: Timestamp,
+    deadline: Instant,
     store: Box<dyn Store>,
     /// Charges the size of `store` to the account's working memory.
     charge: Charge,
@@ -99,7 +98,7 @@ pub(crate) struct AtomicBatches {
     /// The batch that is being committed.
     committing: Option<Box<Commit>>,
     /// No batch times out before this time.
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
     /// Staging stores of committed batches, to delete once the stream has synced their messages.
     committed: Vec<StoredBatch>,
     /// Disk jobs that delete staging stores.
@@ -134,13 +133,8 @@ impl AtomicBatches {
         }
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadline
-    }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.open.values_mut().map(|batch| &mut batch.deadline));
-        step.shift(&mut self.deadline);
     }
 
     #[cfg(test)]
@@ -217,10 +211,10 @@ impl AtomicBatches {
         id: &[u8],
         reason: AbandonReason,
         cx: &mut StagingContext<'_>,
-        now: Timestamp,
+        now: Now,
     ) {
         self.remove(id);
-        cx.advise_abandoned(id, reason, now);
+        cx.advise_abandoned(id, reason, now.wall);
     }
 
     /// Adds a message to its batch. The first message starts the batch.
@@ -229,7 +223,7 @@ impl AtomicBatches {
         message: &InboundMessage,
         id: &Bytes,
         cx: &mut StagingContext<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<End, ApiError> {
         if !cx.config.allow_atomic {
             return Err(ErrorKind::AtomicPublishDisabled.into());
@@ -282,7 +276,7 @@ impl AtomicBatches {
         let Some(batch) = self.open.get_mut(id) else {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         };
-        batch.deadline = now.saturating_add(limits.timeout);
+        batch.deadline = now.steady.saturating_add(limits.timeout);
         batch.last += 1;
         if batch.last != sequence || (sequence == 1 && end == End::Without) {
             self.abandon(id, AbandonReason::Incomplete, cx, now);
@@ -303,7 +297,8 @@ impl AtomicBatches {
         // complete. The documentation of `recovery` explains the timestamp.
         let next = Timestamp::from_nanos(cx.last_sequence.next().get().cast_signed());
         let check = DiscardNewCheck::Skip;
-        let stored = batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
+        let stored =
+            batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now.wall);
         while batch.store.poll_effect().is_some() {}
         if !stored.is_ok_and(|stored| stored.sequence.get() == sequence) {
             self.abandon(id, AbandonReason::Incomplete, cx, now);
@@ -335,12 +330,7 @@ impl AtomicBatches {
         Ok(())
     }
 
-    fn start(
-        &mut self,
-        id: &Bytes,
-        cx: &mut StagingContext<'_>,
-        now: Timestamp,
-    ) -> Result<(), ApiError> {
+    fn start(&mut self, id: &Bytes, cx: &mut StagingContext<'_>, now: Now) -> Result<(), ApiError> {
         let limits = cx.settings.batches;
         if self.open.len() >= limits.atomic_per_stream {
             return Err(ErrorKind::AtomicPublishTooManyInflight.into());
@@ -356,7 +346,7 @@ impl AtomicBatches {
         };
         let store = stage.map_err(|_| ErrorKind::AtomicPublishIncompleteBatch)?;
 
-        let deadline = now.saturating_add(limits.timeout);
+        let deadline = now.steady.saturating_add(limits.timeout);
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
         let charge = cx.settings.memory.charge(Use::Batches);
@@ -367,14 +357,14 @@ impl AtomicBatches {
     }
 
     /// Abandons the batches that have received no message within the timeout.
-    pub(crate) fn expire(&mut self, cx: &mut StagingContext<'_>, now: Timestamp) {
-        if self.deadline.is_none_or(|deadline| deadline > now) {
+    pub(crate) fn expire(&mut self, cx: &mut StagingContext<'_>, now: Now) {
+        if self.deadline.is_none_or(|deadline| deadline > now.steady) {
             return;
         }
         let mut expired: Vec<Bytes> = self
             .open
             .iter()
-            .filter(|(_, batch)| batch.deadline <= now)
+            .filter(|(_, batch)| batch.deadline <= now.steady)
             .map(|(id, _)| id.clone())
             .collect();
         expired.sort_unstable();

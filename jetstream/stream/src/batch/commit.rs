@@ -15,7 +15,7 @@ use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use jetstream_util::work_counter;
 use std::sync::Arc;
 
@@ -97,7 +97,7 @@ impl Phase {
 impl Stream {
     /// Does one bounded step of the current commit. All messages are checked before any is stored.
     /// Returns the outcome once the commit is done.
-    pub(crate) fn commit_step(&mut self, now: Timestamp) -> Option<PublishOutcome> {
+    pub(crate) fn commit_step(&mut self, now: Now) -> Option<PublishOutcome> {
         let mut commit = self.atomic.take_commit()?;
         let mut left = STEP_BYTES;
         while left > 0 {
@@ -112,12 +112,7 @@ impl Stream {
         None
     }
 
-    fn advance_commit(
-        &mut self,
-        commit: &mut Commit,
-        left: &mut usize,
-        now: Timestamp,
-    ) -> CommitStep {
+    fn advance_commit(&mut self, commit: &mut Commit, left: &mut usize, now: Now) -> CommitStep {
         let Commit { message, id, end, phase } = commit;
         let reply = &message.reply;
         let next = match phase {
@@ -192,7 +187,7 @@ impl Stream {
         &mut self,
         id: &Bytes,
         proposals: impl Iterator<Item = Proposal>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
         let stage = self.atomic.staging_store(id).ok_or_else(incomplete)?;
@@ -216,7 +211,7 @@ impl Stream {
         reply: &Bytes,
         id: &Bytes,
         end: End,
-        now: Timestamp,
+        now: Now,
     ) -> Result<Phase, PublishOutcome> {
         if let Some(error) = self.write_error().cloned() {
             self.atomic.remove(id);
@@ -241,7 +236,7 @@ impl Stream {
         id: &Bytes,
         sequence: u64,
         staged: &mut BatchSummary,
-        now: Timestamp,
+        now: Now,
     ) -> Result<Option<Proposal>, ApiError> {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
         let stage = self.atomic.staging_store(id).ok_or_else(incomplete)?;
@@ -264,7 +259,7 @@ impl Stream {
         let subject = self.transform.try_apply(message.subject_bytes(), &mut self.random)?;
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };
-        let checked = self.checker().check_staged(staged, proposal, now);
+        let checked = self.checker().check_staged(staged, proposal, now.wall);
         self.lookup.clear();
         match checked {
             Ok(proposal) => Ok(Some(proposal)),

@@ -12,8 +12,7 @@ use hashbrown::HashMap;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::types::StreamSequence;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 
 /// The largest number of messages between two acknowledgements. The open batches of a stream divide
 /// this number among themselves.
@@ -21,7 +20,7 @@ const MAX_INTERVAL: u16 = 500;
 
 #[derive(Debug)]
 struct FastBatch {
-    deadline: Timestamp,
+    deadline: Instant,
     /// The highest batch sequence received.
     last: u64,
     /// The batch sequence up to which all messages are stored or skipped; at most `last`.
@@ -49,17 +48,12 @@ struct FastBatch {
 pub(crate) struct FastBatches {
     open: HashMap<Bytes, FastBatch, ahash::RandomState>,
     /// No batch times out before this time.
-    deadline: Option<Timestamp>,
+    deadline: Option<Instant>,
 }
 
 impl FastBatches {
-    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadline
-    }
-
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.open.values_mut().map(|batch| &mut batch.deadline));
-        step.shift(&mut self.deadline);
     }
 
     #[cfg(test)]
@@ -87,7 +81,7 @@ impl FastBatches {
     }
 
     /// Drops timed-out batches, without an advisory.
-    pub(crate) fn expire(&mut self, now: Timestamp) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         if self.deadline.is_none_or(|deadline| deadline > now) {
             return;
         }
@@ -101,7 +95,7 @@ impl FastBatches {
         fast: Option<FastReply>,
         config: &StreamConfig,
         context: &StreamContext,
-        now: Timestamp,
+        now: Now,
     ) -> Result<FastReply, ApiError> {
         if !config.allow_batched {
             return Err(ErrorKind::BatchPublishDisabled.into());
@@ -126,7 +120,7 @@ impl FastBatches {
         &mut self,
         fast: &FastReply,
         context: &StreamContext,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         let limits = context.batches;
         if self.open.len() >= limits.fast_per_stream {
@@ -135,7 +129,7 @@ impl FastBatches {
         let _permit = BatchPermit::take(&context.batch_count.fast, limits.fast_total)
             .ok_or(ErrorKind::BatchPublishTooManyInflight)?;
 
-        let deadline = now.saturating_add(limits.timeout);
+        let deadline = now.steady.saturating_add(limits.timeout);
         // If other batches are open, a new batch starts with the smallest interval.
         let interval = if self.open.is_empty() { fast.flow.min(MAX_INTERVAL) } else { 1 };
         let batch = FastBatch {
@@ -166,7 +160,7 @@ impl FastBatches {
         reply: &Bytes,
         stored_at: StreamSequence,
         context: &StreamContext,
-        now: Timestamp,
+        now: Now,
     ) {
         if fast.operation == Operation::Commit {
             return self.remove(&fast.id);
@@ -175,7 +169,7 @@ impl FastBatches {
             return;
         }
         let Some(batch) = self.open.get_mut(&fast.id) else { return };
-        batch.deadline = now.saturating_add(context.batches.timeout);
+        batch.deadline = now.steady.saturating_add(context.batches.timeout);
         batch.last = fast.sequence;
         batch.persisted = fast.sequence;
         batch.stream_sequence = stored_at;
@@ -201,7 +195,7 @@ impl FastBatches {
         &mut self,
         reply: &Bytes,
         fast: &FastReply,
-        deadline: Timestamp,
+        deadline: Instant,
         responder: &mut Responder<'_>,
     ) -> bool {
         let Some(batch) = self.open.get_mut(&fast.id) else { return false };
@@ -414,7 +408,7 @@ impl FastBatches {
         &mut self,
         fast: &FastReply,
         reply: &Bytes,
-        deadline: Timestamp,
+        deadline: Instant,
         responder: &mut Responder<'_>,
     ) {
         let open = self.open.len();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::stream::publish_headers::PublishHeaders;
 use jetstream_api::{headers, level};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl Stream {
     /// Handles a message of an atomic batch.
@@ -18,7 +18,7 @@ impl Stream {
         &mut self,
         message: InboundMessage,
         id: Bytes,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         let (atomic, mut cx) = self.atomic_and_context();
         atomic.expire(&mut cx, now);
@@ -51,9 +51,9 @@ impl Stream {
         &mut self,
         mut message: InboundMessage,
         fast: Option<FastReply>,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
-        self.fast.expire(now);
+        self.fast.expire(now.steady);
         let subject = message.subject.clone();
         message.subject = match self.transform.try_apply(message.subject, &mut self.random) {
             Ok(subject) => subject,
@@ -72,7 +72,7 @@ impl Stream {
             return self.refuse(&message.reply, error);
         }
 
-        let deadline = now.saturating_add(self.context.batches.timeout);
+        let deadline = now.steady.saturating_add(self.context.batches.timeout);
         let (batches, mut responder) = self.fast_and_responder();
         if !batches.receive(&message.reply, &fast, deadline, &mut responder) {
             return PublishOutcome::Handled;
@@ -86,7 +86,7 @@ impl Stream {
         message: InboundMessage,
         original: Bytes,
         fast: &FastReply,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         let InboundMessage { subject, reply, header, payload, .. } = message;
         let proposal = Proposal { subject, reply, header, payload, trusted: false };
@@ -94,9 +94,9 @@ impl Stream {
         let reply = proposal.reply.clone();
         let mut checker = self.checker();
         let checked = checker
-            .check_last_message_id(&PublishHeaders::parse(&fields_header), now)
+            .check_last_message_id(&PublishHeaders::parse(&fields_header), now.wall)
             .map_err(Refusal::Error)
-            .and_then(|()| checker.check_staged(&mut BatchSummary::default(), proposal, now));
+            .and_then(|()| checker.check_staged(&mut BatchSummary::default(), proposal, now.wall));
         let proposal = match checked {
             Ok(proposal) => proposal,
             Err(refusal) => {

@@ -19,12 +19,12 @@ use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_util::base62::short_hash_of_bytes;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl Stream {
     /// Stores the rest of a batch whose commit was interrupted by a failed write, usually on a full
     /// disk.
-    pub(crate) fn resume_batch(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(crate) fn resume_batch(&mut self, now: Now) -> StoreResult<()> {
         let last = self.last_sequence;
         if self.is_replicated() {
             return Ok(());
@@ -59,7 +59,7 @@ impl Stream {
     pub fn finish_batch(
         &mut self,
         open: impl FnOnce(&str) -> StoreResult<Option<Box<dyn Store>>>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
             return Ok(());
@@ -99,7 +99,7 @@ impl Stream {
         &mut self,
         stage: &mut dyn Store,
         stored: u64,
-        now: Timestamp,
+        now: Now,
     ) -> Result<u64, StoreError> {
         let end = stage.fast_state().last_seq;
         let commit = stage.load(end)?.ok_or(StoreError::MessageNotFound)?;
@@ -126,7 +126,7 @@ impl Stream {
             let payload = message.payload_bytes();
             let reply = Bytes::new();
             let mut proposal = Proposal { subject, reply, header, payload, trusted: false };
-            self.checker().redo_changes(&mut proposal, now)?;
+            self.checker().redo_changes(&mut proposal, now.wall)?;
 
             // The resource limits were checked for the whole batch before its commit began.
             let fields = PublishHeaders::parse(&proposal.header);

@@ -29,7 +29,7 @@ use jetstream_store::limits::LARGE;
 use jetstream_store::schedules::ScheduleEvent;
 use jetstream_store::source_positions::ExportedPositions;
 use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, RestoredMessage, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use jetstream_util::work_counter;
 
 /// The data that a peer has sent to replace messages that a replica has lost or never received.
@@ -101,7 +101,7 @@ impl Stream {
         &mut self,
         committed: &ReplicatedMessage,
         should_reply: bool,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApplyError> {
         self.abandon_batch();
         self.apply_message(committed, false, should_reply, now)
@@ -117,7 +117,7 @@ impl Stream {
         batch_position: &BatchPosition,
         committed: &ReplicatedMessage,
         should_reply: bool,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApplyError> {
         let open = self.replication.replica().and_then(Replica::batch);
         if batch_position.sequence == 1
@@ -153,7 +153,7 @@ impl Stream {
     /// (`is_first`) can report an error. If a later step fails, the entry is applied again, and its
     /// first step must then run into the same error. The first step therefore stores its first new
     /// message without waiting for a block to be loaded.
-    fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), ApplyError> {
+    fn store_batch_step(&mut self, mut is_first: bool, now: Now) -> Result<(), ApplyError> {
         let batch = self.replication.replica_mut().and_then(|replica| replica.batch_mut().take());
         let Some(mut batch) = batch else { return Ok(()) };
         let Some(mut progress) = batch.take_progress() else { return Ok(()) };
@@ -200,7 +200,7 @@ impl Stream {
 
     /// Continues the work that an entry waits for. Any error is reported when the entry is applied
     /// again.
-    pub(crate) fn next_committed_step(&mut self, now: Timestamp) {
+    pub(crate) fn next_committed_step(&mut self, now: Now) {
         if self.take_wanted_truncation().is_some() {
             self.end_truncation();
         }
@@ -240,7 +240,7 @@ impl Stream {
         committed: &ReplicatedMessage,
         in_batch: bool,
         should_reply: bool,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApplyError> {
         let Some(sequence) = self.replication.sequence_to_apply(committed, self.last_sequence)
         else {
@@ -316,7 +316,7 @@ impl Stream {
     }
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
-    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> Result<(), ApplyError> {
+    fn cut_to(&mut self, last: StreamSequence, now: Now) -> Result<(), ApplyError> {
         let Some(replica) = self.replication.replica_mut() else { return Ok(()) };
         let was_tried = replica.truncation_mut().reset();
         if self.last_sequence > last {
@@ -327,7 +327,7 @@ impl Stream {
                 return Err(ApplyError::Busy);
             }
             self.store
-                .with(|store| store.truncate(last, now))
+                .with(|store| store.truncate(last, now.wall))
                 .map_err(|error| self.not_applied(error))?;
             self.forget_truncated();
         } else if !was_tried {
@@ -356,11 +356,11 @@ impl Stream {
         fields: &PublishHeaders<'_>,
         member: BatchMember<'_>,
         should_reply: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<bool> {
         let sequence = self.last_sequence.next();
         if committed.is_skip() {
-            self.last_sequence = self.store.with(|store| store.skip(sequence, now))?;
+            self.last_sequence = self.store.with(|store| store.skip(sequence, now.wall))?;
             self.drain_store();
             return Ok(true);
         }
@@ -391,9 +391,9 @@ impl Stream {
                 &self.config,
                 &self.context,
                 self.last_sequence,
-                now,
+                now.wall,
             )?;
-            if let Err(error) = self.checker().check_last_message_id(fields, now) {
+            if let Err(error) = self.checker().check_last_message_id(fields, now.wall) {
                 self.refuse(&proposal.reply, error);
                 return Ok(false);
             }
@@ -433,7 +433,7 @@ impl Stream {
             );
             let stored = match self
                 .store
-                .with(|store| store.store_raw_message(message, sequence, time, check, now))
+                .with(|store| store.store_raw_message(message, sequence, time, check, now.wall))
             {
                 Ok(stored) => stored,
                 Err(
@@ -454,7 +454,7 @@ impl Stream {
             if fields.schedule.is_some() {
                 let event =
                     ScheduleEvent::Committed { sequence, header: header.clone(), timestamp: time };
-                self.store.notify(move |store| store.record_schedule_event(event, now));
+                self.store.notify(move |store| store.record_schedule_event(event, now.wall));
             }
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
@@ -487,10 +487,10 @@ impl Stream {
 
     /// Records a stored message in its fast batch. Returns whether the message belongs to a fast
     /// batch.
-    fn register_committed_fast(&mut self, committed: &ReplicatedMessage, now: Timestamp) -> bool {
+    fn register_committed_fast(&mut self, committed: &ReplicatedMessage, now: Now) -> bool {
         if let Some(leader) = self.replication.leader_mut() {
             let Some(fast) = leader.take_fast() else { return false };
-            let deadline = now.saturating_add(self.context.batches.timeout);
+            let deadline = now.steady.saturating_add(self.context.batches.timeout);
             let (batches, mut responder) = self.fast_and_responder();
             batches.record_stored(&fast, &committed.reply, deadline, &mut responder);
             return true;
@@ -506,7 +506,7 @@ impl Stream {
     ///
     /// # Errors
     /// See [`ApplyError`].
-    pub fn apply_gap(&mut self, first: u64, count: u64, now: Timestamp) -> Result<(), ApplyError> {
+    pub fn apply_gap(&mut self, first: u64, count: u64, now: Now) -> Result<(), ApplyError> {
         self.abandon_batch();
         let last = StreamSequence::new(first.saturating_add(count)).previous();
         if count == 0 || last <= self.position() || last.get() > MAX_SEQUENCE {
@@ -546,7 +546,7 @@ impl Stream {
     ///
     /// # Errors
     /// See [`ApplyError`].
-    pub fn begin_purge(&mut self, now: Timestamp) -> Result<(), ApplyError> {
+    pub fn begin_purge(&mut self, now: Now) -> Result<(), ApplyError> {
         self.abandon_batch();
         self.cut_to(self.position(), now)
     }
@@ -560,7 +560,7 @@ impl Stream {
         &mut self,
         request: PurgeRequest,
         purged: PurgedStore,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<u64> {
         self.epochs.record_purged_ahead(purged.last_before, &self.config, &mut self.store);
         if let Some(removed) = purged.removed_before_error()
@@ -587,14 +587,14 @@ impl Stream {
 
     /// Records a store error that prevented a change of limits or the installation of a snapshot. A
     /// failed store writes again only after the retry that this function schedules.
-    pub fn change_failed(&mut self, error: StoreError, now: Timestamp) {
-        self.failure.retry_later(now);
+    pub fn change_failed(&mut self, error: StoreError, now: Now) {
+        self.failure.retry_later(now.steady);
         self.store_failed(error);
     }
 
     /// Releases the acknowledgements and consumer notifications for the applied entries, and admits
     /// the messages that waited for those entries.
-    pub fn end_applying(&mut self, now: Timestamp) {
+    pub fn end_applying(&mut self, now: Now) {
         self.settle(now);
     }
 
@@ -617,7 +617,7 @@ impl Stream {
     /// Adopts a snapshot, so that entries are applied from its end on. The caller has removed the
     /// messages that the snapshot does not have. Messages after the store's last message must come
     /// from the leader ([`Stream::fill`]).
-    pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
+    pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Now) {
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
         if let Some(replica) = self.replication.replica_mut() {
@@ -631,7 +631,7 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error; [`StoreError::SequenceMismatch`] if earlier messages are missing.
-    pub fn fill(&mut self, committed: &ReplicatedMessage, now: Timestamp) -> StoreResult<()> {
+    pub fn fill(&mut self, committed: &ReplicatedMessage, now: Now) -> StoreResult<()> {
         let sequence = StreamSequence::new(committed.after);
         if committed.is_skip() {
             return self.fill_gap(committed.after, 1, now);
@@ -650,7 +650,7 @@ impl Stream {
         let check = DiscardNewCheck::Skip;
         if let Err(error) = self
             .store
-            .with(|store| store.store_raw_message(message, sequence, *timestamp, check, now))
+            .with(|store| store.store_raw_message(message, sequence, *timestamp, check, now.wall))
         {
             self.replica_write_failed(committed, &error);
             return Err(error);
@@ -702,7 +702,7 @@ impl Stream {
     ///
     /// # Errors
     /// Any store error; [`StoreError::SequenceMismatch`] if earlier messages are missing.
-    pub fn fill_gap(&mut self, first: u64, count: u64, now: Timestamp) -> StoreResult<()> {
+    pub fn fill_gap(&mut self, first: u64, count: u64, now: Now) -> StoreResult<()> {
         let next = self.last_sequence.next();
         let end = first.saturating_add(count);
         if end <= next.get() {
@@ -711,7 +711,9 @@ impl Stream {
         if first > next.get() {
             return Err(StoreError::SequenceMismatch);
         }
-        if let Err(error) = self.store.with(|store| store.skip_many(next, end - next.get(), now)) {
+        if let Err(error) =
+            self.store.with(|store| store.skip_many(next, end - next.get(), now.wall))
+        {
             self.store_failed(error.clone());
             return Err(error);
         }

@@ -38,7 +38,7 @@ use jetstream_store::age::{AgeRule, ExpiredRange};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::Limits;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 pub(super) use leader::Leader;
 pub use queue::QueueLimits;
 pub(super) use queue::QueuedMessage;
@@ -210,7 +210,7 @@ pub struct ReplicaStatus {
 
 impl Stream {
     /// Makes the stream a replica whose log is applied from its first entry on.
-    pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
+    pub fn replicate(&mut self, limits: QueueLimits, now: Now) {
         let position = StreamSequence::new(self.config.first_seq).previous();
         self.replication = Replication::follower(position, limits);
         self.store.with(|store| store.set_replicated(true));
@@ -264,7 +264,7 @@ impl Stream {
     }
 
     /// Starts or stops serving publishers. A new leader has applied all entries of earlier leaders.
-    pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
+    pub fn set_leads(&mut self, leads: bool, now: Now) {
         let Some(replica) = self.replication.replica_mut() else { return };
         let former = replica.step_down();
         if leads {
@@ -276,7 +276,11 @@ impl Stream {
 
             self.take_over_timers();
             self.start_epoch(now);
-            self.copies.await_listed(&self.epochs.record().copies, self.config.retention, now);
+            self.copies.await_listed(
+                &self.epochs.record().copies,
+                self.config.retention,
+                now.steady,
+            );
             self.start_sourcing(now);
             let (fast, mut responder) = self.fast_and_responder();
             fast.resume(&mut responder);

@@ -23,7 +23,7 @@ use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_store::Access;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::{Limits, limit};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// The maximum number of queued messages that are admitted in one turn.
 const MAX_DRAINED_PER_TURN: usize = 4_096;
@@ -74,7 +74,7 @@ impl Stream {
 
     /// Handles or queues a message on the leader. A follower drops the message. A replica that has
     /// not replayed its log yet, or has transferred its leadership, refuses the message.
-    pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Timestamp) -> PublishOutcome {
+    pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Now) -> PublishOutcome {
         let Some(leader) = self.replication.leader() else {
             // A publish can reach a replica that does not lead if it has waited in the shard's
             // backlog, or has waited while the stream was synced before its first RAFT log was
@@ -117,7 +117,7 @@ impl Stream {
         PublishOutcome::Handled
     }
 
-    fn take_in_queued(&mut self, queued: QueuedMessage, now: Timestamp) -> PublishOutcome {
+    fn take_in_queued(&mut self, queued: QueuedMessage, now: Now) -> PublishOutcome {
         match (queued.link, queued.cause) {
             (Some(link), _) => {
                 self.take_from_origin(link, queued.message, now);
@@ -129,7 +129,7 @@ impl Stream {
     }
 
     /// Admits a bounded number of the queued messages that no longer need to wait.
-    pub(crate) fn drain_queue(&mut self, now: Timestamp) {
+    pub(crate) fn drain_queue(&mut self, now: Now) {
         let mut left = MAX_DRAINED_PER_TURN;
         if let Some(leader) = self.replication.leader_mut() {
             leader.start_turn();
@@ -194,7 +194,7 @@ impl Stream {
         subject: Bytes,
         place: StorePosition,
         member: BatchMember<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         // The messages of batches are checked when they arrive.
         if matches!(member, BatchMember::No)
@@ -238,7 +238,7 @@ impl Stream {
         &mut self,
         id: &Bytes,
         messages: Vec<(Proposal, Bytes)>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         messages.iter().try_for_each(|(proposal, subject)| check_lengths(proposal, subject))?;
         check_sequences_left(self.expected_last(), messages.len() as u64)?;
@@ -263,9 +263,9 @@ impl Stream {
     }
 
     /// Returns the timestamp for the next message; see [`Leader::next_timestamp`].
-    fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
-        let Some(leader) = self.replication.leader_mut() else { return now };
-        leader.next_timestamp(now, self.context.label(&self.config), &mut self.outbox)
+    fn next_timestamp(&mut self, now: Now) -> Timestamp {
+        let Some(leader) = self.replication.leader_mut() else { return now.wall };
+        leader.next_timestamp(now.wall, self.context.label(&self.config), &mut self.outbox)
     }
 
     /// Sets how many of a leader's bytes in flight can count towards the account's limit.

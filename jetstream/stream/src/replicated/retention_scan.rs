@@ -14,7 +14,7 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::read_budget::{ALLOWANCE, quickly};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::time::Duration;
 
 /// The maximum number of messages that one step of a retention scan examines.
@@ -133,7 +133,7 @@ impl Stream {
         &mut self,
         has_consumers: bool,
         mut demand: impl FnMut(StreamSequence, &[u8]) -> Demand,
-        now: Timestamp,
+        now: Now,
     ) -> bool {
         if !self.has_review() || self.replication.leader().is_some_and(Leader::has_many_removals) {
             return false;
@@ -211,7 +211,7 @@ impl Stream {
                     leader.propose_removal(next);
                 }
             } else if !leads && is_unwanted {
-                if now.saturating_since(message.timestamp) < GRACE {
+                if now.wall.saturating_since(message.timestamp) < GRACE {
                     goes_on = false;
                     break;
                 }

@@ -13,7 +13,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::limits::Limits;
 use jetstream_store::{NewMessage, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -105,7 +105,7 @@ impl StoreTail {
         &self,
         saved: &StoreTail,
         copy: &mut dyn Store,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         let known: BTreeSet<u64> = saved.0.iter().map(|message| message.after).collect();
         for message in self.0.iter().rev().filter(|it| !known.contains(&it.after)) {
@@ -115,7 +115,7 @@ impl StoreTail {
             payload.put_slice(&message.payload);
             let (subject, header) = (&message.subject, &message.header);
             let new = NewMessage { subject, header, payload: &payload, ..NewMessage::default() };
-            copy.store_message(new, now)?;
+            copy.store_message(new, now.wall)?;
         }
         copy.sync().map(drop)
     }
@@ -139,7 +139,7 @@ impl Stream {
     ///
     /// # Errors
     /// See [`ApplyError`].
-    pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), ApplyError> {
+    pub fn cut_tail(&mut self, now: Now) -> Result<(), ApplyError> {
         // Truncate nothing if the log is empty. A store that was restored or scaled up has messages
         // from before its log began, and may be their only copy.
         let is_log_empty = self.position() == StreamSequence::new(self.config.first_seq).previous();

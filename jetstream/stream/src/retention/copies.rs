@@ -13,8 +13,7 @@
 use crate::Stream;
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
 use jetstream_api::consumer::config::COPY_RETURN_TIMEOUT;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -35,9 +34,9 @@ struct CopyTable {
     connected: BTreeMap<String, Consumers>,
     /// The listed copies that have had no consumer since this server's election.
     absent: BTreeSet<String>,
-    absent_until: Timestamp,
+    absent_until: Instant,
     /// When a consumer was added or removed, if the list has not been reviewed since.
-    changed_at: Option<Timestamp>,
+    changed_at: Option<Instant>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -59,7 +58,7 @@ impl Copies {
     }
 
     /// Returns when [`Stream::review_copies`] is due.
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let table = self.0.as_ref()?;
         table.changed_at.or((!table.absent.is_empty()).then_some(table.absent_until))
     }
@@ -69,7 +68,7 @@ impl Copies {
         &mut self,
         listed: &BTreeSet<String>,
         retention: RetentionPolicy,
-        now: Timestamp,
+        now: Instant,
     ) {
         if listed.is_empty() && self.0.is_none() {
             return;
@@ -90,15 +89,9 @@ impl Copies {
         }
     }
 
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Some(table) = &mut self.0 {
-            step.shift(table.changed_at.iter_mut().chain([&mut table.absent_until]));
-        }
-    }
-
     /// Stops waiting for the copies that have returned or timed out, and returns the list that
     /// replaces `listed`.
-    fn review(&mut self, listed: &BTreeSet<String>, now: Timestamp) -> BTreeSet<String> {
+    fn review(&mut self, listed: &BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         let Some(table) = self.0.as_deref_mut() else { return BTreeSet::new() };
         let CopyTable { connected, absent, absent_until, changed_at } = table;
         *changed_at = None;
@@ -115,7 +108,7 @@ impl Copies {
 impl Stream {
     /// Records a consumer that has been added on this server, if it belongs to a mirror or source.
     /// Returns whether the stream's deadline may have changed.
-    pub fn copy_connected(&mut self, consumer: &ConsumerConfig, now: Timestamp) -> bool {
+    pub fn copy_connected(&mut self, consumer: &ConsumerConfig, now: Instant) -> bool {
         let Some(name) = consumer.copy_name() else { return false };
         let is_replicated = self.is_replicated();
         let table = self.copies.0.get_or_insert_default();
@@ -125,7 +118,7 @@ impl Stream {
     }
 
     /// Like [`Stream::copy_connected`], for a consumer that has been deleted.
-    pub fn copy_disconnected(&mut self, consumer: &ConsumerConfig, now: Timestamp) -> bool {
+    pub fn copy_disconnected(&mut self, consumer: &ConsumerConfig, now: Instant) -> bool {
         let is_replicated = self.is_replicated();
         let Some((name, table)) = consumer.copy_name().zip(self.copies.0.as_mut()) else {
             return false;
@@ -142,7 +135,7 @@ impl Stream {
 
     /// Makes a leader bring the list of copies up to date, and release the messages that it has kept
     /// only for absent copies.
-    pub(crate) fn review_copies(&mut self, now: Timestamp) {
+    pub(crate) fn review_copies(&mut self, now: Instant) {
         let kept_all = self.keeps_all();
         let listed = &self.epochs.record().copies;
         let wanted = self.copies.review(listed, now);

@@ -12,11 +12,11 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::lease::StoreSlot;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// A link's view of its stream, for the duration of one call.
 pub(super) struct LinkContext<'a> {
-    pub now: Timestamp,
+    pub now: Now,
     /// The last sequence that the stream has stored.
     pub last_sequence: StreamSequence,
     /// The last sequence once all proposals in flight are applied.
@@ -60,7 +60,8 @@ impl LinkContext<'_> {
 
     /// Begins, renews or ends a withdrawal from the origin's direct gets, if such a change is due.
     pub(super) fn review_withdrawal(&mut self, condition: MirrorCondition) {
-        let has_withdrawn = self.origin_gets.review(condition, self.config, self.outbox, self.now);
+        let has_withdrawn =
+            self.origin_gets.review(condition, self.config, self.outbox, self.now.steady);
         if has_withdrawn && self.is_replicated {
             let is_stopped = condition == MirrorCondition::Stopped;
             let (account, stream) = (self.settings.account.clone(), self.config.name.clone());
@@ -72,7 +73,7 @@ impl LinkContext<'_> {
     /// origin has other messages: a failed read is no reason to discard a copy.
     pub(super) fn start_over_if_allowed(&mut self) {
         if self.config.starts_over() {
-            self.start_over.record(self.now);
+            self.start_over.record(self.now.steady);
             self.outbox.push(StreamEffect::StartOver);
         }
     }

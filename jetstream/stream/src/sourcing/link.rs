@@ -58,8 +58,7 @@ use jetstream_api::config::StreamSource;
 use jetstream_api::error::ApiError;
 use jetstream_api::problem::{self, Finding};
 use jetstream_store::source_positions::{SourcePosition, SourcePositions};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use liveness::Liveness;
 use pending_request::PendingRequest;
 pub(super) use pending_request::REPEAT_INTERVAL;
@@ -102,10 +101,10 @@ enum Phase {
     Idle,
     /// The search for a source's position has failed, and must be repeated before the origin is
     /// asked.
-    Recovering { until: Timestamp },
+    Recovering { until: Instant },
     /// The link waits until its next request is due.
     Waiting {
-        until: Timestamp,
+        until: Instant,
         /// A subscription that detects the return of a provided consumer that did not answer.
         probe: Option<SubscriptionId>,
     },
@@ -115,7 +114,7 @@ enum Phase {
     Receiving(OriginConsumer),
     /// The stream has refused a delivery of a durable consumer. The link drops further deliveries,
     /// and waits for flow control in order to acknowledge the earlier deliveries.
-    Draining { consumer: OriginConsumer, until: Timestamp },
+    Draining { consumer: OriginConsumer, until: Instant },
 }
 
 /// A consumer that has stopped delivering, kept while a new consumer is being requested. On a slow
@@ -234,7 +233,7 @@ impl Link {
     }
 
     /// Schedules the request that the link has skipped during a write error, if any.
-    pub(super) fn wake_if_idle(&mut self, now: Timestamp) {
+    pub(super) fn wake_if_idle(&mut self, now: Instant) {
         if self.is_idle() {
             let until = self.backoff.next_attempt(Duration::ZERO, now);
             self.phase = Phase::Waiting { until, probe: None };
@@ -243,7 +242,7 @@ impl Link {
 
     /// Continues with the silent consumer. A consumer that was requested in the meantime gets no
     /// subscriber, and expires.
-    pub(super) fn revive(&mut self, outbox: &mut Outbox, now: Timestamp) {
+    pub(super) fn revive(&mut self, outbox: &mut Outbox, now: Instant) {
         let Some(SilentConsumer { consumer, origin_sequence }) = self.silent.take() else { return };
         self.disconnect(outbox);
         self.phase = Phase::Receiving(consumer);
@@ -275,7 +274,9 @@ impl Link {
                 self.begin(unread.is_empty(), cx);
             }
             Phase::Waiting { .. } => self.ask(cx),
-            Phase::Asking(request) if !request.has_expired(cx.now) => self.repeat_request(cx),
+            Phase::Asking(request) if !request.has_expired(cx.now.steady) => {
+                self.repeat_request(cx)
+            }
             Phase::Asking(request) if !request.is_reset() => self.ask(cx),
             Phase::Asking(_) => {
                 self.backoff.record_failure(None);
@@ -306,7 +307,7 @@ impl Link {
     }
 
     /// Returns the time of the link's next timer, if any.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.phase {
             Phase::Idle => None,
             Phase::Recovering { until }
@@ -314,25 +315,6 @@ impl Link {
             | Phase::Draining { until, .. } => Some(*until),
             Phase::Asking(request) => Some(request.deadline(self.backoff.last_request()?)),
             Phase::Receiving(_) => self.liveness.deadline(),
-        }
-    }
-
-    /// Shifts the link's times after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        self.backoff.clock_stepped(step);
-        self.liveness.clock_stepped(step);
-        if let Some(silent) = &mut self.silent {
-            silent.consumer.clock_stepped(step);
-        }
-        match &mut self.phase {
-            Phase::Idle => {}
-            Phase::Recovering { until } | Phase::Waiting { until, .. } => step.shift([until]),
-            Phase::Asking(request) => request.clock_stepped(step),
-            Phase::Receiving(consumer) => consumer.clock_stepped(step),
-            Phase::Draining { consumer, until } => {
-                consumer.clock_stepped(step);
-                step.shift([until]);
-            }
         }
     }
 
@@ -422,7 +404,7 @@ impl Link {
     }
 
     /// Returns the status for API responses.
-    pub(super) fn info(&self, now: Timestamp) -> StreamSourceInfo {
+    pub(super) fn info(&self, now: Instant) -> StreamSourceInfo {
         let source = self.config.source();
         let silence = self.liveness.silence(now);
         StreamSourceInfo {
@@ -537,9 +519,9 @@ impl Link {
     }
 
     /// Disconnects the link, and returns the time of its next attempt.
-    fn end_attempt(&mut self, cx: &mut LinkContext<'_>) -> Timestamp {
+    fn end_attempt(&mut self, cx: &mut LinkContext<'_>) -> Instant {
         self.disconnect(cx.outbox);
-        self.backoff.next_attempt(cx.random.duration(JITTER), cx.now)
+        self.backoff.next_attempt(cx.random.duration(JITTER), cx.now.steady)
     }
 
     /// Schedules a request for the messages after `origin_sequence`.
@@ -555,8 +537,8 @@ impl Link {
     /// for the usual interval.
     fn reconnect(&mut self, delay: Duration, cx: &mut LinkContext<'_>) {
         self.retry_from_position(cx);
-        if self.backoff.allows_prompt(cx.now) {
-            self.phase = Phase::Waiting { until: cx.now.saturating_add(delay), probe: None };
+        if self.backoff.allows_prompt(cx.now.steady) {
+            self.phase = Phase::Waiting { until: cx.now.steady.saturating_add(delay), probe: None };
         }
     }
 

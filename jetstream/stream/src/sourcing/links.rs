@@ -15,8 +15,7 @@ use crate::message::{InboundMessage, OutboundMessage, StreamEffect, Subscription
 use crate::outbox::Outbox;
 use jetstream_api::config::{StreamConfig, StreamSource};
 use jetstream_api::stream::source_names;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
@@ -105,7 +104,8 @@ impl Links {
         cx.review_withdrawal(condition.unwrap_or(MirrorCondition::Following));
 
         let now = cx.now;
-        let is_due = |link: &&mut Link| link.deadline().is_some_and(|deadline| deadline <= now);
+        let is_due =
+            |link: &&mut Link| link.deadline().is_some_and(|deadline| deadline <= now.steady);
         // Further links stay due for the next turn.
         for link in self.links.iter_mut().filter(is_due).take(MAX_PER_TURN) {
             link.tick(cx);
@@ -113,20 +113,15 @@ impl Links {
     }
 
     /// Schedules the requests that links have skipped during a write error.
-    pub(super) fn wake_idle(&mut self, now: Timestamp) {
+    pub(super) fn wake_idle(&mut self, now: Instant) {
         self.links.iter_mut().for_each(|link| link.wake_if_idle(now));
     }
 
     /// Switches a link back to its silent consumer if `id` is that consumer's subscription.
-    pub(super) fn revive_silent(
-        &mut self,
-        id: SubscriptionId,
-        outbox: &mut Outbox,
-        now: Timestamp,
-    ) {
+    pub(super) fn revive_silent(&mut self, id: SubscriptionId, outbox: &mut Outbox, now: Now) {
         let mut links = self.links.iter_mut();
         if let Some(link) = links.find(|link| link.silent_subscription() == Some(id)) {
-            link.revive(outbox, now);
+            link.revive(outbox, now.steady);
         }
     }
 
@@ -194,13 +189,8 @@ impl Links {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.iter().filter_map(Link::deadline).chain(self.retired.next_deadline()).min()
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        self.links.iter_mut().for_each(|link| link.clock_stepped(step));
-        self.retired.clock_stepped(step);
     }
 
     /// Returns the subscriptions of all links and of all pending deletions.
@@ -248,7 +238,7 @@ impl Links {
                 |number: &usize| origin_of(self[*number].config().source()) == origin_of(source);
             let has_successor = renamed.is_some() || added.iter().any(has_same_origin);
 
-            self.retired.add(source, name, has_successor, cx.now);
+            self.retired.add(source, name, has_successor, cx.now.steady);
             if let Some(number) = renamed {
                 self[number].ask_for_successor(cx);
             }

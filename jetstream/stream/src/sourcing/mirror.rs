@@ -14,8 +14,7 @@ use jetstream_store::epochs::Epochs;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// A mirror that is fewer than this many messages behind may answer direct gets for its origin.
@@ -124,20 +123,16 @@ impl MirrorState {
 
 /// The last time that a mirror has asked to be deleted and created again.
 #[derive(Debug, Default)]
-pub(super) struct StartOverRequest(Option<Timestamp>);
+pub(super) struct StartOverRequest(Option<Instant>);
 
 impl StartOverRequest {
-    pub(super) fn record(&mut self, now: Timestamp) {
+    pub(super) fn record(&mut self, now: Instant) {
         self.0 = Some(now);
     }
 
     /// Whether a deletion of the stream at `now` is the result of the request.
-    pub(super) fn is_pending(&self, now: Timestamp) -> bool {
+    pub(super) fn is_pending(&self, now: Instant) -> bool {
         self.0.is_some_and(|requested| now.saturating_since(requested) < START_OVER_WAIT)
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.0);
     }
 }
 

@@ -48,8 +48,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{Access, PurgeRequest};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use link::{ConsumerOffer, EpochUpdate, Link, NextMessage, StoreOutcome, Task};
 use links::Links;
 use mirror::StartOverRequest;
@@ -73,14 +72,8 @@ pub(super) struct Sourcing {
 }
 
 impl Sourcing {
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.links.next_deadline().into_iter().chain(self.origin_gets.next_deadline()).min()
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        self.links.clock_stepped(step);
-        self.origin_gets.clock_stepped(step);
-        self.start_over.clock_stepped(step);
     }
 
     /// Ends all links.
@@ -94,17 +87,17 @@ impl Sourcing {
         config: &StreamConfig,
         context: &StreamContext,
         outbox: &mut Outbox,
-        now: Timestamp,
+        now: Now,
     ) {
         // If a mirror starts over, its consumer stays, so that an origin with interest retention
         // keeps its messages for the new mirror.
-        if !self.start_over.is_pending(now) {
+        if !self.start_over.is_pending(now.steady) {
             self.links.delete_consumers(config, context, outbox);
         }
     }
 
     /// Schedules the requests that links have skipped during a write error.
-    pub(super) fn wake_idle(&mut self, now: Timestamp) {
+    pub(super) fn wake_idle(&mut self, now: Instant) {
         self.links.wake_idle(now);
     }
 
@@ -140,7 +133,7 @@ impl Stream {
 
     /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions
     /// are ignored.
-    pub fn received(&mut self, id: SubscriptionId, message: InboundMessage, now: Timestamp) {
+    pub fn received(&mut self, id: SubscriptionId, message: InboundMessage, now: Now) {
         self.sourcing.links.revive_silent(id, &mut self.outbox, now);
         if self.is_replicated() {
             self.admit(QueuedMessage { message, link: Some(id), cause: None }, now);
@@ -162,13 +155,13 @@ impl Stream {
     }
 
     /// Returns the status of the mirror, or `None` if the stream is not a mirror.
-    pub fn mirror_info(&self, now: Timestamp) -> Option<StreamSourceInfo> {
-        self.sourcing.links.mirror().map(|link| link.info(now))
+    pub fn mirror_info(&self, now: Now) -> Option<StreamSourceInfo> {
+        self.sourcing.links.mirror().map(|link| link.info(now.steady))
     }
 
     /// Returns the status of each source, in the order of the configuration.
-    pub fn sources_info(&self, now: Timestamp) -> Vec<StreamSourceInfo> {
-        self.sourcing.links.sources().map(|link| link.info(now)).collect()
+    pub fn sources_info(&self, now: Now) -> Vec<StreamSourceInfo> {
+        self.sourcing.links.sources().map(|link| link.info(now.steady)).collect()
     }
 
     /// Returns the origin whose direct gets this replica answers while it is current, and the
@@ -187,22 +180,22 @@ impl Stream {
     }
 
     /// Stops answering the origin's direct gets for a while; see [`Withdrawal::is_stopped`].
-    pub fn withdraw(&mut self, is_stopped: bool, now: Timestamp) {
-        self.sourcing.origin_gets.withdraw(is_stopped, &mut self.outbox, now);
+    pub fn withdraw(&mut self, is_stopped: bool, now: Now) {
+        self.sourcing.origin_gets.withdraw(is_stopped, &mut self.outbox, now.steady);
     }
 
     /// Sets up the links and schedules their first attempts.
-    pub(super) fn start_sourcing(&mut self, now: Timestamp) {
+    pub(super) fn start_sourcing(&mut self, now: Now) {
         self.with_links(now, Links::start);
     }
 
     /// Adapts the links to a changed configuration.
-    pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Timestamp) {
+    pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Now) {
         self.with_links(now, |links, cx| links.update(old, cx));
     }
 
     /// Runs the timers of mirrors and sources that are due.
-    pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
+    pub(super) fn tick_sourcing(&mut self, now: Now) {
         self.with_links(now, Links::tick);
     }
 
@@ -222,7 +215,7 @@ impl Stream {
         &mut self,
         id: SubscriptionId,
         message: InboundMessage,
-        now: Timestamp,
+        now: Now,
     ) {
         match self.with_links(now, |links, cx| links.received(id, &message, cx)) {
             None => {}
@@ -250,7 +243,7 @@ impl Stream {
         number: usize,
         next: NextMessage,
         message: InboundMessage,
-        now: Timestamp,
+        now: Now,
     ) {
         if let Some(last) = next.gap_end()
             && self.skip_to(last, now).is_err()
@@ -281,7 +274,7 @@ impl Stream {
     }
 
     /// Connects the link with this number to the consumer that its origin has offered.
-    fn accept_consumer(&mut self, number: usize, offer: ConsumerOffer, now: Timestamp) {
+    fn accept_consumer(&mut self, number: usize, offer: ConsumerOffer, now: Now) {
         if let Some(start) = offer.mirror_start()
             && let Err(error) = self.start_mirror_at(start, now)
         {
@@ -295,7 +288,7 @@ impl Stream {
 
     /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no
     /// longer has or that lie before the configured start.
-    fn start_mirror_at(&mut self, start: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    fn start_mirror_at(&mut self, start: StreamSequence, now: Now) -> StoreResult<()> {
         let state = self.store.fast_state();
         if start <= state.last_seq {
             return Ok(());
@@ -309,7 +302,7 @@ impl Stream {
     }
 
     /// Skips all sequences up to `last`, without storing messages for them.
-    pub(crate) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    pub(crate) fn skip_to(&mut self, last: StreamSequence, now: Now) -> StoreResult<()> {
         let count = last.get().saturating_sub(self.last_sequence.get());
         if count == 0 {
             return Ok(());
@@ -318,7 +311,7 @@ impl Stream {
             self.propose_gap(last);
             return Ok(());
         }
-        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now))?;
+        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now.wall))?;
         self.drain_store();
         self.last_sequence = last;
         Ok(())
@@ -339,7 +332,7 @@ impl Stream {
     #[inline]
     fn with_links<T>(
         &mut self,
-        now: Timestamp,
+        now: Now,
         work: impl FnOnce(&mut Links, &mut LinkContext<'_>) -> T,
     ) -> T {
         let mut cx = LinkContext {

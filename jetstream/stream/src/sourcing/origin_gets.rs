@@ -17,8 +17,7 @@
 use crate::message::StreamEffect;
 use crate::outbox::Outbox;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use sublist::subject::is_valid_subject;
@@ -74,13 +73,13 @@ pub(super) enum MirrorCondition {
 pub(super) struct OriginGets {
     absence: Option<Absence>,
     /// When the leader renews its withdrawal. Invariant: set only during an absence.
-    next_renewal: Option<Timestamp>,
+    next_renewal: Option<Instant>,
 }
 
 /// The effect of the last [`Withdrawal`].
 #[derive(Clone, Copy, Debug)]
 struct Absence {
-    until: Timestamp,
+    until: Instant,
     /// See [`Withdrawal::is_stopped`].
     is_stopped: bool,
 }
@@ -106,7 +105,7 @@ impl OriginGets {
     }
 
     /// Stops answering the origin's direct gets for a while.
-    pub(super) fn withdraw(&mut self, is_stopped: bool, outbox: &mut Outbox, now: Timestamp) {
+    pub(super) fn withdraw(&mut self, is_stopped: bool, outbox: &mut Outbox, now: Instant) {
         let until = now.saturating_add(WITHDRAWN_FOR);
         let earlier = self.absence.replace(Absence { until, is_stopped });
         if earlier.is_none_or(|earlier| earlier.is_stopped != is_stopped) {
@@ -121,7 +120,7 @@ impl OriginGets {
         condition: MirrorCondition,
         config: &StreamConfig,
         outbox: &mut Outbox,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         self.next_renewal = self.next_renewal.filter(|at| *at > now);
         let is_unfit = condition != MirrorCondition::Following && origin_of(config).is_some();
@@ -137,13 +136,8 @@ impl OriginGets {
         false
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.absence.map(|absence| absence.until).into_iter().chain(self.next_renewal).min()
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.absence.iter_mut().map(|absence| &mut absence.until));
-        step.shift(&mut self.next_renewal);
     }
 
     pub(super) fn check_invariants(&self) {

@@ -16,7 +16,6 @@ use jetstream_api::stream::start_over::MIRROR_START_OVER;
 use jetstream_store::PurgeRequest;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_util::clock::WallClock;
 use jetstream_util::random::Random;
 use jetstream_util::seeds;
 use serde_json::{Value, json};
@@ -65,7 +64,7 @@ fn random_source(random: &mut Random, name: &str) -> StreamSource {
             source.consumer = Some(StreamConsumerSource { name: "C".to_owned(), deliver_subject });
         }
         3 => source.opt_start_seq = 5,
-        4 => source.opt_start_time = Some(START.to_date_time()),
+        4 => source.opt_start_time = Some(START.wall.to_date_time()),
         _ => {}
     }
     source
@@ -130,9 +129,8 @@ impl Simulation {
             }
             96 => self.bench.stream.start(now),
             97 => {
-                self.bench.now = now.saturating_add(Duration::from_secs(1_000));
-                let step = WallClock::new(now, Duration::ZERO).look(self.bench.now, Duration::ZERO);
-                self.bench.stream.clock_stepped(step.expect("a step"));
+                let wall = now.wall.saturating_add(Duration::from_secs(1_000));
+                self.bench.stream.clock_stepped(self.bench.now.set_wall(wall));
             }
             _ if self.bench.stream.is_replicated() => self.commit_proposals(),
             _ => {
@@ -224,7 +222,7 @@ impl Simulation {
         }
 
         let Subscription { stream_sequence, consumer_sequence, .. } = subscription;
-        let time = self.bench.now.nanos();
+        let time = self.bench.now.wall.nanos();
         let pending = pick(random, &[0, 20, 5_000, 5_000]);
         let reply =
             format!("$JS.ACK.A.C.{count}.{stream_sequence}.{consumer_sequence}.{time}.{pending}");
@@ -307,7 +305,7 @@ impl Simulation {
             let Bench { stream, now } = &mut self.bench;
             let findings = stream.findings(*now);
             println!("{effects:?} {:?} {:?}", stream.mirror_info(*now), stream.sources_info(*now));
-            println!("{:?} {:?} {findings:?}", stream.next_deadline(), stream.served_origin());
+            println!("{:?} {:?} {findings:?}", stream.next_deadline(now), stream.served_origin());
             println!("{:?} {:?}", stream.state(), stream.export_epochs());
         }
 

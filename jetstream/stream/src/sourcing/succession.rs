@@ -21,8 +21,7 @@ use crate::outbox::Outbox;
 use bytes::Bytes;
 use jetstream_api::config::StreamSource;
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -46,7 +45,7 @@ struct RetiredConsumer {
     origin: StreamSource,
     name: String,
     /// When to ask for the deletion; `None` while a successor is missing.
-    due: Option<Timestamp>,
+    due: Option<Instant>,
     interval: Duration,
     /// The subscription for the reply to the last request.
     responses: Option<SubscriptionId>,
@@ -60,7 +59,7 @@ impl RetiredConsumers {
         source: &StreamSource,
         name: String,
         has_successor: bool,
-        now: Timestamp,
+        now: Instant,
     ) {
         let origin = StreamSource {
             name: source.name.clone(),
@@ -88,7 +87,7 @@ impl RetiredConsumers {
     pub(super) fn release(&mut self, awaited: &BTreeSet<OriginKey<'_>>, cx: &mut LinkContext<'_>) {
         for retired in &mut self.0 {
             if retired.due.is_none() && !awaited.contains(&origin_of(&retired.origin)) {
-                retired.due = Some(cx.now);
+                retired.due = Some(cx.now.steady);
             }
         }
         self.send_due_deletions(cx);
@@ -97,9 +96,9 @@ impl RetiredConsumers {
     /// Sends a bounded number of the requests for deletion that are due.
     pub(super) fn send_due_deletions(&mut self, cx: &mut LinkContext<'_>) {
         let now = cx.now;
-        let due = self.0.iter_mut().filter(|it| it.due.is_some_and(|at| at <= now));
+        let due = self.0.iter_mut().filter(|it| it.due.is_some_and(|at| at <= now.steady));
         for retired in due.take(MAX_PER_TURN) {
-            retired.due = Some(now.saturating_add(retired.interval));
+            retired.due = Some(now.steady.saturating_add(retired.interval));
             retired.interval = retired.interval.saturating_mul(2).min(MAX_BACKOFF);
 
             let id = cx.subscriptions.next_id();
@@ -147,12 +146,8 @@ impl RetiredConsumers {
         self.0.iter().filter_map(|it| it.responses)
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.0.iter().filter_map(|it| it.due).min()
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.0.iter_mut().filter_map(|it| it.due.as_mut()));
     }
 
     /// Panics if a consumer that waits for its successor is being deleted, or waits although no

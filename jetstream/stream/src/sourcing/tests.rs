@@ -128,7 +128,7 @@ fn deliver(
     delivery: u64,
     fields: &[(&str, &str)],
 ) -> Vec<StreamEffect> {
-    let time = START.nanos() - 1_000_000_000 + i64::try_from(number).expect("small");
+    let time = START.wall.nanos() - 1_000_000_000 + i64::try_from(number).expect("small");
     let reply = format!("$JS.ACK.O.C.1.{number}.{delivery}.{time}.7");
     receive(bench, on, subject, &reply, &header(fields), &number.to_string())
 }
@@ -243,7 +243,7 @@ fn mirrored_message_keeps_sequence_and_time() {
     deliver(&mut bench, on, "foo.b", 2, 2, &[("Nats-Msg-Id", "same")]);
     assert_eq!(bench.held(), [1, 2]);
     let message = bench.load(1);
-    assert_eq!(message.timestamp().nanos(), START.nanos() - 1_000_000_000 + 1);
+    assert_eq!(message.timestamp().nanos(), START.wall.nanos() - 1_000_000_000 + 1);
     assert_eq!((message.subject(), message.payload()), (&b"foo.a"[..], &b"1"[..]));
     assert_eq!(bench.header_of(1), "NATS/1.0\r\nA: b\r\nNats-Msg-Id: same\r\n\r\n");
     let info = bench.stream.mirror_info(bench.now).expect("a mirror");
@@ -468,7 +468,7 @@ fn flow_control_reply_names_the_last_stored_message_and_waits_for_its_commit() {
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 4);
     let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
-    let time = START.nanos();
+    let time = START.wall.nanos();
     let message = |reply: &str, header: &[u8], payload: &'static str| InboundMessage {
         subject: Bytes::from_static(b"foo"),
         reply: Bytes::copy_from_slice(reply.as_bytes()),
@@ -683,7 +683,7 @@ fn sourced_message_has_a_header_with_its_origin() {
     );
     assert_eq!(bench.held(), [1]);
     assert_eq!(bench.header_of(1), "NATS/1.0\r\nA: b\r\nNats-Stream-Source: O 7 > > foo.a\r\n\r\n");
-    assert_eq!(bench.load(1).timestamp(), bench.now, "it has a time of its own");
+    assert_eq!(bench.load(1).timestamp(), bench.now.wall, "it has a time of its own");
     deliver(&mut bench, on, "foo.b", 9, 2, &[]);
     assert_eq!(bench.held(), [1, 2]);
     assert_eq!(bench.header_of(2), "NATS/1.0\r\nNats-Stream-Source: O 9 > > foo.b\r\n\r\n");
@@ -959,7 +959,7 @@ fn deleting_a_stream_deletes_its_source_consumers_except_user_provided_consumers
     let sent = bench.sent();
     assert_eq!(sent.len(), 1);
     assert!(sent[0].subject.starts_with(b"$JS.API.CONSUMER.DELETE.A.JS_SRC_"));
-    assert_eq!(bench.stream.next_deadline(), None);
+    assert_eq!(bench.stream.next_deadline(bench.now), None);
 }
 
 #[test]
@@ -1267,7 +1267,7 @@ fn an_origin_sequence_reused_with_a_newer_timestamp_is_copied_by_a_source_but_st
         deliver(&mut bench, on, "foo", 1, 1, &[]);
         assert!(!is_waiting(&bench) && bench.held().len() == 3, "a repetition");
 
-        let later = format!("$JS.ACK.O.C.1.2.2.{}.0", bench.now.nanos());
+        let later = format!("$JS.ACK.O.C.1.2.2.{}.0", bench.now.wall.nanos());
         receive(&mut bench, on, "foo", &later, b"", "other");
         assert_eq!(is_waiting(&bench), is_mirror);
         assert_eq!(bench.held().len(), if is_mirror { 3 } else { 4 });

@@ -29,7 +29,7 @@ impl StagingArea for FileStaging {
     fn open(&mut self, hash: &str) -> StoreResult<Box<dyn Store>> {
         let config = StreamConfig { name: hash.to_owned(), ..StreamConfig::default() };
         let options = options(&self.0, Self::dir(hash));
-        Ok(Box::new(FileStore::open(options, config, START)?))
+        Ok(Box::new(FileStore::open(options, config, START.wall)?))
     }
 }
 
@@ -41,11 +41,11 @@ fn in_files() -> StreamConfig {
 
 /// Opens the stream that is stored on the disk.
 fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
-    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START)?;
+    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START.wall)?;
     let mut staging = FileStaging(disk.clone());
     let context =
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };
-    let mut stream = Stream::new(config, START, Box::new(store), context);
+    let mut stream = Stream::new(config, START.wall, Box::new(store), context);
     stream.start(START);
     stream.finish_batch(|hash| staging.open(hash).map(Some), START)?;
     let removed = remove_dir_if_exists(disk, Path::new(BATCHES));
@@ -221,12 +221,12 @@ fn recovery_applies_the_remaining_counter_increments_of_a_partly_stored_batch() 
             payload: &payload,
             ..jetstream_store::NewMessage::default()
         };
-        store.store_message(message, START).expect("stored");
+        store.store_message(message, START.wall).expect("stored");
     };
     let hash = jetstream_util::base62::short_hash("b");
     let mut stage = FileStaging(disk.clone()).open(&hash).expect("made");
     let options = options(&disk, PathBuf::from(DIR));
-    let mut store = FileStore::open(options, config.clone(), START).expect("new");
+    let mut store = FileStore::open(options, config.clone(), START.wall).expect("new");
     for (number, payload) in [("1", &br#"{"val":"5"}"#[..]), ("2", br#"{"val":"10"}"#)] {
         put(&mut *stage, message(&fields(number, false), b""));
         put(&mut store, message(&fields(number, false), payload));

@@ -21,7 +21,7 @@ use jetstream_store::{PurgeRequest, RandomSource};
 use std::time::Duration;
 
 /// The moment at which tests start.
-pub(super) const START: Timestamp = Timestamp::from_seconds(1_700_000_000);
+pub(super) const START: Now = Now::from_seconds(1_700_000_000);
 
 pub(super) fn sequence(number: u64) -> StreamSequence {
     StreamSequence::new(number)
@@ -53,7 +53,7 @@ pub(super) fn header(fields: &[(&str, &str)]) -> Bytes {
 impl Stream {
     /// Handles a message published on one of the stream's subjects, waiting for the disk if
     /// necessary.
-    pub(crate) fn publish(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
+    pub(crate) fn publish(&mut self, message: InboundMessage, now: Now) -> PublishOutcome {
         let mut published = self.start_publish(message, now);
         while self.awaited().is_some() || self.has_more() {
             published = self.next_step(now).unwrap_or(published);
@@ -67,7 +67,7 @@ impl Stream {
         &mut self,
         proposal: &Proposal,
         place: StorePosition,
-        now: Timestamp,
+        now: Now,
     ) -> PublishOutcome {
         let fields = PublishHeaders::parse(&proposal.header);
         let published = self.apply_as(proposal, place, BatchMember::of(&fields), now);
@@ -80,7 +80,7 @@ impl Stream {
         &mut self,
         sequence: StreamSequence,
         erase: Option<&mut dyn RandomSource>,
-        now: Timestamp,
+        now: Now,
     ) -> Result<(), ApiError> {
         self.check_delete()?;
         let removed = match erase {
@@ -91,14 +91,14 @@ impl Stream {
     }
 
     /// Removes one message; false when there was none.
-    pub(crate) fn remove(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<bool> {
+    pub(crate) fn remove(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<bool> {
         let removed = self.store.with(|store| store.remove(sequence));
         self.settle(now);
         removed
     }
 
     /// Purges for a client; returns how many messages that removed.
-    pub(crate) fn purge(&mut self, request: PurgeRequest, now: Timestamp) -> Result<u64, ApiError> {
+    pub(crate) fn purge(&mut self, request: PurgeRequest, now: Now) -> Result<u64, ApiError> {
         self.check_purge(&request)?;
         let purged = self.store.with(|store| PurgedStore::of(store, &request));
         self.end_purge(request, purged, now)
@@ -115,12 +115,8 @@ impl Stream {
     }
 
     /// Gives the store a configuration, then the stream.
-    pub(crate) fn update_config(
-        &mut self,
-        config: StreamConfig,
-        now: Timestamp,
-    ) -> StoreResult<()> {
-        let updated = self.store.with(|store| store.update_config(config.clone(), now));
+    pub(crate) fn update_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()> {
+        let updated = self.store.with(|store| store.update_config(config.clone(), now.wall));
         self.adopt_config(config, now);
         updated
     }
@@ -129,7 +125,7 @@ impl Stream {
 /// A stream with a clock and a store that is always durable. It records all the stream's output.
 pub(super) struct Bench {
     pub(super) stream: Stream,
-    pub(super) now: Timestamp,
+    pub(super) now: Now,
 }
 
 impl Bench {
@@ -140,7 +136,7 @@ impl Bench {
     pub(super) fn with(requested: StreamConfig, context: StreamContext) -> Self {
         let config = validate(&requested, &ConfigContext::default()).expect("valid");
         let store = Box::new(MemoryStore::new(config.clone()).expect("memory storage"));
-        let mut stream = Stream::new(config, START, store, context);
+        let mut stream = Stream::new(config, START.wall, store, context);
         stream.start(START);
         Bench { stream, now: START }
     }
@@ -256,16 +252,18 @@ impl Bench {
 
     /// Advances the clock, and runs each timer at its deadline.
     pub(super) fn wait(&mut self, time: Duration) {
-        let end = self.now.saturating_add(time);
-        while let Some(deadline) = self.stream.next_deadline().filter(|deadline| *deadline <= end) {
-            self.now = self.now.max(deadline);
+        let end = self.now.steady.saturating_add(time);
+        while let Some(deadline) =
+            self.stream.next_deadline(self.now).filter(|deadline| *deadline <= end)
+        {
+            self.now = self.now.advanced_to(deadline);
             self.stream.tick(self.now);
             assert!(
-                self.stream.next_deadline().is_none_or(|next| next > self.now),
+                self.stream.next_deadline(self.now).is_none_or(|next| next > self.now.steady),
                 "what is due is done"
             );
         }
-        self.now = end;
+        self.now = self.now.advanced_to(end);
     }
 
     pub(super) fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {

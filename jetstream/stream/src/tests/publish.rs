@@ -293,7 +293,7 @@ fn message_above_the_file_stores_record_limit_is_refused() {
     // Use a memory store, to show that the stream checks the size limit of file storage itself,
     // before it calls the store.
     let store = MemoryStore::new(super::config(&["foo"])).expect("memory storage");
-    let mut stream = Stream::new(config, START, Box::new(store), StreamContext::default());
+    let mut stream = Stream::new(config, START.wall, Box::new(store), StreamContext::default());
     let large = |len: usize| InboundMessage {
         subject: Bytes::from_static(b"foo"),
         payload: Bytes::from(vec![0; len]),
@@ -609,7 +609,7 @@ fn ttl_must_be_allowed_and_valid() {
 fn applying_a_message_out_of_sequence_is_refused_unless_it_is_the_streams_first() {
     let mut bench = Bench::new(config(&["foo"]));
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
-    let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };
+    let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START.wall };
     // A new, empty stream accepts any sequence for its first message.
     assert_eq!(bench.stream.apply(&proposal, at(5), START), PublishOutcome::Stored(sequence(5)));
     assert_eq!(bench.stream.apply(&proposal, at(7), START), PublishOutcome::OutOfSequence);

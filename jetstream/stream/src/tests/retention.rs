@@ -31,7 +31,7 @@ fn interest_stream_assigns_sequences_to_messages_without_interest() {
     assert_eq!(bench.ack("foo.a", &[], ""), r#"{"stream":"S","seq":2}"#);
     let state = bench.stream.state();
     assert_eq!((state.messages, state.last_seq), (0, sequence(2)));
-    assert_eq!(state.last_time, bench.now);
+    assert_eq!(state.last_time, bench.now.wall);
     let (published, _) = bench.publish_all("foo.b", &[("Nats-Msg-Id", "x")], "", "");
     assert_eq!(published, PublishOutcome::Duplicate(sequence(1)), "the id is remembered");
     bench.interested_in(&["foo.b"]);

@@ -89,7 +89,7 @@ fn new_schedule_replaces_the_previous_schedule_on_its_subject() {
 #[test]
 fn one_shot_schedule_fires_once_and_is_removed() {
     let mut bench = Bench::new(scheduled());
-    let at = START.saturating_add(seconds(5)).to_string();
+    let at = START.wall.saturating_add(seconds(5)).to_string();
     bench.put_with("s.a", &[(SCHEDULE, &format!("@at {at}")), (TARGET, "t.a"), ("A", "b")], "x");
     bench.wait(seconds(4));
     assert_eq!(bench.held(), [1]);
@@ -157,7 +157,7 @@ fn set_limit(stream: &mut Stream, limit: Limit) {
 fn scheduled_messages_refused_by_a_limit_are_published_once_the_limit_is_lifted() {
     for limit in [Limit::Server, Limit::Account, Limit::Disk, Limit::MessageSize] {
         let mut bench = Bench::new(scheduled());
-        let once = format!("@at {}", START.saturating_add(seconds(5)));
+        let once = format!("@at {}", START.wall.saturating_add(seconds(5)));
         bench.put_with("s.a", &[(SCHEDULE, "@every 10s"), (TARGET, "t.a")], "again");
         bench.put_with("s.b", &[(SCHEDULE, once.as_str()), (TARGET, "t.b")], "once");
         set_limit(&mut bench.stream, limit);

@@ -13,7 +13,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::schedules::{ScheduleEvent, ends_schedule};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::collections::{BTreeSet, VecDeque};
 
 /// The number of queued messages that [`TimerQueue::check_invariants`] examines. The check runs
@@ -110,12 +110,12 @@ impl TimerQueue {
         cause: &Cause,
         published: &PublishOutcome,
         store: &mut StoreSlot,
-        now: Timestamp,
+        now: Now,
     ) {
         if cause.is_schedule {
             if published.sequence().is_none() && *published != PublishOutcome::Staged {
                 let event = ScheduleEvent::Refused(cause.sequence);
-                store.notify(move |store| store.record_schedule_event(event, now));
+                store.notify(move |store| store.record_schedule_event(event, now.wall));
             }
         } else if matches!(published, PublishOutcome::Refused(error) if is_limit(error)) {
             // A limit has refused the marker. Remove the expired message without a marker, because

@@ -11,7 +11,7 @@ const LAZY: Commit = Commit::Lazy(Duration::from_secs(120));
 
 impl ConsumerStore {
     /// Writes what the confirmation of an acknowledgement waits for.
-    fn confirm(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn confirm(&mut self, now: Now) -> StoreResult<()> {
         if self.write_without_sync(None, now) {
             return Ok(());
         }
@@ -57,12 +57,12 @@ fn with_three_records(encryption: Option<EncryptionConfig>) -> (TestFiles, Consu
 }
 
 /// Makes any of the changes that a store offers, whether a consumer would make it or not.
-fn change(store: &mut ConsumerStore, random: &mut Random, now: Timestamp) {
+fn change(store: &mut ConsumerStore, random: &mut Random, now: Now) {
     let SequencePair { consumer, stream } = state(store).delivered;
     let old = StreamSequence::new(stream.get().saturating_sub(random.below(12)).max(1));
     let first = state(store).pending.get(&old).map_or(consumer, |it| it.sequence);
     // Files keep whole seconds.
-    let time = Timestamp::from_seconds(now.seconds() - random.below(5).cast_signed());
+    let time = Timestamp::from_seconds(now.wall.seconds() - random.below(5).cast_signed());
     match random.below(40) {
         0..=15 => drop(store.update_delivered(consumer.next(), stream.next(), 1, time)),
         16..=20 => drop(store.update_delivered(consumer.next(), old, 2 + random.below(3), time)),
@@ -75,7 +75,7 @@ fn change(store: &mut ConsumerStore, random: &mut Random, now: Timestamp) {
         36 => store.set_run(Some(DeliveryRun { first: old, filters: 7 })),
         37 => store.set_stream_end(old),
         38 if random.below(4) == 0 => store.shift_pending(-1_000_000_000),
-        39 if random.below(4) == 0 => drop(store.reset(old, now)),
+        39 if random.below(4) == 0 => drop(store.reset(old, now.wall)),
         _ => {}
     }
 }
@@ -194,7 +194,8 @@ fn state_file_is_updated_within_a_second_and_a_clean_stop_removes_the_log() {
     let (files, mut store) = with_three_records(None);
     assert!(store.is_written() && files.stored_pending() == 4);
     let due = store.next_deadline().expect("`o.dat` is behind");
-    assert_eq!(due, NOW.saturating_add(Duration::from_secs(1)));
+    assert_eq!(due, NOW.steady.saturating_add(Duration::from_secs(1)));
+    let due = NOW.advanced_to(due);
     store.tick(due).expect("written");
     assert_eq!((store.next_deadline(), files.stored_pending()), (None, 1));
 
@@ -205,7 +206,7 @@ fn state_file_is_updated_within_a_second_and_a_clean_stop_removes_the_log() {
             ack(&mut store, 4, 4).expect("pending");
             store.confirm(due).expect("written");
         }
-        store.stop(due).expect("written");
+        store.stop(due.wall).expect("written");
         assert!(!files.has_log() && files.stored_pending() == usize::from(!acknowledges));
     }
 }
@@ -260,7 +261,10 @@ fn log_is_ignored_after_another_server_has_rewritten_the_state_file() {
     let (files, _) = with_three_records(None);
     // Simulate another server that has reset the consumer, reached the same state again, and
     // written `o.dat` without a log version.
-    files.write("o.dat", &codec::encode(&codec::decode(&files.read("o.dat")).expect("sound"), NOW));
+    files.write(
+        "o.dat",
+        &codec::encode(&codec::decode(&files.read("o.dat")).expect("sound"), NOW.wall),
+    );
     let mut store = files.open().expect("sound");
     assert!(pending(&store) == [1, 2, 3, 4] && !store.has_lost_changes());
     ack(&mut store, 4, 4).expect("pending");

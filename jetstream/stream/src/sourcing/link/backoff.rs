@@ -1,8 +1,7 @@
 //! When a link may send its next request.
 
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// The minimum time between two requests.
@@ -20,7 +19,7 @@ const MAX_PROMPT: u8 = 4;
 /// The recent attempts of a link, which delay its next attempt.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
-    last_request: Option<Timestamp>,
+    last_request: Option<Instant>,
     /// The number of consecutive attempts that have failed.
     failures: u32,
     /// The number of consecutive requests that have come sooner than [`MIN_INTERVAL`] allows.
@@ -29,7 +28,7 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Returns the time of the next attempt; `jitter` is shorter than [`JITTER`].
-    pub(super) fn next_attempt(&self, jitter: Duration, now: Timestamp) -> Timestamp {
+    pub(super) fn next_attempt(&self, jitter: Duration, now: Instant) -> Instant {
         let since = self.last_request.map(|last| now.saturating_since(last));
         let throttle = since.map_or(Duration::ZERO, |since| MIN_INTERVAL.saturating_sub(since));
         let backoff = BACKOFF.saturating_mul(self.failures).min(MAX_BACKOFF);
@@ -38,20 +37,20 @@ impl Backoff {
 
     /// Whether the origin may have a request repeated without the usual interval. Each such request
     /// counts, so that a faulty origin cannot cause a loop.
-    pub(super) fn allows_prompt(&self, now: Timestamp) -> bool {
+    pub(super) fn allows_prompt(&self, now: Instant) -> bool {
         self.prompt < MAX_PROMPT || self.throttled_until().is_none_or(|until| until <= now)
     }
 
-    pub(super) fn last_request(&self) -> Option<Timestamp> {
+    pub(super) fn last_request(&self) -> Option<Instant> {
         self.last_request
     }
 
     /// Returns the time before which no request may follow the last request.
-    pub(super) fn throttled_until(&self) -> Option<Timestamp> {
+    pub(super) fn throttled_until(&self) -> Option<Instant> {
         self.last_request.map(|last| last.saturating_add(MIN_INTERVAL))
     }
 
-    pub(super) fn record_request(&mut self, now: Timestamp) {
+    pub(super) fn record_request(&mut self, now: Instant) {
         let is_prompt = self.throttled_until().is_some_and(|until| now < until);
         self.prompt = if is_prompt { self.prompt.saturating_add(1) } else { 0 };
         self.last_request = Some(now);
@@ -70,10 +69,6 @@ impl Backoff {
     pub(super) fn reset(&mut self) {
         self.failures = 0;
     }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.last_request);
-    }
 }
 
 #[cfg(test)]
@@ -82,7 +77,7 @@ mod tests {
 
     #[test]
     fn only_a_few_requests_in_a_row_skip_the_interval() {
-        let now = Timestamp::from_seconds(1000);
+        let now = Instant::from_seconds(1000);
         let mut backoff = Backoff::default();
         for _ in 0..=MAX_PROMPT {
             assert!(backoff.allows_prompt(now));
@@ -97,9 +92,9 @@ mod tests {
 
     #[test]
     fn attempts_are_spaced_and_back_off() {
-        let now = Timestamp::from_seconds(1000);
+        let now = Instant::from_seconds(1000);
         let mut backoff = Backoff::default();
-        let waits = |backoff: &Backoff, now: Timestamp| {
+        let waits = |backoff: &Backoff, now: Instant| {
             backoff.next_attempt(Duration::from_millis(50), now).saturating_since(now).as_millis()
         };
         assert_eq!(waits(&backoff, now), 150);

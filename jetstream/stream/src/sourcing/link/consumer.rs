@@ -6,8 +6,7 @@ use crate::message::SubscriptionId;
 use crate::sourcing::delivery::Delivery;
 use bytes::Bytes;
 use jetstream_api::stream::config::MAX_NAME_LEN;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// The longest subject that a heartbeat may name for a flow control reply. Each link keeps one.
@@ -36,7 +35,7 @@ pub(super) struct OriginConsumer {
     /// The consumer sequence of the last delivery that was processed.
     delivered: u64,
     /// The flow control reply that the origin is waiting for, and since when.
-    unanswered: Option<(Bytes, Timestamp)>,
+    unanswered: Option<(Bytes, Instant)>,
 }
 
 /// What a heartbeat shows about a link's replies to flow control.
@@ -96,11 +95,7 @@ impl OriginConsumer {
     }
 
     /// Records a heartbeat, with the flow control reply that it asks for.
-    pub(super) fn record_heartbeat(
-        &mut self,
-        wanted: Option<&Bytes>,
-        now: Timestamp,
-    ) -> FlowControl {
+    pub(super) fn record_heartbeat(&mut self, wanted: Option<&Bytes>, now: Instant) -> FlowControl {
         match &self.unanswered {
             Some((reply, since)) if Some(reply) == wanted => {
                 if now.saturating_since(*since) < FLOW_STALLED_AFTER {
@@ -114,10 +109,6 @@ impl OriginConsumer {
                 FlowControl::Progressing
             }
         }
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
     }
 
     pub(super) fn check_invariants(&self) {

@@ -3,8 +3,7 @@
 //! Invariant: the silence that is tolerated after a stall is between [`STALLED_AGAIN_AFTER`] and
 //! [`MAX_SILENCE`].
 
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// After this much silence the consumer is requested again: three heartbeats are missing.
@@ -18,7 +17,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(120);
 /// The last contact with a link's consumers, and the last time that a consumer stalled.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
-    last_contact: Option<Timestamp>,
+    last_contact: Option<Instant>,
     stall: Option<Stall>,
 }
 
@@ -30,7 +29,7 @@ struct Stall {
 }
 
 impl Liveness {
-    pub(super) fn record_contact(&mut self, now: Timestamp) {
+    pub(super) fn record_contact(&mut self, now: Instant) {
         self.last_contact = Some(now);
     }
 
@@ -51,18 +50,14 @@ impl Liveness {
     }
 
     /// Returns the time since the last contact, or `None` if there has been no contact.
-    pub(super) fn silence(&self, now: Timestamp) -> Option<Duration> {
+    pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
         self.last_contact.map(|contact| now.saturating_since(contact))
     }
 
     /// Returns the time at which the consumer counts as stalled.
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         let silence = self.stall.map_or(STALLED_AFTER, |stall| stall.tolerated_silence);
         self.last_contact.map(|contact| contact.saturating_add(silence))
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.last_contact);
     }
 
     pub(super) fn check_invariants(&self) {

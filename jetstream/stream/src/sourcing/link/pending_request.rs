@@ -6,9 +6,8 @@ use crate::sourcing::request::{self, Kind};
 use bytes::Bytes;
 use jetstream_api::config::{ConsumerConfig, StreamSource};
 use jetstream_api::headers;
-use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::time::Duration;
 
 /// How long the reply to a request for a consumer may take. The next attempt follows at once.
@@ -48,7 +47,7 @@ pub(super) struct PendingRequest {
     responses: SubscriptionId,
     /// The subject of `responses`.
     reply: Bytes,
-    until: Timestamp,
+    until: Instant,
     /// The time between two repetitions. A reset is not repeated.
     interval: Duration,
     /// The deliver subjects that repetitions have replaced in `action`.
@@ -74,7 +73,7 @@ impl PendingRequest {
         let responses = cx.subscriptions.next_id();
         cx.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
 
-        let until = cx.now.saturating_add(timeout);
+        let until = cx.now.steady.saturating_add(timeout);
         let (interval, replaced) = (REPEAT_INTERVAL, Vec::new());
         PendingRequest { action, level, responses, reply, until, interval, replaced }
     }
@@ -174,19 +173,15 @@ impl PendingRequest {
         matches!(self.action, Action::Reset(_))
     }
 
-    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+    pub(super) fn has_expired(&self, now: Instant) -> bool {
         self.until <= now
     }
 
     /// Returns when the request, which was last sent at `sent`, is repeated or expires.
-    pub(super) fn deadline(&self, sent: Timestamp) -> Timestamp {
+    pub(super) fn deadline(&self, sent: Instant) -> Instant {
         match self.action {
             Action::Create(_) => sent.saturating_add(self.interval).min(self.until),
             Action::Reset(_) => self.until,
         }
-    }
-
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.until]);
     }
 }

@@ -24,7 +24,7 @@ use jetstream_api::headers;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::stream::publish_headers::number;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 use parser::compat::quote::quote;
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ impl Link {
         message: &InboundMessage,
         cx: &mut LinkContext<'_>,
     ) -> Option<NextMessage> {
-        self.liveness.record_contact(cx.now);
+        self.liveness.record_contact(cx.now.steady);
         if delivery::is_of_new_epoch(message) {
             self.reconnect(Duration::ZERO, cx);
         } else if is_control(&message.header, &message.payload) {
@@ -215,7 +215,7 @@ impl Link {
                 // Move the position back before the refused message, so that flow control does not
                 // acknowledge the message and no later gap skips it.
                 self.take_back(&previous);
-                self.drain_if_ack_is_owed(cx.now);
+                self.drain_if_ack_is_owed(cx.now.steady);
             }
             (StoreOutcome::Full(error) | StoreOutcome::Refused(error), Role::Source(source)) => {
                 // A full stream is not an error: its source waits until there is room.
@@ -230,7 +230,7 @@ impl Link {
                 source.take_back(previous.last_copy);
                 source.ask_from(next.stream_sequence);
                 self.take_back(&previous);
-                self.drain_if_ack_is_owed(cx.now);
+                self.drain_if_ack_is_owed(cx.now.steady);
                 if !self.phase.is_draining() {
                     self.retry(cx);
                 }
@@ -320,7 +320,7 @@ impl Link {
     /// After a refusal, waits for flow control until the next request is allowed. A request resets
     /// a durable consumer to its ack floor, so a stream that is always nearly full would otherwise
     /// never release any messages at its origin.
-    fn drain_if_ack_is_owed(&mut self, now: Timestamp) {
+    fn drain_if_ack_is_owed(&mut self, now: Instant) {
         let Some(until) = self.backoff.throttled_until().filter(|until| now < *until) else {
             return;
         };
@@ -364,7 +364,7 @@ impl Link {
         let sent = headers::value(header, headers::LAST_CONSUMER).and_then(number).unwrap_or(0);
 
         self.liveness.end_stall();
-        let flow_control = consumer.record_heartbeat(wanted.as_ref(), cx.now);
+        let flow_control = consumer.record_heartbeat(wanted.as_ref(), cx.now.steady);
         let is_newly_stalled = flow_control == FlowControl::Stalled && !self.status.has_error();
         match flow_control {
             FlowControl::Progressing => self.status.clear_error(),

@@ -64,7 +64,7 @@ impl Link {
         self.phase = Phase::Receiving(OriginConsumer::new(offer.description, deliveries));
         self.origin_sequence = offer.origin_sequence;
         self.last_consumer = ConsumerRecord::confirmed(offer.ack_floor);
-        self.liveness.record_contact(cx.now);
+        self.liveness.record_contact(cx.now.steady);
         self.backoff.reset();
         self.status.clear_error();
     }
@@ -176,7 +176,7 @@ impl Link {
     }
 
     fn record_request(&mut self, cx: &LinkContext<'_>) {
-        self.backoff.record_request(cx.now);
+        self.backoff.record_request(cx.now.steady);
         self.status.clear_error();
     }
 
