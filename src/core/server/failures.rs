@@ -7,7 +7,7 @@ use crate::account::Interventions;
 use jetstream_api::failure::{Counters, Failure, exemptions};
 use jetstream_api::intervention::Intervention;
 use jetstream_api::problem::Finding;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use nats_base::closed::ClosedState;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -100,7 +100,7 @@ impl Failures {
     }
 
     /// Returns the problems that follow from these counts and from the totals of `interventions`.
-    pub fn check(&self, interventions: &Interventions, now: Timestamp) -> Vec<Finding> {
+    pub fn check(&self, interventions: &Interventions, now: Instant) -> Vec<Finding> {
         let counts = &mut *self.0.lock();
         let totals = interventions.counts().zip(&mut counts.interventions);
         for (rule, ((name, total), before)) in Intervention::ALL.iter().zip(totals) {
@@ -156,7 +156,7 @@ mod tests {
             (Failures::default(), Account::new("A", AccountLimits::default(), false));
         let check = |second| {
             fail(&failures, &account);
-            failures.check(&account.interventions, Timestamp::from_seconds(second)).len()
+            failures.check(&account.interventions, Instant::from_seconds(second)).len()
         };
         [0, 5, 10].map(check)[2]
     }

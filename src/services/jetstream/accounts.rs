@@ -11,7 +11,7 @@ use super::clock::now;
 use cluster::shard::ServerShard;
 use jetstream::shard::{AccountSpec, Host, Level, OpenedAccount};
 use jetstream_util::cpu_yield::paced;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use nats_base::process::scheduling::in_background;
 use nats_core::internal::Wake;
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ struct AccountChanges {
 }
 
 impl AccountChanges {
-    fn apply(&self, engine: &mut ServerShard, now: Timestamp, out: &mut dyn Host) {
+    fn apply(&self, engine: &mut ServerShard, now: Now, out: &mut dyn Host) {
         for (position, (spec, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
                 let Err(error) = engine.engine_mut().admit_account(spec, now, out) else {
@@ -190,7 +190,7 @@ impl Handle {
     fn on_shard<T: Send + 'static>(
         &self,
         shard: usize,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
         self.wait_for(&self.shards.get(shard)?.post(question)?)
     }
@@ -198,7 +198,7 @@ impl Handle {
     /// Asks all shards at once, and waits for their replies as long as JetStream runs.
     fn on_all_shards<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<T>> {
         self.broadcast(question)?.iter().map(|response| self.wait_for(response)).collect()
     }

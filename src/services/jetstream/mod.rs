@@ -8,7 +8,7 @@
 
 mod accounts;
 mod backlog;
-mod clock;
+pub(crate) mod clock;
 mod domain;
 mod driver;
 pub mod inspection;
@@ -36,7 +36,7 @@ use cluster::shard::{MetaReport, ServerShard, ShardCommand};
 use jetstream::shard::accounts::usage::ServerUsage;
 use jetstream::shard::{AccountsInUse, Host, Settings};
 use jetstream_disk::{RealDisk, may_be_account, subdirectories};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use nats_base::config::options::Options;
 use nats_base::config::options::jetstream::JetStreamOptions;
 use nats_base::histogram::Snapshot;
@@ -62,7 +62,7 @@ const HAND_OVER_CHECK: Duration = Duration::from_millis(5);
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
 /// A function that the worker runs on the engine.
-type ShardCall = Box<dyn FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) + Send>;
+type ShardCall = Box<dyn FnOnce(&mut ServerShard, Now, &mut dyn Host) + Send>;
 
 /// The interface to JetStream for other threads.
 pub struct Handle {
@@ -251,7 +251,7 @@ impl Handle {
     /// cluster it also runs the meta group. See [`Handle::call_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
         self.call_shard(0, question)
     }
@@ -261,7 +261,7 @@ impl Handle {
     pub fn call_shard<T: Send + 'static>(
         &self,
         shard: usize,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
         self.shards.get(shard)?.post(question)?.recv_timeout(REPLY_TIMEOUT).ok()
     }
@@ -270,7 +270,7 @@ impl Handle {
     /// in time.
     pub fn call_all<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<T>> {
         let deadline = Instant::now() + REPLY_TIMEOUT;
         let wait = |response: Receiver<T>| {
@@ -282,7 +282,7 @@ impl Handle {
     /// Queues a call for every shard. Returns `None` if a shard has stopped.
     fn broadcast<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<Receiver<T>>> {
         let _in_sequence = self.broadcasting.lock();
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
@@ -300,7 +300,7 @@ impl Handle {
     }
 
     /// Waits until no shard `is_busy`, but at most for [`MAX_HAND_OVER`].
-    fn wait_while(&self, is_busy: fn(&ServerShard, Timestamp) -> bool) {
+    fn wait_while(&self, is_busy: fn(&ServerShard, Now) -> bool) {
         let deadline = Instant::now() + MAX_HAND_OVER;
         while let Some(shards) = self.call_all(move |member, now, _| is_busy(member, now))
             && shards.contains(&true)
@@ -376,7 +376,7 @@ impl ShardHandle {
     /// stopped.
     fn post<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Now, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<Receiver<T>> {
         let (response, replied) = sync_channel(1);
         let question: ShardCall = Box::new(move |engine, now, out| {

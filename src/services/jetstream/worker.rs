@@ -21,7 +21,7 @@
 //! because the messages would only move from disk into memory.
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
-use super::clock::Clock;
+use super::clock::{self, Clock};
 use super::driver::{Driver, Subscriptions, watcher_of};
 use super::interests::ShardInterests;
 use super::requester::Sender;
@@ -44,7 +44,7 @@ use jetstream_disk::{JournaledDisk, SharedDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::keys::Secrets;
 use jetstream_util::cpu_yield::paced;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{self, Now};
 use nats_base::process::banner;
 use nats_base::process::scheduling::in_background;
 use nats_core::delivery::Kind;
@@ -172,7 +172,7 @@ struct Worker {
     /// Threads that are running a job.
     in_jobs: usize,
     /// The time at which the timer thread will be woken.
-    armed: Option<Timestamp>,
+    armed: Option<time::Instant>,
     /// The traces that the engine has completed.
     traces: (mpsc::Sender<Box<Tracer>>, mpsc::Receiver<Box<Tracer>>),
     /// When the report of the meta group was last published, and its fingerprint then.
@@ -547,7 +547,7 @@ impl Worker {
     /// Calls the engine.
     fn drive<T>(
         &mut self,
-        call: impl FnOnce(&mut ServerShard, Timestamp, &mut Driver<'_>) -> T,
+        call: impl FnOnce(&mut ServerShard, Now, &mut Driver<'_>) -> T,
     ) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
         let time = clock.notify(engine);
@@ -620,7 +620,7 @@ impl Worker {
         // A stopping shard receives nothing from its peers. Its timers would start elections, and
         // keep it busy forever.
         let is_due = |engine: &ServerShard| {
-            !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time)
+            !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time.steady)
         };
         if is_due(engine) {
             out.turn_ends = Some(Instant::now() + SLICE / 2);
@@ -708,7 +708,7 @@ impl Worker {
 
     /// Passes messages to the engine: first traffic between servers for one time slice, then other
     /// messages for one time slice. Returns the engine's time.
-    fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
+    fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Now {
         let is_new_round = self.backlog.is_round_over();
         if is_new_round {
             // Take the queries before the inbox, so that a reply reflects every message that was
@@ -741,7 +741,7 @@ impl Worker {
             ..
         } = self;
         if is_new_round {
-            engine.engine_mut().set_backlog(Some(time));
+            engine.engine_mut().set_backlog(Some(time.steady));
         }
 
         let mut out = Driver::new(subscriptions, publisher);
@@ -771,7 +771,7 @@ impl Worker {
                     // Throttling can make the round long, so restart the engine's backlog.
                     // Otherwise all requests that other accounts send during the round would count
                     // together against the queue limits.
-                    engine.engine_mut().set_backlog(Some(time));
+                    engine.engine_mut().set_backlog(Some(time.steady));
                 }
                 cost + receive(engine, message, traces, time, &mut out)
             };
@@ -804,7 +804,7 @@ impl Worker {
 
     /// Arms the timer for the engine's next deadline, or for the next check of slow clients.
     fn set_clock(&mut self, inbox: &Inbox) {
-        let now = || self.clock.peek();
+        let now = clock::steady;
         let look = (!self.slow.is_empty()).then(|| now().saturating_add(HOLD_CHECK));
         let summary = self
             .subscriptions
@@ -876,7 +876,7 @@ fn receive(
     engine: &mut ServerShard,
     message: ReceivedMessage<'_>,
     traces: &mpsc::Sender<Box<Tracer>>,
-    time: Timestamp,
+    time: Now,
     out: &mut Driver<'_>,
 ) -> usize {
     let (Some(target), Some(account)) =

@@ -305,7 +305,7 @@ impl Simulation {
             let Bench { stream, now } = &mut self.bench;
             let findings = stream.findings(*now);
             println!("{effects:?} {:?} {:?}", stream.mirror_info(*now), stream.sources_info(*now));
-            println!("{:?} {:?} {findings:?}", stream.next_deadline(now), stream.served_origin());
+            println!("{:?} {:?} {findings:?}", stream.next_deadline(*now), stream.served_origin());
             println!("{:?} {:?}", stream.state(), stream.export_epochs());
         }
 
