@@ -1,10 +1,12 @@
 //! Rules of the repository itself: layers, packaging, documents and ledgers.
 
+mod build;
 mod configuration;
 mod documents;
 mod layers;
 mod packaging;
 mod parity;
+mod store_layers;
 mod structure;
 mod sweep;
 

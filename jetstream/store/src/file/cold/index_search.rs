@@ -11,34 +11,25 @@
 //! block has an index on the disk, a stream that exceeds its cache keeps one in memory
 //! (`growing_index`).
 
-use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::ColdReader;
-use super::point_read::{COST_OF_SEEK, Marks};
 use crate::error::{StoreError, StoreResult};
-use crate::file::block::Block;
-use crate::file::block_index::{BlockIndex, IndexReader, Pages};
-use crate::file::lookup::{Candidate, MAX_REQUESTED};
-use crate::file::readahead::WINDOW;
-use crate::file::subjects::Subjects;
+use crate::file::block::block_index::{BlockIndex, IndexReader, Pages};
+use crate::file::block::costs::{COST_OF_INDEX_LOOKUP, COST_OF_SEEK};
+use crate::file::block::marks::Marks;
+use crate::file::block::{Block, summary_file};
+use crate::file::contents::subjects::{Candidate, MAX_REQUESTED, Subjects};
 use crate::file::summary::file_ends_with;
-use crate::file::{COST_OF_INDEX_LOOKUP, summary_file};
 use crate::filter::SubjectFilter;
 use crate::memory_budget::Purpose;
 use crate::read_budget::ReadMeter;
-use jetstream_util::meter::Charge;
 
-/// The number of filters whose matches a block keeps.
-const MAX_RECENT: usize = 8;
-/// The cost of decoding about two pages. A search that costs no more than this is not added to
-/// [`BlockSearch::spent`], and so never causes its block to be loaded.
+/// The cost of decoding about two pages. A search that costs no more than this is not counted
+/// against its block, and so never causes its block to be loaded.
 const MAX_NARROW_COST: u64 = 96 << 10;
-/// A reader reads a whole window instead of single records if the window would hold this many
-/// further matches.
-const MATCHES_PER_WINDOW: usize = 8;
 
 /// How to search a block for a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,146 +40,6 @@ pub(in crate::file) enum SearchPlan {
     Listed,
     /// The block is loaded.
     Loaded,
-}
-
-/// An index that is charged to its store and to the server's memory budget until it is dropped.
-#[derive(Debug)]
-struct ResidentIndex {
-    index: Arc<BlockIndex>,
-    _charges: [Charge; 2],
-}
-
-/// The sequences of the messages in a block that match a filter. Some may have been removed since.
-#[derive(Debug)]
-struct Matches {
-    filter: SubjectFilter,
-    sequences: VecDeque<u64>,
-    /// The last sequence that has been searched.
-    through: u64,
-}
-
-/// The state that a block keeps in memory for searches. Any change to the block's records, except
-/// an append, resets the state.
-#[derive(Debug, Default)]
-pub(in crate::file) struct BlockSearch {
-    /// The index stays in memory when the block is unloaded, because each search checks many
-    /// blocks.
-    resident: Option<ResidentIndex>,
-    /// The summary file has no valid index.
-    is_rejected: bool,
-    /// The matches of the latest filters, most recent first, so that a consumer reads them once.
-    recent: Vec<Matches>,
-    /// The accumulated cost of expensive searches and of read windows since the block was unloaded.
-    /// The block is loaded once this cost exceeds the cost of loading the block.
-    pub spent: u64,
-}
-
-impl BlockSearch {
-    /// Forgets the index and the matches, because the block's records change.
-    pub(in crate::file) fn reset(&mut self) {
-        *self = BlockSearch::default();
-    }
-
-    /// Frees the matches, which are evicted like the bytes of the block.
-    pub(in crate::file) fn forget_matches(&mut self) {
-        self.recent = Vec::new();
-        self.spent = 0;
-    }
-
-    pub(in crate::file) fn has_matches(&self) -> bool {
-        !self.recent.is_empty()
-    }
-
-    /// The bytes of memory that the matches take.
-    pub(in crate::file) fn match_bytes(&self) -> usize {
-        let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
-        let entries = self.recent.iter();
-        entries
-            .map(|it| size_of_val(it) + filter_len(&it.filter) + it.sequences.capacity() * 8)
-            .sum()
-    }
-
-    pub(in crate::file) fn index(&self) -> Option<&Arc<BlockIndex>> {
-        self.resident.as_ref().map(|resident| &resident.index)
-    }
-}
-
-impl Block {
-    /// The live matches from `start` on, after a search that was [`SearchPlan::Listed`].
-    pub(in crate::file) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
-        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
-        lists
-            .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
-            .copied()
-            .filter(|seq| self.is_live(*seq))
-    }
-
-    /// The last live match up to `end`, after a search that was [`SearchPlan::Listed`].
-    pub(in crate::file) fn last_listed(&self, end: u64) -> Option<u64> {
-        let list = &self.search.recent.first()?.sequences;
-        let before = list.range(..list.partition_point(|seq| *seq <= end));
-        before.copied().rfind(|seq| self.is_live(*seq))
-    }
-
-    /// Returns the first listed match from `start` on. Requests a read window if more matches
-    /// follow closely.
-    pub(in crate::file) fn next_listed(&mut self, start: u64) -> Option<u64> {
-        let seq = self.listed_from(start).next()?;
-        if self.is_read_densely(start) {
-            self.marks.window_at = seq;
-            // The window also holds the non-matching records that this reader skips, so add their
-            // size to the cost of searching this block.
-            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
-        }
-        Some(seq)
-    }
-
-    /// Whether searches have already cost more than loading the block would. All readers share a
-    /// loaded block.
-    pub(in crate::file) fn is_better_loaded(&self) -> bool {
-        self.search.spent > self.raw_len
-    }
-
-    /// Whether a reader at `start` has just read a listed match, and many more follow closely.
-    fn is_read_densely(&self, start: u64) -> bool {
-        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
-            return false;
-        };
-        let at = list.partition_point(|seq| *seq < start);
-        let previous = at.checked_sub(1).and_then(|before| list.get(before));
-        let (Some(previous), Some(next), Some(later)) =
-            (previous, list.get(at), list.get(at + MATCHES_PER_WINDOW))
-        else {
-            return false;
-        };
-        let record_len = self.bytes / self.messages.max(1);
-        previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
-    }
-
-    /// Makes the matches of `filter` the most recent matches. Returns whether the block has these
-    /// matches, and has all records that were appended since in memory.
-    fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
-        let recent = &mut self.search.recent;
-        let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
-        recent[..=at].rotate_right(1);
-        let through = recent[0].through;
-        if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
-            self.search.recent.remove(0);
-            return false;
-        }
-
-        // Limits and work queues remove messages at the ends of the list. Drop those entries, so
-        // that no search skips them twice.
-        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
-        while list.front().is_some_and(|seq| !self.is_live(*seq)) {
-            list.pop_front();
-        }
-        while list.back().is_some_and(|seq| !self.is_live(*seq)) {
-            list.pop_back();
-        }
-        self.search.recent[0].sequences = list;
-        true
-    }
 }
 
 impl ColdReader<'_> {
@@ -238,9 +89,7 @@ impl ColdReader<'_> {
         found.dedup();
         let is_long = found.len() * 8 > COST_OF_INDEX_LOOKUP as usize;
         let block = &mut self.blocks[position];
-        block.search.recent.truncate(MAX_RECENT - 1);
-        let (sequences, through) = (found.into(), index.last_seq);
-        block.search.recent.insert(0, Matches { filter: filter.clone(), sequences, through });
+        block.cached_mut().search_mut().keep_matches(filter, found, index.last_seq);
         self.cache.record_read(block, self.now);
         self.cache.arm(self.now);
         // Shrinking the cache visits all blocks, which is too expensive for only a few matches.
@@ -256,15 +105,14 @@ impl ColdReader<'_> {
     #[inline]
     fn complete_matches(&mut self, position: usize, filter: &SubjectFilter) -> StoreResult<()> {
         let block = &self.blocks[position];
-        let newer = block.search.recent.first().and_then(|it| block.first_after(it.through));
+        let newer =
+            block.cached().search().searched_through().and_then(|seq| block.first_after(seq));
         let Some(start) = newer else { return Ok(()) };
 
         let found = self.matches_in_tail(position, filter, start)?;
         let block = &mut self.blocks[position];
-        if let Some(matches) = block.search.recent.first_mut() {
-            matches.sequences.extend(found);
-            matches.through = block.last.seq;
-        }
+        let through = block.last().seq;
+        block.cached_mut().search_mut().extend_matches(found, through);
         Ok(())
     }
 
@@ -287,11 +135,11 @@ impl ColdReader<'_> {
         self.read_index(position, index, |reader| {
             let block = reader.block;
             let counts_all =
-                newer.is_none() && start <= block.first.seq && block.messages == index.messages;
+                newer.is_none() && start <= block.first().seq && block.messages() == index.messages;
             let mut count = 0_u64;
             let first = newer.and_then(|first| block.next_live(first.max(start)));
             for seq in std::iter::successors(first, |seq| block.first_after(*seq)) {
-                let subject = block.loaded.as_ref()?.subject_of(seq)?;
+                let subject = block.cached().loaded()?.subject_of(seq)?;
                 count += u64::from(is_counted(meter, subjects, subject));
             }
             reader.visit(pages, |entry| {
@@ -302,7 +150,7 @@ impl ColdReader<'_> {
                 }
                 Some(())
             })?;
-            (count <= block.messages).then_some(count)
+            (count <= block.messages()).then_some(count)
         })
     }
 
@@ -316,7 +164,7 @@ impl ColdReader<'_> {
     ) -> StoreResult<Vec<Range<usize>>> {
         if let Some(candidates) = candidates.filter(|all| all.len() <= MAX_REQUESTED) {
             self.meter.spend(candidates.len() as u64 * COST_OF_INDEX_LOOKUP)?;
-            let number = self.blocks[position].index;
+            let number = self.blocks[position].index();
             let here = candidates.iter().filter(|one| one.may_be_in(number));
             return Ok(here.filter_map(|one| index.page_of(&one.subject)).collect());
         }
@@ -339,19 +187,20 @@ impl ColdReader<'_> {
         read: impl FnOnce(&IndexReader<'_>) -> Option<T>,
     ) -> StoreResult<Option<T>> {
         let (result, cost) = {
-            let reader = IndexReader::new(self.files, self.meter, &self.blocks[position], index);
+            let (disk, paths) = (self.files.disk().as_ref(), self.files.paths());
+            let reader = IndexReader::new(disk, paths, self.meter, &self.blocks[position], index);
             (read(&reader).ok_or_else(|| reader.failure()), reader.cost())
         };
         if self.meter.is_exceeded() {
             return Err(StoreError::WouldBlock);
         }
 
-        let search = &mut self.blocks[position].search;
+        let search = self.blocks[position].cached_mut().search_mut();
         if let Err(error) = &result {
             self.reject_index(position, Some(error));
             self.summaries.want_backlog();
-        } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
-            search.spent += cost;
+        } else if cost > MAX_NARROW_COST && search.is_full() {
+            search.spend(cost);
         }
         Ok(result.ok())
     }
@@ -367,10 +216,13 @@ impl ColdReader<'_> {
         position: usize,
     ) -> StoreResult<Option<Arc<BlockIndex>>> {
         let block = &self.blocks[position];
-        if let Some(index) = block.search.index() {
+        if let Some(index) = block.cached().search().index() {
             return Ok(Some(index.clone()));
         }
-        if self.is_log || block.search.is_rejected || !self.summaries.has(block.index) {
+        if self.is_log
+            || block.cached().search().is_rejected()
+            || !self.summaries.has(block.index())
+        {
             return Ok(None);
         }
 
@@ -390,13 +242,11 @@ impl ColdReader<'_> {
         index: BlockIndex,
     ) -> Arc<BlockIndex> {
         let index = Arc::new(index);
-        self.blocks[position].search.resident = None;
+        self.blocks[position].cached_mut().search_mut().forget_index();
         if self.has_room_for_index() {
             let in_budget = self.cache.budget().charge(Purpose::IndexDirectories);
-            let mut charges = [self.index_bytes.charge(0), in_budget];
-            charges.iter_mut().for_each(|charge| charge.set(index.memory() as u64));
-            let resident = ResidentIndex { index: index.clone(), _charges: charges };
-            self.blocks[position].search.resident = Some(resident);
+            let charges = [self.index_bytes.charge(0), in_budget];
+            self.blocks[position].cached_mut().search_mut().keep_index(index.clone(), charges);
         }
         index
     }
@@ -414,7 +264,7 @@ impl ColdReader<'_> {
             if budget.used_for(Purpose::IndexDirectories) <= budget.directory_limit() {
                 break;
             }
-            block.search.resident = None;
+            block.cached_mut().search_mut().forget_index();
         }
     }
 
@@ -422,8 +272,8 @@ impl ColdReader<'_> {
     /// `None` if the summary is incomplete or was written by version 0.2.
     fn reject_index(&mut self, position: usize, error: Option<&io::Error>) {
         let block = &mut self.blocks[position];
-        block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
-        let number = block.index;
+        block.cached_mut().search_mut().reject_index();
+        let number = block.index();
         self.summaries.plan_again(number);
         if let Some(error) = error {
             self.effects
@@ -442,7 +292,7 @@ impl ColdReader<'_> {
     pub(in crate::file) fn read_directories(&mut self) {
         let is_large = !self.cache.fits(self.blocks);
         for position in 0..self.blocks.len() {
-            self.blocks[position].search.reset();
+            self.blocks[position].cached_mut().search_mut().reset();
             if is_large && self.has_room_for_index() {
                 // This call can fail only during a quick read. A block without a valid index gets a
                 // new summary.
@@ -457,17 +307,17 @@ impl ColdReader<'_> {
     fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
         let found = summary_file::read_directory(
             self.files.disk().as_ref(),
-            &self.files.paths().summary(block.index),
+            &self.files.paths().summary(block.index()),
             block,
         )?;
         let Some((directory, pages)) = found else { return Ok(None) };
-        let path = self.files.paths().block(block.index);
+        let path = self.files.paths().block(block.index());
         match BlockIndex::decode(&directory, Pages::File(pages), block) {
             Some(index)
                 if file_ends_with(
                     self.files.disk().as_ref(),
                     &path,
-                    block.key.as_ref(),
+                    block.file().key(),
                     index.file_end,
                 )? =>
             {
