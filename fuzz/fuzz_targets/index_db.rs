@@ -17,7 +17,7 @@ use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use libfuzzer_sys::fuzz_target;
 
 struct Zeros;
@@ -62,7 +62,7 @@ fuzz_target!(|bytes: &[u8]| {
     disk.sync_all();
     let created = DateTime::parse("2024-01-01T00:00:00Z").expect("a date");
     let options = FileStoreOptions::new(Arc::new(disk), "/S", created, Box::new(Zeros));
-    let now = Timestamp::from_seconds(1_700_000_000);
+    let now = Now::from_seconds(1_700_000_000);
     let config = StreamConfig {
         name: "S".into(),
         subjects: vec![">".into()].into(),

@@ -18,7 +18,7 @@ use jetstream_disk::{SharedDisk, SimDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::keys::Secrets;
 use jetstream_stream::context::BatchLimits;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use libfuzzer_sys::fuzz_target;
 use requests::Choices;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl RandomSource for Zeros {
     }
 }
 
-fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
+fn engine(disk: SharedDisk, world: &mut World, now: Now) -> Shard {
     let settings = Settings {
         snapshot_sources: false,
         clustered: None,
@@ -126,7 +126,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
     engine
 }
 
-fn settle(engine: &mut Shard, world: &mut World, now: Timestamp) {
+fn settle(engine: &mut Shard, world: &mut World, now: Now) {
     engine.commit(now, world);
     while engine.has_work() {
         engine.work(now, world);
@@ -141,7 +141,7 @@ fn counts(totals: &Totals) -> (usize, usize) {
 fuzz_target!(|input: &[u8]| {
     let disk: SharedDisk = Arc::new(SimDisk::new(1));
     let mut world = World::default();
-    let mut now = Timestamp::from_seconds(1_700_000_000);
+    let mut now = Now::from_seconds(1_700_000_000);
     let mut js = engine(disk.clone(), &mut world, now);
     let mut rest = input;
     for step in 0..STEPS {

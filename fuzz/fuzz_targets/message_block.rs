@@ -17,7 +17,7 @@ use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now, Timestamp};
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]
@@ -55,7 +55,7 @@ const DIR: &str = "/S";
 fn open(disk: &SimDisk, config: &StreamConfig) -> FileStore {
     let created = DateTime::parse("2024-01-01T00:00:00Z").expect("a date");
     let options = FileStoreOptions::new(Arc::new(disk.clone()), DIR, created, Box::new(Zeros));
-    let now = Timestamp::from_seconds(1_700_000_000);
+    let now = Now::from_seconds(1_700_000_000);
     FileStore::open(options, config.clone(), now).expect("damage is no error")
 }
 

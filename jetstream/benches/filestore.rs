@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 /// Unoptimised builds only show that the bench runs, so they store less.
 const MILLION: u64 = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
 const MESSAGES: usize = MILLION as usize / 5;

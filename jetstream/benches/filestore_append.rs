@@ -21,7 +21,7 @@ use std::time::Instant;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 const PAYLOAD: [u8; 128] = [b'x'; 128];
 
 #[derive(Debug)]

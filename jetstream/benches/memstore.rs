@@ -11,7 +11,7 @@ use std::hint::black_box;
 
 /// Unoptimised builds only show that the bench runs, so they store less.
 const MILLION: usize = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 
 fn store(config: StreamConfig) -> MemoryStore {
     let config = StreamConfig { storage: StorageType::Memory, ..config };

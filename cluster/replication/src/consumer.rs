@@ -463,7 +463,7 @@ impl ConsumerReplica {
         let ops = cx.entry.consumers_mut().get_mut(id).map(ConsumerEntry::take_proposals);
         let Some(ops) = ops.filter(|ops| !ops.is_empty()) else { return };
 
-        self.flow.record(cx.now);
+        self.flow.record(cx.now.steady);
         let encoded = consumer::encode_marked(&ops, removals_can_wait);
         match self.leads {
             Some(term) if followers_can_wait && self.flow.is_steady() => {

@@ -15,7 +15,7 @@ use jetstream::shard::{AssetId, ClientId, GroupId, Host, Shard, ShardContext, St
 use jetstream_api::message::Outgoing;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 
 /// Lets a function use the shard's engine and send messages. The function cannot change a RAFT
 /// group.
@@ -23,7 +23,7 @@ pub struct LocalContext<'a> {
     /// What the shard knows about its cluster.
     pub facts: &'a ClusterFacts,
     /// The wall-clock time.
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     /// The streams and consumers of this shard.
@@ -74,7 +74,7 @@ pub struct ReplicationContext<'a> {
     /// What the shard knows about its cluster.
     pub facts: &'a ClusterFacts,
     /// The wall-clock time.
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     /// The streams and consumers of this shard.

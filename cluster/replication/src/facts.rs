@@ -16,7 +16,7 @@ use cluster_meta::planner::consumer_replicas;
 use cluster_raft::types::{PeerId, Position};
 use jetstream::shard::{Shard, ShardId};
 use jetstream_disk::FileName;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Instant, Now, Time, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub struct ClusterFacts {
     /// The place of this shard among the server's shards.
     pub shard: ShardId,
     /// When this server started, which is the zero of its monotonic time.
-    pub since: Timestamp,
+    pub since: Instant,
     /// The known servers, including this server.
     pub nodes: Nodes,
     /// The committed assignments. A stream shard has the assignments of all streams, and of its own
@@ -82,7 +82,7 @@ impl ClusterFacts {
         settings: Settings,
         engine: &Shard,
         shared: Arc<SharedState>,
-        now: Timestamp,
+        now: Now,
     ) -> ClusterFacts {
         let mut nodes = Nodes::default();
         nodes.insert(settings.own_node());
@@ -90,7 +90,7 @@ impl ClusterFacts {
             own: peer_id(&settings.server_name),
             process: peer_id(&settings.server_id),
             shard: engine.shard(),
-            since: now,
+            since: now.steady,
             nodes,
             assignments: Assignments::recovering(),
             progress: MetaProgress::default(),
@@ -111,8 +111,8 @@ impl ClusterFacts {
     }
 
     /// Returns the monotonic time at `now`.
-    pub fn uptime(&self, now: Timestamp) -> Time {
-        now.saturating_since(self.since)
+    pub fn uptime(&self, now: Now) -> Time {
+        now.steady.saturating_since(self.since)
     }
 
     /// Returns whether this server has left the cluster's JetStream.
@@ -121,9 +121,11 @@ impl ClusterFacts {
     }
 
     /// Returns whether this server started after `created`, the creation time of an asset.
-    pub fn started_after(&self, created: Timestamp, uptime: Time) -> bool {
+    pub fn started_after(&self, created: Timestamp, now: Now) -> bool {
+let since = now.timestamp_of(self.since);
+let uptime = now.steady.saturating_since(self.since);
         let leader = self.view.leader.filter(|leader| *leader != self.own);
-        StartTime { since: self.since, uptime, nodes: &self.nodes, leader }.is_after(created)
+        StartTime { since, uptime, nodes: &self.nodes, leader }.is_after(created)
     }
 
     /// Returns whether a peer is reachable, speaks our peer protocol, and has reported that its

@@ -24,7 +24,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_disk::SimDisk;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 use std::sync::Arc;
 use sublist::subject::match_literal;
 
@@ -33,7 +33,7 @@ const NAMES: [&str; 2] = ["s0", "s1"];
 /// Two servers whose messages reach each other. The first server leads.
 pub(crate) struct Pair {
     pub servers: [Server; 2],
-    pub now: Timestamp,
+    pub now: Now,
     /// The number of catch-up requests so far.
     pub requests: usize,
     /// How many messages of catch-ups arrive before one is lost.
@@ -60,7 +60,7 @@ struct Services {
 impl Pair {
     /// Returns a stream that is scaled up to two replicas after it has stored `count` messages.
     pub(crate) fn with_messages(count: usize) -> Pair {
-        let now = Timestamp::from_seconds(1_700_000_000);
+        let now = Now::from_seconds(1_700_000_000);
         let mut assignment = fixtures::stream("S");
         assignment.group.name = "g".to_owned();
         assignment.group.storage = StorageType::File;
@@ -102,7 +102,7 @@ impl Pair {
 
 impl Server {
     /// Starts a server with the unreplicated stream `S`.
-    fn new(name: &str, now: Timestamp) -> Server {
+    fn new(name: &str, now: Now) -> Server {
         let mut port = Port::default();
         let settings = jetstream::shard::Settings::new("/js", 1 << 30, 1 << 30);
         let mut engine =
@@ -135,14 +135,14 @@ impl Server {
         Server { replicas, services, stream, group: GroupId::default() }
     }
 
-    fn join(&mut self, assignment: &StreamAssignment, now: Timestamp) {
+    fn join(&mut self, assignment: &StreamAssignment, now: Now) {
         self.services.run_jobs(now);
         let cx = &mut self.services.context(now);
         cx.try_with_stream(self.stream, StreamEntry::replicate_stream).expect("a replica");
         self.group = self.replicas.join_stream(self.stream, assignment, false, cx);
     }
 
-    pub(crate) fn publish(&mut self, payload: &str, now: Timestamp) {
+    pub(crate) fn publish(&mut self, payload: &str, now: Now) {
         let message = Incoming {
             subject: "S".into(),
             payload: payload.to_owned().into(),
@@ -172,7 +172,7 @@ impl Server {
 
     pub(crate) fn with_replica(
         &mut self,
-        now: Timestamp,
+        now: Now,
         call: impl FnOnce(&mut StreamReplica, &mut ReplicaTurn<'_>),
     ) {
         self.replicas
@@ -180,7 +180,7 @@ impl Server {
             .expect("a replica");
     }
 
-    fn receive(&mut self, message: &Incoming, now: Timestamp) {
+    fn receive(&mut self, message: &Incoming, now: Now) {
         let Incoming { subject, reply, payload, .. } = message;
         let mut subscriptions = self.services.port.subscriptions.iter();
         let target = subscriptions
@@ -199,7 +199,7 @@ impl Server {
     }
 
     /// Does all that a stream shard does for its replicas in one turn.
-    fn turn(&mut self, now: Timestamp) {
+    fn turn(&mut self, now: Now) {
         self.services.run_jobs(now);
         let (id, cx) = (self.group, &mut self.services.context(now));
         cx.groups.tick(&cx.facts.settings.raft, cx.time, now, cx.out);
@@ -229,7 +229,7 @@ impl Server {
 }
 
 impl Services {
-    fn context(&mut self, now: Timestamp) -> ReplicationContext<'_> {
+    fn context(&mut self, now: Now) -> ReplicationContext<'_> {
         let Services { engine, facts, groups, changes, random, port } = self;
         ReplicationContext {
             facts,
@@ -243,7 +243,7 @@ impl Services {
         }
     }
 
-    fn run_jobs(&mut self, now: Timestamp) {
+    fn run_jobs(&mut self, now: Now) {
         self.engine.commit(now, &mut self.port);
         while self.engine.has_work() {
             self.engine.work(now, &mut self.port);

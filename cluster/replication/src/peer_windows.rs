@@ -14,8 +14,7 @@
 //! longer. The bytes in flight exceed the window by at most one read or message per shard.
 
 use cluster_raft::types::PeerId;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Time};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,8 +40,8 @@ pub struct SharedWindows(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The wall-clock time at which the monotonic clock of the first shard was zero.
-    since: Option<Timestamp>,
+    /// The instant at which the first shard's [`Time`] was zero.
+    since: Option<Instant>,
     peers: BTreeMap<PeerId, Window>,
     next_ticket: u64,
     /// When bytes of any transfer to this server last arrived.
@@ -114,8 +113,8 @@ impl Window {
 }
 
 impl PeerWindows {
-    /// Creates the handle for a shard whose monotonic clock was zero at `since`.
-    pub(crate) fn new(shared: Arc<SharedWindows>, since: Timestamp) -> PeerWindows {
+    /// Creates the handle for a shard whose [`Time`] was zero at `since`.
+    pub(crate) fn new(shared: Arc<SharedWindows>, since: Instant) -> PeerWindows {
         let first = *shared.0.lock().since.get_or_insert(since);
         PeerWindows { shared, clock_offset: since.saturating_since(first) }
     }

@@ -11,8 +11,7 @@
 use cluster_meta::nodes::MAX_STATSZ_DELAY;
 use cluster_meta::nodes::Nodes;
 use cluster_raft::types::PeerId;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Time, Timestamp};
 
 /// The time of this server's startup, on its own clock and on the clocks of the other servers.
 pub struct StartTime<'a> {

@@ -14,12 +14,12 @@ use cluster_raft::types::{Index, PeerId, Term};
 use cluster_raft::{Effects, Raft};
 use jetstream::shard::{AssetId, GroupId, ShardContext, StreamEntry};
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 
 /// A replica's own stream and own group, resolved once for an event.
 pub(crate) struct ReplicaTurn<'a> {
     pub facts: &'a ClusterFacts,
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     /// The replica's stream, or the stream that a consumer's replica reads.

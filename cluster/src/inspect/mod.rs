@@ -27,7 +27,7 @@ use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{JournaledDisk, OverlayDisk, Scratch};
 use jetstream_store::file::audit::AuditedBlock;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use layout::Layout;
 use std::sync::Arc;
 use std::{fmt, io};
@@ -60,7 +60,7 @@ pub struct Inspector {
     layout: Layout,
     assignments: Assignments,
     entries: Entries,
-    now: Timestamp,
+    now: Now,
 }
 
 impl Inspector {
@@ -69,7 +69,7 @@ impl Inspector {
         mut stored: StoredLogs,
         scratch: Scratch,
         entries: Entries,
-        now: Timestamp,
+        now: Now,
         findings: &mut Findings,
     ) -> Inspector {
         let disk = OverlayDisk::new(stored.disk, scratch);
@@ -217,7 +217,7 @@ impl Inspector {
 
     /// When the inspection began.
     pub fn now(&self) -> Timestamp {
-        self.now
+        self.now.wall
     }
 
     /// Whether a group has a log in files.

@@ -9,7 +9,7 @@ use jetstream::shard::remove_absent;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::deletes::ReplicatedState;
 use jetstream_stream::{ApplyError, PurgedStore, QueueLimits, Stream};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The maximum number of attempts to apply an entry. An entry can wait only for a gap, a
 /// truncation, a change of limits and the parts of its batch.
@@ -36,7 +36,7 @@ pub(super) struct Replay<'a> {
     /// The store's last sequence before the replay. Only committed messages are ever stored.
     stored: StreamSequence,
     found: ReplayOutcome,
-    now: Timestamp,
+    now: Now,
 }
 
 impl Replay<'_> {
@@ -45,7 +45,7 @@ impl Replay<'_> {
     pub(super) fn run(
         stream: &mut Stream,
         mut log: LogReader,
-        now: Timestamp,
+        now: Now,
     ) -> Result<ReplayOutcome, Failure> {
         stream.replicate(QueueLimits::default(), now);
         // No peer will send lost messages, so readers must not wait for them.

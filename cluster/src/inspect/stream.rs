@@ -15,7 +15,7 @@ use jetstream_store::frozen::FrozenStore;
 use jetstream_store::seqset::SequenceSet;
 use jetstream_store::{Store, StoreEffect};
 use jetstream_stream::{Stream, StreamContext};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::collections::BTreeSet;
 use std::io;
 
@@ -343,7 +343,7 @@ fn stored_meta(
     Ok(Some(match assigned {
         Some(it) => StreamMeta { created: it.created, config: it.stream.config.clone() },
         None => StreamMeta {
-            created: inspector.now.to_date_time(),
+            created: inspector.now.wall.to_date_time(),
             config: StreamConfig { name, storage, num_replicas: 1, ..StreamConfig::default() },
         },
     }))
@@ -353,7 +353,7 @@ fn recover(
     files: &StreamFiles,
     stored: &StreamMeta,
     assigned: Option<&assignments::Stream>,
-    now: Timestamp,
+    now: Now,
 ) -> StoreResult<Stream> {
     let store = files.open_store(stored, now)?;
     let config = assigned.map_or(&stored.config, |it| &it.assignment.stream.config);

@@ -6,7 +6,7 @@ use cluster_replication::facts::ClusterFacts;
 use cluster_replication::groups::Groups;
 use jetstream::shard::{ClientId, Host, Level, Shard, Target};
 use jetstream_api::message::Incoming;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 
 /// The maximum number of committed operations to apply in one turn.
 pub(crate) const MAX_APPLIED_PER_TURN: usize = 2_048;
@@ -14,7 +14,7 @@ pub(crate) const MAX_APPLIED_PER_TURN: usize = 2_048;
 /// The arguments of one call from the driver. They contain no state of the cluster.
 pub(crate) struct DriverCall<'a> {
     pub engine: &'a mut Shard,
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     pub out: &'a mut dyn Host,

@@ -53,9 +53,9 @@ pub use commands::ShardCommand;
 use commands::{Command, META_SHARD};
 use jetstream::shard::{ClosingAssets, Host, Requester, Shard, Target, Trace};
 use jetstream_api::message::Incoming;
-use jetstream_util::clock::{ClockCorrection, ClockStep};
+use jetstream_util::clock::ClockCorrection;
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Instant, Now, Time};
 pub use join_error::JoinError;
 pub(crate) use meta::disk_reserve::remove_file as remove_disk_reserve;
 use meta::foreign_cluster;
@@ -101,7 +101,7 @@ impl ServerShard {
         settings: Settings,
         shared: Arc<SharedState>,
         seed: u64,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Result<(), JoinError> {
         let facts = ClusterFacts::new(settings, &self.engine, shared, now);
@@ -121,7 +121,7 @@ impl ServerShard {
     /// Updates the cluster state after a change to the engine's accounts, and must be called after
     /// every such change. Otherwise, an account that is removed and added again between two ticks
     /// would keep RAFT groups whose streams are closed.
-    pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn accounts_changed(&mut self, now: Now, out: &mut dyn Host) {
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
             Active::Meta(shard, mut call) => {
@@ -135,7 +135,7 @@ impl ServerShard {
     pub fn remove_account_step(
         &mut self,
         name: &str,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) -> Option<ClosingAssets> {
         if let Active::Streams(shard, mut call) = self.role.split(&mut self.engine, now, out)
@@ -152,7 +152,7 @@ impl ServerShard {
 
     /// Transfers the leadership of all groups, for a shutdown or lame duck mode. The replicas keep
     /// running. Returns `true` if some groups remain to be handled in later turns or further calls.
-    pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Host) -> bool {
+    pub fn enter_lame_duck(&mut self, now: Now, out: &mut dyn Host) -> bool {
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
             Active::Meta(shard, mut call) => shard.enter_lame_duck(&mut call),
@@ -164,7 +164,7 @@ impl ServerShard {
     /// Returns whether clients would notice if the server stopped now: a leader has not stepped
     /// down yet, a watcher has not moved yet, a successor does not lead yet, or requests are
     /// waiting on this shard.
-    pub fn is_handing_over(&self, now: Timestamp) -> bool {
+    pub fn is_handing_over(&self, now: Now) -> bool {
         let is_busy = match &self.role {
             Role::Alone => return false,
             Role::Meta(shard) => shard.is_handing_over(shard.services.facts.uptime(now)),
@@ -179,7 +179,7 @@ impl ServerShard {
 
     /// Sets whether this server extends the JetStream domain of its hub, which the server learns
     /// from a leafnode connection of the system account. Call this on the meta shard.
-    pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
+    pub fn set_extends_domain(&mut self, extends: bool, now: Now, out: &mut dyn Host) {
         if let Active::Meta(shard, mut call) = self.role.split(&mut self.engine, now, out) {
             shard.observe_meta(extends, &mut call);
         }
@@ -197,7 +197,7 @@ impl ServerShard {
     /// Stops waiting for the hub after [`ServerShard::needs_own_meta_group`] has prevented this
     /// server from extending the hub's domain. After the next startup, the server waits for the hub
     /// again.
-    pub fn keep_own_meta_group(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn keep_own_meta_group(&mut self, now: Now, out: &mut dyn Host) {
         if let Active::Meta(shard, mut call) = self.role.split(&mut self.engine, now, out)
             && shard.leadership.set_observer(false)
         {
@@ -227,7 +227,7 @@ impl ServerShard {
         &mut self,
         account: &str,
         delay: Option<Time>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         if let Active::Streams(shard, mut call) = self.role.split(&mut self.engine, now, out) {
@@ -254,7 +254,7 @@ impl ServerShard {
         account: &str,
         message: Incoming,
         requester: &dyn Requester,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         match self.role.split(&mut self.engine, now, out) {
@@ -275,7 +275,7 @@ impl ServerShard {
         target: Target,
         mut message: Incoming,
         trace: Box<Trace>,
-        now: Timestamp,
+        now: Now,
         out: &mut dyn Host,
     ) {
         if let Target::Publish(stream) = target
@@ -302,7 +302,7 @@ impl ServerShard {
     }
 
     /// Carries out a command from another shard.
-    pub fn carry_out(&mut self, command: ShardCommand, now: Timestamp, out: &mut dyn Host) {
+    pub fn carry_out(&mut self, command: ShardCommand, now: Now, out: &mut dyn Host) {
         match (*command.0, self.role.split(&mut self.engine, now, out)) {
             (Command::ToStreams(command), Active::Streams(shard, mut call)) => {
                 shard.carry_out(command, &mut call)
@@ -320,7 +320,7 @@ impl ServerShard {
     }
 
     /// Ends the turn and starts a commit, like [`Shard::start_commit`].
-    pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn start_commit(&mut self, now: Now, out: &mut dyn Host) {
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
             Active::Meta(shard, mut call) => shard.end_turn(&mut call),
@@ -352,7 +352,7 @@ impl ServerShard {
     }
 
     /// Like [`Shard::work`], but also does the cluster's work.
-    pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn work(&mut self, now: Now, out: &mut dyn Host) {
         self.engine.work(now, out);
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
@@ -365,7 +365,7 @@ impl ServerShard {
     }
 
     /// Like [`Shard::next_deadline`], but includes the cluster's deadlines.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         let steady = match &self.role {
             Role::Alone => None,
             Role::Meta(shard) => Some(shard.deadline()),
@@ -378,7 +378,7 @@ impl ServerShard {
     }
 
     /// Like [`Shard::tick`], but also runs the cluster's timers.
-    pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn tick(&mut self, now: Now, out: &mut dyn Host) {
         self.engine.tick(now, out);
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
@@ -394,12 +394,12 @@ impl ServerShard {
 
     /// Takes the next job, if any. The caller runs the job on any thread, and then passes it to
     /// [`ServerShard::finish`].
-    pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
+    pub fn next_job(&mut self, now: Now) -> Option<Work> {
         job::next(&mut self.engine, self.role.groups_mut(), now)
     }
 
     /// Handles the result of a job that has run.
-    pub fn finish(&mut self, work: Work, now: Timestamp, out: &mut dyn Host) {
+    pub fn finish(&mut self, work: Work, now: Now, out: &mut dyn Host) {
         let time = self.role.facts().map(|facts| facts.uptime(now));
         job::finish(work, &mut self.engine, self.role.groups_mut().zip(time), now, out);
         match self.role.split(&mut self.engine, now, out) {
@@ -410,7 +410,7 @@ impl ServerShard {
     }
 
     /// Runs all pending disk jobs, like [`Shard::commit`].
-    pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn commit(&mut self, now: Now, out: &mut dyn Host) {
         self.engine.commit(now, out);
         while let Some(mut work) =
             self.role.groups_mut().and_then(|it| job::next_of_groups(it, now))
@@ -421,24 +421,15 @@ impl ServerShard {
     }
 
     /// Makes `correction` follow the time on which most servers agree, if this is the meta shard.
-    /// `steady` is the driver's monotonic time at `now`.
-    pub fn share_time(&self, correction: &ClockCorrection, now: Timestamp, steady: Time) {
+    pub fn share_time(&self, correction: &ClockCorrection, now: Now) {
         if let Some(cluster) = self.role.meta() {
-            let uptime = now.saturating_since(cluster.services.facts.since);
-            correction.set_agreed(cluster.cluster_time.agreed(uptime), steady);
-        }
-    }
-
-    /// Adjusts to a step of the wall clock, like [`Shard::clock_stepped`].
-    pub fn clock_stepped(&mut self, step: ClockStep) {
-        self.engine.clock_stepped(step);
-        if let Some(facts) = self.role.facts_mut() {
-            step.shift([&mut facts.since]);
+            let uptime = now.steady.saturating_since(cluster.services.facts.since);
+            correction.set_agreed(cluster.cluster_time.agreed(uptime), now.steady);
         }
     }
 
     /// Like [`Shard::stop`], but first transfers leadership and stops the RAFT groups.
-    pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub fn stop(&mut self, now: Now, out: &mut dyn Host) {
         match self.role.split(&mut self.engine, now, out) {
             Active::Alone => {}
             Active::Meta(shard, mut call) => shard.stop(&mut call),

@@ -15,10 +15,10 @@ use jetstream::shard::Inspection;
 use jetstream::shard::StoredStreams;
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_api::route::Route;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl ServerShard {
-    fn meta_view(&self, now: Timestamp) -> Option<MetaShardView<'_>> {
+    fn meta_view(&self, now: Now) -> Option<MetaShardView<'_>> {
         let services = &self.role.meta()?.services;
         let (facts, meta, groups) = (&services.facts, &services.meta, &services.groups);
         Some(MetaShardView { facts, meta, groups, time: facts.uptime(now) })
@@ -26,7 +26,7 @@ impl ServerShard {
 
     /// Returns the reason why this server's meta layer is not ready. Returns `None` if the meta
     /// layer is ready, and on a shard other than the meta shard.
-    pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
+    pub fn meta_problem(&self, now: Now) -> Option<String> {
         health::meta_problem(self.meta_view(now)?, self.role.meta()?.leadership.is_observer())
     }
 
@@ -54,7 +54,7 @@ impl ServerShard {
         names: [&str; 3],
         stored: &StoredStreams,
         check: &mut HealthCheck,
-        now: Timestamp,
+        now: Now,
     ) {
         check.is_done = true;
         match &self.role {
@@ -71,7 +71,7 @@ impl ServerShard {
     }
 
     /// Returns a copy of the meta group's state, or `None` on a shard other than the meta shard.
-    pub fn availability(&self, now: Timestamp) -> Option<Availability> {
+    pub fn availability(&self, now: Now) -> Option<Availability> {
         let (assignments, nodes, members) = self.meta_state()?;
         let report = self.meta_report(now)?;
         let has_leader = !report.peer.is_empty();
@@ -80,7 +80,7 @@ impl ServerShard {
 
     /// Takes one [step](Inspection::step) of an inspection, and adds the problems that this shard's
     /// replicas know about.
-    pub fn inspect(&mut self, inspection: &mut Inspection, now: Timestamp) {
+    pub fn inspect(&mut self, inspection: &mut Inspection, now: Now) {
         let is_first = inspection.is_between_shards();
         let streams = inspection.step(&mut self.engine, now);
         if let Some(shard) = self.role.meta()
@@ -108,7 +108,7 @@ impl ServerShard {
     }
 
     /// Returns the report on the meta group, or `None` on a shard other than the meta shard.
-    pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
+    pub fn meta_report(&self, now: Now) -> Option<MetaReport> {
         Some(self.meta_view(now)?.meta_report(self.role.meta()?.router.waiting()))
     }
 
@@ -149,7 +149,7 @@ impl ServerShard {
     /// Adds cluster data to an account's details: the API requests that other servers answered, the
     /// peers of each stream and consumer and, if `raft` is set, the names of their groups. A
     /// standalone server adds nothing.
-    pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
+    pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Now) {
         match &self.role {
             Role::Alone => {}
             Role::Meta(shard) => {
@@ -171,7 +171,7 @@ impl ServerShard {
     pub fn group_reports(
         &self,
         mut is_wanted: impl FnMut(&Asset, &str) -> bool,
-        now: Timestamp,
+        now: Now,
     ) -> Option<Vec<GroupReport>> {
         if let Some(view) = self.meta_view(now) {
             let system = asset(&view.facts.settings.system_account, "", None);
@@ -186,7 +186,7 @@ impl ServerShard {
 
     /// Returns the streams that hash to this shard and have lagging or missing replicas on any
     /// server.
-    pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
+    pub fn degraded_streams(&self, now: Now) -> Vec<DegradedStream> {
         let Some(shard) = self.role.streams() else { return Vec::new() };
         let view = shard.view(&self.engine, now);
         let all = view.facts.assignments.all().map(|stream| &stream.assignment);

@@ -6,7 +6,7 @@ use super::stream_shard::StreamShard;
 use cluster_replication::facts::ClusterFacts;
 use cluster_replication::groups::Groups;
 use jetstream::shard::{Host, Shard};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// What a shard is in addition to its engine.
 pub(crate) enum Role {
@@ -28,7 +28,7 @@ impl Role {
     pub(crate) fn split<'a>(
         &'a mut self,
         engine: &'a mut Shard,
-        now: Timestamp,
+        now: Now,
         out: &'a mut dyn Host,
     ) -> Active<'a> {
         match self {

@@ -30,7 +30,7 @@ impl Evictions {
 pub(super) fn evict(shard: &mut Shard, now: Now, out: &mut dyn Host) {
     let Shard { shard: id, files, exchange, streams, evictions, .. } = shard;
     let budget = &files.settings().memory_budget;
-    if budget.begin_round(now.wall) {
+    if budget.begin_round(now.steady) {
         // Notify the other shards, because an idle shard has no turn in which it could notice the
         // round.
         for other in (0..id.count).filter(|other| *other != id.index) {
@@ -47,7 +47,7 @@ pub(super) fn evict(shard: &mut Shard, now: Now, out: &mut dyn Host) {
         let mut ranked: Vec<_> = streams
             .values_mut()
             .filter_map(|entry| {
-                Some((entry.stream.store().free()?.eviction_rank(now.wall)?, entry.id()))
+                Some((entry.stream.store().free()?.eviction_rank(now.steady)?, entry.id()))
             })
             .collect();
         ranked.sort_unstable();

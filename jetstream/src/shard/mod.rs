@@ -334,7 +334,7 @@ impl Shard {
     pub fn open_entry<'a>(
         &'a mut self,
         id: impl Into<AssetId>,
-        now: Timestamp,
+        now: Now,
         out: &'a mut dyn Host,
     ) -> Option<(&'a mut StreamEntry, ShardContext<'a>)> {
         let (entry, cx) = self.split(Some(id), now, out);

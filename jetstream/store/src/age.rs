@@ -265,11 +265,7 @@ impl AgeExpiry {
 
     /// Shifts [`AgeExpiry::waits_since`] after a step of the wall clock.
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        if let Some(since) = &mut self.waits_since {
-            let mut nanos = since.nanos();
-            step.shift_nanos([&mut nanos]);
-            *since = Timestamp::from_nanos(nanos);
-        }
+        step.shift(&mut self.waits_since);
     }
 }
 

@@ -14,19 +14,19 @@ use crate::{
 };
 use jetstream_api::config::{DiscardPolicy, StorageType, StreamConfig};
 use jetstream_api::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::time::Duration;
 
 /// A factory that creates an empty store and sets its storage type.
 pub(crate) type Maker<'a> = &'a dyn Fn(StreamConfig) -> Box<dyn Store>;
 
 /// The moment at which tests start.
-pub(crate) const START: Timestamp = Timestamp::from_seconds(1_700_000_000);
+pub(crate) const START: Now = Now::from_seconds(1_700_000_000);
 
 /// A store with a clock.
 pub(crate) struct Bench {
     pub(crate) store: Box<dyn Store>,
-    pub(crate) now: Timestamp,
+    pub(crate) now: Now,
 }
 
 /// A random source that produces only zeros.
@@ -114,7 +114,7 @@ impl Bench {
     pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         while let Some(deadline) = self.store.next_deadline().filter(|at| *at <= end) {
-            self.now = deadline.max(self.now);
+            self.now = self.now.advanced_to(deadline);
             self.store.tick(self.now).expect("tick");
         }
         self.now = end;
@@ -180,19 +180,19 @@ pub(crate) fn stored_message_reads_back(make: Maker<'_>) {
     assert_eq!(bench.ends(), (0, 0, 0));
     let header = "NATS/1.0\r\nName: x\r\n\r\n";
     let stored = bench.put_full("foo", header, b"Hello World", MessageTtl::Unset).expect("stored");
-    assert_eq!((stored.sequence.get(), stored.timestamp), (1, START));
+    assert_eq!((stored.sequence.get(), stored.timestamp), (1, START.wall));
     let message = bench.store.load(sequence(1)).expect("readable").expect("held");
     assert_eq!(message.subject(), b"foo");
     assert_eq!(message.header(), header.as_bytes());
     assert_eq!(message.payload(), b"Hello World");
-    assert_eq!((message.sequence().get(), message.timestamp()), (1, START));
+    assert_eq!((message.sequence().get(), message.timestamp()), (1, START.wall));
     assert_eq!(
         bench.effects(),
         [StoreEffect::Added { sequence: sequence(1), bytes: stored.bytes }]
     );
     let state = bench.state();
     assert_eq!((state.messages, state.bytes, state.num_subjects), (1, stored.bytes, 1));
-    assert_eq!((state.first_time, state.last_time), (START, START));
+    assert_eq!((state.first_time, state.last_time), (START.wall, START.wall));
     assert_eq!(bench.store.subject_for_sequence(sequence(1)), Ok(Some("foo".into())));
     for absent in [0, 2] {
         let found = bench.store.subject_for_sequence(sequence(absent));
@@ -638,7 +638,7 @@ pub(crate) fn skip_sets_the_last_timestamp_only_if_it_is_unset(make: Maker<'_>) 
     bench.pass(Duration::from_secs(60));
     bench.store.skip(sequence(0), bench.now).expect("next");
     bench.store.skip_many(sequence(0), 5, bench.now).expect("next");
-    assert_eq!((bench.state().last_time, bench.ends()), (START, (8, 7, 0)));
+    assert_eq!((bench.state().last_time, bench.ends()), (START.wall, (8, 7, 0)));
 
     let mut bench = Bench::new(make, config());
     let day = Duration::from_secs(86_400);
@@ -664,7 +664,7 @@ pub(crate) fn skipping_a_message_without_interest_updates_the_last_timestamp(mak
         let skipped = bench.store.skip_no_interest(sequence(0), bench.now);
         assert_eq!(skipped, Ok(sequence(number)));
         let state = bench.state();
-        assert_eq!((state.messages, state.last_time), (0, bench.now));
+        assert_eq!((state.messages, state.last_time), (0, bench.now.wall));
     }
 }
 

@@ -16,7 +16,7 @@
 use crate::{Store, StoreEffect};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{StreamSequence, StreamState};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::Arc;
 
@@ -173,9 +173,9 @@ impl StoreSlot {
     }
 
     /// When the store's maintenance is due. Nothing is due before a leased store is back.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self, now: Now) -> Option<Instant> {
         match self {
-            StoreSlot::Free(store) => store.next_deadline(),
+            StoreSlot::Free(store) => store.next_deadline(now),
             StoreSlot::Leased(_) => None,
         }
     }

@@ -9,7 +9,7 @@
 //! let config = StreamConfig { name, storage, max_msgs: 1, ..StreamConfig::default() };
 //! let mut store = MemoryStore::new(config)?;
 //!
-//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let now = Now::from_seconds(1_700_000_000);
 //! let order = |payload| NewMessage { subject: b"orders.new", payload, ..NewMessage::default() };
 //! let tea = store.store_message(order(b"1 tea"), now)?;
 //! let coffee = store.store_message(order(b"1 coffee"), now)?;
@@ -73,7 +73,7 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
 use jetstream_disk::DiskJob;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use std::borrow::Cow;
 use std::io::Read;
 use std::path::Path;
@@ -413,7 +413,7 @@ pub trait Store: Send {
     fn store_message(
         &mut self,
         message: NewMessage<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt>;
 
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
@@ -427,19 +427,19 @@ pub trait Store: Send {
         sequence: StreamSequence,
         timestamp: Timestamp,
         check: DiscardNewCheck,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt>;
 
     /// Uses up the next sequence without a message; `sequence` as in
     /// [`Store::store_raw_message`].
-    fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence>;
+    fn skip(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<StreamSequence>;
 
     /// Like [`Store::skip`], for a message without interest. Also sets the timestamp of the last
     /// sequence.
     fn skip_no_interest(
         &mut self,
         sequence: StreamSequence,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StreamSequence>;
 
     /// Uses up `count` sequences, from `sequence` as in [`Store::skip`].
@@ -447,7 +447,7 @@ pub trait Store: Send {
         &mut self,
         sequence: StreamSequence,
         count: u64,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()>;
 
     /// Retries a write that failed with a transient error, usually a full disk, and the removals
@@ -511,7 +511,7 @@ pub trait Store: Send {
 
     /// Starts the store's part in a round of the [memory budget](crate::memory_budget). Stores with
     /// a lower rank release their memory first. Returns `None` if the store has nothing to release.
-    fn eviction_rank(&mut self, now: Timestamp) -> Option<u64>;
+    fn eviction_rank(&mut self, now: Instant) -> Option<u64>;
 
     /// Frees the cached bytes that the memory budget needs back. It may write buffered records to
     /// their file, but never syncs.
@@ -655,7 +655,7 @@ pub trait Store: Send {
 
     /// Removes all messages above `sequence`, which becomes the last sequence. A `sequence` of 0
     /// resets the store.
-    fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
+    fn truncate(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()>;
 
     /// Tells the store whether peers can send lost messages again. If so, the store remembers the
     /// lost sequences across restarts, and a search that would skip a lost message fails with
@@ -697,7 +697,7 @@ pub trait Store: Send {
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
 
     /// Applies a changed configuration and enforces its limits.
-    fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;
+    fn update_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()>;
 
     /// The stream's position in each of its sources.
     fn source_positions(&self) -> SourcePositions;
@@ -725,7 +725,7 @@ pub trait Store: Send {
     fn reset_proposals(&mut self);
 
     /// Passes an event to the store's schedules, if it has any.
-    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp);
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Now);
 
     /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
     /// markers. Messages that are long overdue still follow the [`AgeRule`].
@@ -741,12 +741,12 @@ pub trait Store: Send {
     fn expire_through(&mut self, expired: ExpiredRange) -> StoreResult<()>;
 
     /// Returns when [`Store::tick`] next has work, if ever.
-    fn next_deadline(&self) -> Option<Timestamp>;
+    fn next_deadline(&self, now: Now) -> Option<Instant>;
 
     /// Runs the work that is due: expiry, schedules, and maintenance of files.
-    fn tick(&mut self, now: Timestamp) -> StoreResult<()>;
+    fn tick(&mut self, now: Now) -> StoreResult<()>;
 
-    /// Shifts deadlines after a step of the wall clock. Message timestamps stay.
+    /// Adjusts expiry and schedules after a step of the wall clock. Message timestamps stay.
     fn clock_stepped(&mut self, step: ClockStep);
 
     /// The oldest effect not yet taken.
@@ -767,10 +767,10 @@ pub trait Store: Send {
 
     /// Writes any buffered data and closes the store. Every later call fails with
     /// [`StoreError::Closed`].
-    fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
+    fn stop(&mut self, now: Now) -> StoreResult<()>;
 
     /// The asynchronous form of [`Store::stop`]. Returns a job for any remaining disk work.
-    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>>;
+    fn start_stop(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>>;
 
     /// Closes the store and removes all it holds.
     fn delete(&mut self) -> StoreResult<()>;

@@ -8,19 +8,18 @@
 use crate::{Cause, StoreEffect};
 use bytes::Bytes;
 use jetstream_api::ttl;
-use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The minimum interval between two proposals for one message.
-const PROPOSAL_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const PROPOSAL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Proposal {
     /// Whether the message was the last of its subject.
     last: bool,
-    at: Timestamp,
+    at: Instant,
 }
 
 /// Expired messages whose removal or marker has been proposed.
@@ -45,7 +44,7 @@ impl MarkerProposals {
         sequence: u64,
         subject: &[u8],
         held: u64,
-        now: Timestamp,
+        now: Instant,
     ) -> Option<bool> {
         let proposed = self.by_subject.get(subject).copied().unwrap_or(0);
         let others = held.saturating_sub(proposed);
@@ -66,11 +65,6 @@ impl MarkerProposals {
         self.by_sequence.insert(sequence, Proposal { last, at: now });
         *self.by_subject.entry(subject.into()).or_default() += 1;
         Some(last)
-    }
-
-    /// Shifts the times of the proposals after a step of the wall clock.
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.by_sequence.values_mut().map(|proposal| &mut proposal.at));
     }
 
     /// Forgets the proposal for a message that was removed.
@@ -108,8 +102,8 @@ pub(crate) fn marker_for(sequence: u64, subject: &[u8], seen: u64, ttl_nanos: i6
 mod tests {
     use super::*;
 
-    fn at(seconds: i64) -> Timestamp {
-        Timestamp::from_seconds(seconds)
+    fn at(seconds: i64) -> Instant {
+        Instant::from_seconds(seconds)
     }
 
     #[test]

@@ -8,8 +8,9 @@
 //! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working
 //! memory has no copy on the disk, so a full meter must refuse work instead of evicting.
 
+use std::time::Duration;
 use jetstream_util::meter::{Charge, Meter};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 use parking_lot::{Condvar, Mutex};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub const DEFAULT_LIMIT_BYTES: u64 = 512 << 20;
 /// After a round that could not free enough memory, the next round waits this long, unless the
 /// usage grows.
-const ROUND_INTERVAL_NANOS: u64 = 100_000_000;
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// Index directories may use this much memory even with the smallest budget.
 const MIN_DIRECTORY_BYTES: u64 = 1 << 20;
 
@@ -102,7 +103,7 @@ impl Drop for Load {
 
 #[derive(Clone, Copy, Debug)]
 struct Round {
-    began: Timestamp,
+    began: Instant,
     /// The lowest usage that a shard has seen since the round began.
     lowest_bytes: u64,
 }
@@ -219,7 +220,7 @@ impl MemoryBudget {
     }
 
     /// Begins a round if one is due. If it returns `true`, the caller must wake the other shards.
-    pub fn begin_round(&self, now: Timestamp) -> bool {
+    pub fn begin_round(&self, now: Instant) -> bool {
         if !self.is_tight() {
             return false;
         }
@@ -228,7 +229,7 @@ impl MemoryBudget {
         let mut last_round = self.0.last_round.lock();
         let is_due = last_round.is_none_or(|last| {
             used.saturating_sub(last.lowest_bytes) > self.0.limit / 16
-                || now.nanos().abs_diff(last.began.nanos()) >= ROUND_INTERVAL_NANOS
+                || now.saturating_since(last.began) >= ROUND_INTERVAL
         });
         if is_due {
             *last_round = Some(Round { began: now, lowest_bytes: used });
@@ -258,7 +259,7 @@ mod tests {
 
     #[test]
     fn an_eviction_round_that_freed_too_little_is_repeated_only_after_more_growth_or_a_pause() {
-        let at = |milliseconds: i64| Timestamp::from_nanos(milliseconds * 1_000_000);
+        let at = |milliseconds: i64| Instant::from_nanos(milliseconds * 1_000_000);
         let budget = MemoryBudget::new(1_600);
         let mut charge = budget.charge(Purpose::Blocks);
         let steps = [

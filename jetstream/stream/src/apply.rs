@@ -124,14 +124,14 @@ impl Stream {
         };
         let full_queue = FullQueue::of(&self.config, &self.store, self.leads(), size);
         let stored = match place {
-            StorePosition::Next => self.store.with(|store| store.store_message(message, now.wall)),
+            StorePosition::Next => self.store.with(|store| store.store_message(message, now)),
             StorePosition::At { sequence, timestamp } => self.store.with(|store| {
                 store.store_raw_message(
                     message,
                     sequence,
                     timestamp,
                     DiscardNewCheck::Enforce,
-                    now.wall,
+                    now,
                 )
             }),
         };
@@ -202,7 +202,7 @@ impl Stream {
     ) -> PublishOutcome {
         let sequence = match self
             .store
-            .with(|store| store.skip_no_interest(StreamSequence::default(), now.wall))
+            .with(|store| store.skip_no_interest(StreamSequence::default(), now))
         {
             Ok(sequence) => sequence,
             Err(error) => return self.store_refused(&proposal.reply, member, error),

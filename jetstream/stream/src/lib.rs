@@ -438,7 +438,7 @@ impl Stream {
 
     /// Returns the time at which [`tick`](Stream::tick) is next due, if any.
     pub fn next_deadline(&self, now: Now) -> Option<Instant> {
-        [self.store.next_deadline().map(|at| now.instant_of(at)), self.own_deadline(now)]
+        [self.store.next_deadline(now), self.own_deadline(now)]
             .into_iter()
             .flatten()
             .min()
@@ -465,7 +465,7 @@ impl Stream {
     pub fn tick(&mut self, now: Now) {
         if self.is_maintenance_due(now) {
             let expired =
-                self.store.with(|store| count_expired(store, |store| store.tick(now.wall)));
+                self.store.with(|store| count_expired(store, |store| store.tick(now)));
             self.end_maintenance(expired);
         }
         self.tick_own(now);
@@ -473,7 +473,7 @@ impl Stream {
 
     /// Whether the store's maintenance is due.
     pub fn is_maintenance_due(&self, now: Now) -> bool {
-        self.store.next_deadline().is_some_and(|deadline| deadline <= now.wall)
+        self.store.next_deadline(now).is_some_and(|deadline| deadline <= now.steady)
     }
 
     /// Records the result of the store's maintenance: the number of messages that have expired.
@@ -689,7 +689,7 @@ impl Stream {
         self.atomic.clear();
         self.fast.clear();
         self.sourcing.stop(&mut self.outbox);
-        let stopped = self.store.with(|store| store.start_stop(now.wall));
+        let stopped = self.store.with(|store| store.start_stop(now));
         self.drain_store();
         stopped
     }

@@ -64,7 +64,7 @@ impl Stream {
     pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Now) {
         if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
             let event = ScheduleEvent::Skipped(header.clone());
-            self.store.notify(move |store| store.record_schedule_event(event, now.wall));
+            self.store.notify(move |store| store.record_schedule_event(event, now));
         }
     }
 }

@@ -113,13 +113,6 @@ impl ClockStep {
         }
     }
 
-    /// Like [`ClockStep::shift`], for times in nanoseconds.
-    pub fn shift_nanos<'a>(self, times: impl IntoIterator<Item = &'a mut i64>) {
-        for time in times {
-            *time = time.saturating_add(self.nanos);
-        }
-    }
-
     /// Returns how far the clock was set forward, in nanoseconds, or back if negative.
     pub fn nanos(self) -> i64 {
         self.nanos

@@ -173,6 +173,12 @@ impl Instant {
     pub fn saturating_since(self, earlier: Instant) -> Duration {
         self.0.saturating_since(earlier.0)
     }
+
+    /// Returns the latest multiple of `tick` that is not later, so that timers can fire together.
+    pub fn rounded_down(self, tick: Duration) -> Self {
+        let tick = i64::try_from(tick.as_nanos()).unwrap_or(i64::MAX).max(1);
+        Instant::from_nanos(self.0.nanos().saturating_sub(self.0.nanos().rem_euclid(tick)))
+    }
 }
 
 impl Default for Instant {

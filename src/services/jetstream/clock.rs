@@ -38,7 +38,7 @@ impl Clock {
     pub(super) fn notify(&mut self, engine: &mut ServerShard) -> Now {
         let now = self.correction.apply(now());
         if let Some(step) = self.steps.look(now) {
-            engine.clock_stepped(step);
+            engine.engine_mut().clock_stepped(step);
         }
         engine.share_time(&self.correction, now);
         now

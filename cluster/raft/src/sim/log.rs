@@ -9,7 +9,7 @@ use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{Disk as _, SimDisk};
 use jetstream_store::RandomSource;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 use super::disk::DiskDamage;
 use crate::storage::{GroupLog, LogJob, LogOptions};
@@ -45,8 +45,8 @@ impl RandomSource for Numbers {
     }
 }
 
-fn moment(now: Time) -> Timestamp {
-    Timestamp::from_nanos(1_700_000_000_000_000_000 + now.as_nanos() as i64)
+fn moment(now: Time) -> Now {
+    Now::from_seconds(1_700_000_000).saturating_add(now)
 }
 
 fn directory() -> PathBuf {

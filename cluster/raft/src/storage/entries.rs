@@ -16,7 +16,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::{FileStore, FileStoreOptions, SuspendedLog};
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::{DiscardNewCheck, NewMessage, Store, StoreEffect};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 use super::location::LogLocation;
 use crate::types::{Index, LogSummary, Position, Record};
@@ -91,7 +91,7 @@ impl Entries {
         location: &Arc<LogLocation>,
         metadata: Metadata,
         synced: Option<Index>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Entries> {
         let store = Some(open_store(location, metadata, synced, now)?);
         let mut entries = Entries {
@@ -106,7 +106,7 @@ impl Entries {
     }
 
     /// The store, opened again if it was closed.
-    fn store(&mut self, now: Timestamp) -> StoreResult<&mut EntryStore> {
+    fn store(&mut self, now: Now) -> StoreResult<&mut EntryStore> {
         // Pass empty metadata, because metadata is written only when the store is created.
         if let Some(suspended) = self.suspended.take() {
             let config = store_config(&self.location, Metadata::default());
@@ -122,7 +122,7 @@ impl Entries {
     /// Calls the store and collects its warnings.
     fn call<T>(
         &mut self,
-        now: Timestamp,
+        now: Now,
         call: impl FnOnce(&mut dyn Store) -> StoreResult<T>,
     ) -> StoreResult<T> {
         let result = call(self.store(now)?.as_store());
@@ -147,7 +147,7 @@ impl Entries {
 
     /// Returns the first and last stored index. The first is greater than the last if the store is
     /// empty.
-    fn bounds(&mut self, now: Timestamp) -> StoreResult<(Index, Index)> {
+    fn bounds(&mut self, now: Now) -> StoreResult<(Index, Index)> {
         let state = self.store(now)?.as_store().fast_state();
         let last = state.last_seq.get();
         let first = if state.messages == 0 { last + 1 } else { state.first_seq.get() };
@@ -166,7 +166,7 @@ impl Entries {
 
     /// Finds the entries that follow the snapshot `start`, up to the first entry that is corrupt,
     /// missing or from another history. Changes nothing; [`Entries::cut`] removes the rest.
-    pub(super) fn find(&mut self, start: Position, now: Timestamp) -> StoreResult<FoundEntries> {
+    pub(super) fn find(&mut self, start: Position, now: Now) -> StoreResult<FoundEntries> {
         let mut log = LogSummary::new(start);
         let (first, last) = self.bounds(now)?;
         let is_headless = first <= last && first > start.index.next();
@@ -196,7 +196,7 @@ impl Entries {
     }
 
     /// Removes everything that is not part of the log that was found.
-    pub(super) fn cut(&mut self, found: &FoundEntries, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn cut(&mut self, found: &FoundEntries, now: Now) -> StoreResult<()> {
         let end = found.log.last().index;
         let last = self.bounds(now)?.1;
         if !found.follows {
@@ -212,7 +212,7 @@ impl Entries {
     }
 
     /// Reads an entry; `None` if it is not there, or damaged.
-    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> StoreResult<Option<Record>> {
+    pub(super) fn read(&mut self, index: Index, now: Now) -> StoreResult<Option<Record>> {
         let message = self.call(now, |store| store.load_unless_lost(sequence(index)))?;
         let Some(message) = message else { return Ok(None) };
         // The lengths of subject and header are not covered by the record's checksum.
@@ -228,18 +228,18 @@ impl Entries {
     }
 
     /// Appends an entry.
-    pub(super) fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn append(&mut self, record: &Record, now: Now) -> StoreResult<()> {
         let index = record.entry.previous.index.next();
         check(index)?;
         let bytes = record.bytes().map_err(|error| StoreError::Other(error.to_string()))?;
         let message = NewMessage { payload: bytes, ..NewMessage::default() };
         let check = DiscardNewCheck::Skip;
-        self.call(now, |store| store.store_raw_message(message, sequence(index), now, check, now))
+        self.call(now, |store| store.store_raw_message(message, sequence(index), now.wall, check, now))
             .map(|_| ())
     }
 
     /// Removes every entry above `last`.
-    pub(super) fn truncate(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn truncate(&mut self, last: Index, now: Now) -> StoreResult<()> {
         let (first, end) = self.bounds(now)?;
         if last >= end {
             return Ok(());
@@ -251,7 +251,7 @@ impl Entries {
     }
 
     /// Removes everything; the next entry is the one after `last`.
-    pub(super) fn begin_after(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn begin_after(&mut self, last: Index, now: Now) -> StoreResult<()> {
         check(last)?;
         if self.bounds(now)?.1 > last {
             self.call(now, |store| store.truncate(StreamSequence::ZERO, now))?;
@@ -270,7 +270,7 @@ impl Entries {
     /// Drops the entries up to `last`, which a snapshot covers. A file store normally removes only
     /// whole blocks, which keeps some entries for lagging members. The exception is a snapshot that
     /// covers the whole log, if the log exceeds `MAX_STALE` or holds an erased message.
-    pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn compact(&mut self, last: Index, now: Now) -> StoreResult<()> {
         let (first, end) = self.bounds(now)?;
         let holds_erased = first.max(Index(1)) <= self.erased_through;
         let behind = sequence(last.next());
@@ -299,7 +299,7 @@ impl Entries {
     }
 
     /// Returns the job that does the blocking I/O of the next [`Entries::sync`], if there is any.
-    pub(super) fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    pub(super) fn start_sync(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.store.is_none() {
             return Ok(None);
         }
@@ -308,7 +308,7 @@ impl Entries {
 
     /// Passes all buffered data to the operating system. Entries that a snapshot has replaced by
     /// then never reach the disk.
-    pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn flush(&mut self, now: Now) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {
             EntryStore::File(store) => {
@@ -320,7 +320,7 @@ impl Entries {
     }
 
     /// Makes everything durable, and removes the files of entries that a snapshot has replaced.
-    pub(super) fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn sync(&mut self, now: Now) -> StoreResult<()> {
         if self.store.is_none() {
             return Ok(());
         }
@@ -356,7 +356,7 @@ impl Entries {
     }
 
     /// Closes the store to free its memory. The next use reopens it.
-    pub(super) fn close(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn close(&mut self, now: Now) -> StoreResult<()> {
         let Some(EntryStore::File(store)) = &mut self.store else { return Ok(()) };
         let suspended = store.suspend();
         self.drain();
@@ -378,11 +378,11 @@ fn store_config(location: &LogLocation, metadata: Metadata) -> StreamConfig {
     StreamConfig { name, storage: location.storage, metadata, ..StreamConfig::default() }
 }
 
-fn store_options(location: &LogLocation, now: Timestamp) -> FileStoreOptions {
+fn store_options(location: &LogLocation, now: Now) -> FileStoreOptions {
     let disk = location.disk.clone();
     let dir = location.dir.clone();
     let random = (location.secrets)();
-    let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
+    let mut options = FileStoreOptions::new(disk, dir, now.wall.to_date_time(), random);
     options.block_size = if location.group == "_meta_" { META_BLOCK } else { BLOCK };
     options.memory = location.memory.clone();
     options.is_log = true;
@@ -394,7 +394,7 @@ fn open_store(
     location: &LogLocation,
     metadata: Metadata,
     synced: Option<Index>,
-    now: Timestamp,
+    now: Now,
 ) -> StoreResult<EntryStore> {
     let config = store_config(location, metadata);
     if location.storage == StorageType::Memory {

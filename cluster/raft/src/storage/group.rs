@@ -10,7 +10,7 @@ use jetstream_api::config::StorageType;
 use jetstream_disk::{DiskJob, Journal, MAX_JOB_BYTES, remove_dir_if_exists};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::disk_error;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 use super::entries::{self, Entries};
 use super::location::LogLocation;
@@ -73,7 +73,7 @@ impl GroupFiles {
     /// Also returns the snapshot that the entries follow.
     pub(super) fn open(
         options: LogOptions,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<(GroupFiles, RecoveredState, Option<Snapshot>)> {
         GroupFiles::open_with(options, None, now)
     }
@@ -83,7 +83,7 @@ impl GroupFiles {
     pub(super) fn open_with(
         options: LogOptions,
         kept: Option<&[Record]>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<(GroupFiles, RecoveredState, Option<Snapshot>)> {
         let location = LogLocation::new(&options);
         let is_in_files = options.storage == StorageType::File;
@@ -179,7 +179,7 @@ impl GroupFiles {
         writes: &mut VecDeque<LogWrite>,
         lazy: bool,
         is_refill: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<PendingSync> {
         // Skip the sync if the writes only repeat the known members. This is safe even for a new
         // log that was never synced, because after a crash it is opened with the same members.
@@ -234,7 +234,7 @@ impl GroupFiles {
     }
 
     /// Returns the entries after the snapshot if the log is in memory.
-    pub(super) fn entries_in_memory(&mut self, now: Timestamp) -> Option<Arc<[Record]>> {
+    pub(super) fn entries_in_memory(&mut self, now: Now) -> Option<Arc<[Record]>> {
         if self.location.storage == StorageType::File {
             return None;
         }
@@ -258,13 +258,13 @@ impl GroupFiles {
         self.entries.mark_erased(self.end.index.next());
     }
 
-    fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
+    fn append(&mut self, record: &Record, now: Now) -> StoreResult<()> {
         self.entries.append(record, now)?;
         self.end = record.entry.position();
         Ok(())
     }
 
-    fn truncate(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    fn truncate(&mut self, last: Index, now: Now) -> StoreResult<()> {
         let snapshot = self.snapshots.last();
         if last >= self.end.index {
             return Ok(());
@@ -291,7 +291,7 @@ impl GroupFiles {
         self.entries.truncate(last, now)
     }
 
-    fn start_sync(&mut self, now: Timestamp) -> StoreResult<PendingSync> {
+    fn start_sync(&mut self, now: Now) -> StoreResult<PendingSync> {
         let entries = self.entries.start_sync(now)?;
         Ok(PendingSync {
             is_skipped: false,
@@ -301,7 +301,7 @@ impl GroupFiles {
     }
 
     /// Makes everything durable, by doing the work that remains after the jobs.
-    pub(super) fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn end_sync(&mut self, sync: PendingSync, now: Now) -> StoreResult<()> {
         if sync.is_skipped {
             return Ok(());
         }
@@ -309,7 +309,7 @@ impl GroupFiles {
         sync.votes.map_or(Ok(()), |job| self.votes.end_write(&job, self.promised.clone()))
     }
 
-    fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn sync(&mut self, now: Now) -> StoreResult<()> {
         let sync = self.start_sync(now)?;
         DiskJob::run_together(&sync.jobs().collect::<Vec<_>>());
         self.end_sync(sync, now)
@@ -345,7 +345,7 @@ impl GroupFiles {
     }
 
     /// Makes everything durable and writes the mark. If that is already done, closes the store.
-    pub(super) fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn settle(&mut self, now: Now) -> StoreResult<()> {
         match self.rest() {
             Rest::Unsynced => {
                 // The entries must be durable before `checked.idx` says that they are.
@@ -364,7 +364,7 @@ impl GroupFiles {
     }
 
     /// Reads entries for a member that is catching up.
-    pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> ReadContent {
+    pub(super) fn read(&mut self, read: &LogRead, now: Now) -> ReadContent {
         let mut found = Vec::new();
         let mut next = read.from;
         let mut bytes = 0;

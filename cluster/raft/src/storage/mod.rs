@@ -58,7 +58,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::encryption::{Cipher, EncryptionConfig};
 use jetstream_store::keys::{Keys, Secrets};
 use jetstream_store::memory_budget::MemoryBudget;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 
 use self::group::{GroupFiles, Rest};
 use super::types::{
@@ -77,7 +77,7 @@ pub const MAX_UNSYNCED_OPERATIONS: u64 = 65_536;
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 /// Maintenance deadlines are rounded to multiples of this interval, so that a thousand logs do not
 /// wake the server a thousand times a second.
-const MAINTENANCE_TICK_NANOS: i64 = 50_000_000;
+const MAINTENANCE_TICK: Duration = Duration::from_millis(50);
 /// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
 
@@ -155,7 +155,7 @@ pub struct GroupLog {
     reads: Vec<LogRead>,
     /// The id of the last queued write.
     taken: WriteId,
-    settle_at: Option<Timestamp>,
+    settle_at: Option<Instant>,
     sync_interval: Option<Duration>,
     unsynced: UnsyncedAppends,
     failure: Option<StoreError>,
@@ -174,7 +174,7 @@ impl GroupLog {
     /// # Errors
     /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `RecoveredState`
     /// reports it.
-    pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, RecoveredState)> {
+    pub fn open(options: LogOptions, now: Now) -> StoreResult<(GroupLog, RecoveredState)> {
         GroupLog::open_with_snapshot(options, None, now).map(|(log, recovered, _)| (log, recovered))
     }
 
@@ -183,12 +183,12 @@ impl GroupLog {
     pub fn open_with_snapshot(
         options: LogOptions,
         kept: Option<&[Record]>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<(GroupLog, RecoveredState, Option<Snapshot>)> {
         let (mut files, recovered, snapshot) = GroupFiles::open_with(options, kept, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
-            settle_at: settle_at(&files, None, None, now),
+            settle_at: settle_at(&files, None, None, now.steady),
             sync_interval: None,
             unsynced: UnsyncedAppends::default(),
             state: files.state().unwrap_or_default(),
@@ -208,10 +208,10 @@ impl GroupLog {
     /// Sets how long ordinary entries may wait for their sync. With `None`, entries are synced
     /// before they are reported. Votes and changes of members are always synced. Returns whether
     /// the interval changed.
-    pub fn set_sync_interval(&mut self, interval: Option<Duration>, now: Timestamp) -> bool {
+    pub fn set_sync_interval(&mut self, interval: Option<Duration>, now: Now) -> bool {
         let before = std::mem::replace(&mut self.sync_interval, interval);
         if before.is_some() && before != interval {
-            self.settle_at = self.settle_at.map(|due| due.min(now));
+            self.settle_at = self.settle_at.map(|due| due.min(now.steady));
         }
         before != interval
     }
@@ -244,24 +244,21 @@ impl GroupLog {
     }
 
     /// When to call [`GroupLog::begin`] for maintenance, even if nothing is queued.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         self.files.as_ref().and(self.settle_at)
     }
 
     /// Moves the queued work into a job, which the caller must run and pass to
     /// [`GroupLog::finish`]. Returns `None` if there is no work, a job is running, or the log has
     /// failed.
-    pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
-        // Maintenance is also due if the clock was set back.
-        let longest = CLOSE_AFTER.max(self.sync_interval.unwrap_or_default());
-        let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > longest;
-        self.begin_with(now, self.settle_at.is_some_and(is_due))
+    pub fn begin(&mut self, now: Now) -> Option<LogJob> {
+        self.begin_with(now, self.settle_at.is_some_and(|due| due <= now.steady))
     }
 
     /// Like [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued
     /// entries, and at least one entry. The job counts as part of a catch-up, and syncs its entries
     /// despite a sync interval.
-    pub fn begin_part(&mut self, max_bytes: usize, now: Timestamp) -> Option<LogJob> {
+    pub fn begin_part(&mut self, max_bytes: usize, now: Now) -> Option<LogJob> {
         let (count, _) = self.part(max_bytes);
         let later_writes = self.writes.split_off(count);
         // A read must see the writes that were queued before it.
@@ -303,7 +300,7 @@ impl GroupLog {
     }
 
     /// As [`GroupLog::begin`], for the last job before a clean stop, which also writes the mark.
-    pub fn begin_last(&mut self, now: Timestamp) -> Option<LogJob> {
+    pub fn begin_last(&mut self, now: Now) -> Option<LogJob> {
         self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
     }
 
@@ -313,7 +310,7 @@ impl GroupLog {
         !self.has_work() && self.files.as_ref().is_some_and(|files| files.rest() == Rest::Open)
     }
 
-    fn begin_with(&mut self, now: Timestamp, settles: bool) -> Option<LogJob> {
+    fn begin_with(&mut self, now: Now, settles: bool) -> Option<LogJob> {
         if self.writes.is_empty() && self.reads.is_empty() && !settles {
             return None;
         }
@@ -325,7 +322,7 @@ impl GroupLog {
         let is_snapshot =
             |write: &LogWrite| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_));
         if self.writes.iter().any(is_snapshot) {
-            self.last_snapshot = now;
+            self.last_snapshot = now.wall;
         }
 
         let is_unsynced = files.rest() == Rest::Unsynced;
@@ -365,7 +362,7 @@ impl GroupLog {
         match written {
             Ok(()) => {
                 let before = if settles { None } else { self.settle_at };
-                self.settle_at = settle_at(&files, before, self.sync_interval, now);
+                self.settle_at = settle_at(&files, before, self.sync_interval, now.steady);
                 if let Some(state) = files.state() {
                     self.state = state;
                 }
@@ -419,18 +416,17 @@ impl GroupLog {
 /// When the next maintenance job is due.
 fn settle_at(
     files: &GroupFiles,
-    before: Option<Timestamp>,
+    before: Option<Instant>,
     sync_interval: Option<Duration>,
-    now: Timestamp,
-) -> Option<Timestamp> {
+    now: Instant,
+) -> Option<Instant> {
     let within = match files.rest() {
         Rest::Unsynced => sync_interval.unwrap_or(SETTLE_WITHIN),
         Rest::Unsettled => SETTLE_WITHIN,
         Rest::Open => CLOSE_AFTER,
         Rest::Closed => return None,
     };
-    let due = now.saturating_add(files.staggered(within)).nanos();
-    let due = Timestamp::from_nanos(due - due.rem_euclid(MAINTENANCE_TICK_NANOS));
+    let due = now.saturating_add(files.staggered(within)).rounded_down(MAINTENANCE_TICK);
     Some(before.map_or(due, |before| before.min(due)))
 }
 
@@ -443,7 +439,7 @@ pub struct LogJob {
     reads: Vec<LogRead>,
     /// The job's last write, if it has any.
     through: Option<WriteId>,
-    now: Timestamp,
+    now: Now,
     /// The job also writes the mark, or closes an idle log.
     settles: bool,
     /// The job's entries need no sync.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::audit::BlockAudit;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 use super::LogOptions;
 use super::group::GroupFiles;
@@ -24,12 +24,12 @@ pub struct LogReader {
     committed: Index,
     next: Index,
     last: Index,
-    now: Timestamp,
+    now: Now,
 }
 
 impl LogReader {
     /// Recovers a log, which changes its files as a server startup does.
-    pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<LogReader> {
+    pub fn open(options: LogOptions, now: Now) -> StoreResult<LogReader> {
         let (files, recovered, _) = GroupFiles::open(options, now)?;
         let start = recovered.snapshot.index;
         let last = recovered.log.last().index;

@@ -10,7 +10,7 @@ use jetstream_disk::{BrokenLink, SharedDisk, may_be_account, subdirectories};
 use jetstream_store::error::StoreResult;
 use jetstream_store::file::{disk_error, forget_stored_epochs};
 use jetstream_store::keys::{Keys, Secrets};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 use super::LogOptions;
 use super::group::GroupFiles;
@@ -120,7 +120,7 @@ impl StoredLogs {
     ///
     /// # Errors
     /// A log cannot be read or written.
-    pub fn verify(&self, now: Timestamp, warnings: &mut Vec<String>) -> StoreResult<Vec<String>> {
+    pub fn verify(&self, now: Now, warnings: &mut Vec<String>) -> StoreResult<Vec<String>> {
         let mut damaged = Vec::new();
         for log in self.all()?.into_iter().filter(|log| log.storage == StorageType::File) {
             let group = log.group.clone();

@@ -87,7 +87,7 @@ pub(super) fn snapshot(last: Position) -> Arc<Snapshot> {
 }
 
 /// Carries out writes with one job. Returns whether they are durable.
-pub(super) fn write(log: &mut GroupLog, writes: &[LogWrite], now: Timestamp) -> bool {
+pub(super) fn write(log: &mut GroupLog, writes: &[LogWrite], now: Now) -> bool {
     let mut last = WriteId(0);
     for write in writes {
         last = log.write(write.clone());

@@ -1,6 +1,6 @@
 //! The id by which the members of a meta group recognise the messages of their own cluster.
 
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xxhash_rust::xxh64::xxh64;
@@ -12,8 +12,8 @@ pub struct ClusterId(u64);
 
 impl ClusterId {
     /// Generates a new id, seeded from the server's random id.
-    pub fn generate(server_id: &str, now: Timestamp) -> ClusterId {
-        let seed = now.nanos().cast_unsigned();
+    pub fn generate(server_id: &str, now: Now) -> ClusterId {
+        let seed = now.wall.nanos().cast_unsigned();
         ClusterId::with_checksum(xxh64(server_id.as_bytes(), seed))
     }
 

@@ -12,8 +12,7 @@ use jetstream::shard::GroupId;
 use jetstream_api::config::StorageType;
 use jetstream_store::memory_budget::Purpose;
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Time};
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ pub(super) struct Group {
     pub(super) log: GroupLog,
     pub(super) deadline: Time,
     /// When the log next needs a job even without new writes or reads.
-    pub(super) log_deadline: Option<Timestamp>,
+    pub(super) log_deadline: Option<Instant>,
     pub(super) unapplied: UnappliedEntries,
     /// The size in bytes of the entries that have not been passed to a log job yet.
     pub(super) unwritten_bytes: usize,
@@ -106,7 +105,7 @@ impl Group {
     pub(super) fn record_log_deadline(
         &mut self,
         id: GroupId,
-        due: &mut BTreeSet<(Timestamp, GroupId)>,
+        due: &mut BTreeSet<(Instant, GroupId)>,
     ) {
         if let Some(before) = std::mem::replace(&mut self.log_deadline, self.log.next_deadline()) {
             due.remove(&(before, id));

@@ -10,8 +10,7 @@ use jetstream::shard::{GroupId, Job};
 use jetstream::shard::{Host, Shard};
 use jetstream_disk::{SharedDisk, remove_dir_if_exists};
 use jetstream_store::error::{StoreError, StoreResult};
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -81,13 +80,13 @@ pub struct OpeningJob {
     id: GroupId,
     options: LogOptions,
     kept: Option<Arc<[Record]>>,
-    now: Timestamp,
+    now: Now,
     opened: Option<StoreResult<OpenedLog>>,
 }
 
 impl OpeningJob {
     /// Creates the job that opens the log of the group `id`.
-    pub fn new(id: GroupId, options: LogOptions, now: Timestamp) -> OpeningJob {
+    pub fn new(id: GroupId, options: LogOptions, now: Now) -> OpeningJob {
         OpeningJob { id, options, kept: None, now, opened: None }
     }
 
@@ -130,13 +129,13 @@ impl OpeningJob {
 }
 
 /// Opens a log, and reads the snapshot from which the group's state starts.
-fn open(options: LogOptions, kept: Option<&[Record]>, now: Timestamp) -> StoreResult<OpenedLog> {
+fn open(options: LogOptions, kept: Option<&[Record]>, now: Now) -> StoreResult<OpenedLog> {
     let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, kept, now)?;
     Ok((log, recovered, snapshot.map(Arc::new)))
 }
 
 /// Takes the next job of a shard's engine or of its `groups`, which a standalone server lacks.
-pub fn next(engine: &mut Shard, mut groups: Option<&mut Groups>, now: Timestamp) -> Option<Work> {
+pub fn next(engine: &mut Shard, mut groups: Option<&mut Groups>, now: Now) -> Option<Work> {
     // RAFT jobs normally go first, because quorums wait for them. An engine job goes first only
     // when the groups give way, which keeps the engine's jobs from starving.
     if engine.has_jobs()
@@ -150,7 +149,7 @@ pub fn next(engine: &mut Shard, mut groups: Option<&mut Groups>, now: Timestamp)
 }
 
 /// Takes the next job of the groups.
-pub fn next_of_groups(groups: &mut Groups, now: Timestamp) -> Option<Work> {
+pub fn next_of_groups(groups: &mut Groups, now: Now) -> Option<Work> {
     Some(Work(Kind::Groups(groups.next_work(now)?)))
 }
 
@@ -159,7 +158,7 @@ pub fn finish(
     work: Work,
     engine: &mut Shard,
     groups: Option<(&mut Groups, Time)>,
-    now: Timestamp,
+    now: Now,
     out: &mut dyn Host,
 ) {
     match work.0 {

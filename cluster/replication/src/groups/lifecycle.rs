@@ -12,8 +12,7 @@ use jetstream::shard::{GroupId, Host, Level, Target};
 use jetstream_disk::SharedDisk;
 use jetstream_store::memory_budget::Purpose;
 use jetstream_util::parallel::ParallelFor;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::path::PathBuf;
@@ -128,7 +127,7 @@ impl Groups {
     }
 
     /// Retries opening the logs that failed for a transient reason, such as a full disk.
-    pub fn reopen_due(&mut self, now: Time, wall: Timestamp, out: &mut dyn Host) {
+    pub fn reopen_due(&mut self, now: Time, wall: Now, out: &mut dyn Host) {
         for group in self.failed.take_recovered(now).iter().filter_map(|id| self.groups.get(id)) {
             let name = group.transport.name();
             out.log(Level::Info, &format!("RAFT [{name}] reopened its log"));
@@ -184,7 +183,7 @@ impl Groups {
 
     /// Finishes the pending work of all logs and syncs them for a clean shutdown. Blocks until the
     /// disk has finished.
-    pub fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
+    pub fn stop(&mut self, now: Now, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
         self.run_at_once(begun, parallel_for);
 

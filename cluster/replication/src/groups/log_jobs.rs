@@ -9,8 +9,7 @@ use super::work_queue::WorkQueue;
 use cluster_raft::Input;
 use cluster_raft::types::{LogEvent, ReadContent};
 use jetstream::shard::{GroupId, Host, Level};
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time};
 
 /// The maximum bytes of a catch-up that one job writes to a log. The rest of the write budget is
 /// left for the stores.
@@ -42,7 +41,7 @@ impl Groups {
     }
 
     /// See [`WorkQueue::next`].
-    pub(crate) fn next_work(&mut self, now: Timestamp) -> Option<GroupWork> {
+    pub(crate) fn next_work(&mut self, now: Now) -> Option<GroupWork> {
         self.work.next(&mut |id| {
             let group = self.groups.get_mut(&id)?;
             group.has_work = false;

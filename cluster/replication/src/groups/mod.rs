@@ -41,8 +41,7 @@ use failed_logs::FailedLogs;
 use group::{Group, MAX_BYTES_OVER_BUDGET, UnopenedGroup};
 use jetstream::shard::{GroupId, Host};
 use jetstream_store::memory_budget::MemoryBudget;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Time};
 use log_senders::LogSenders;
 use partners::{Partners, Suspicion};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -68,7 +67,7 @@ pub struct Groups {
     groups: BTreeMap<GroupId, Group>,
     opening: BTreeMap<GroupId, UnopenedGroup>,
     due: BTreeSet<(Time, GroupId)>,
-    logs_due: BTreeSet<(Timestamp, GroupId)>,
+    logs_due: BTreeSet<(Instant, GroupId)>,
     failed: FailedLogs,
     /// See [`Groups::take_active`].
     active: BTreeSet<GroupId>,
@@ -241,7 +240,7 @@ impl Groups {
         &mut self,
         id: GroupId,
         interval: Option<Time>,
-        now: Timestamp,
+        now: Now,
     ) -> bool {
         let Some(group) = self.groups.get_mut(&id) else { return false };
         let is_change = group.log.set_sync_interval(interval, now);
@@ -444,7 +443,7 @@ impl Groups {
     }
 
     /// Returns the earliest time at which a log needs a job even without new writes or reads.
-    pub fn log_deadline(&self) -> Option<Timestamp> {
+    pub fn log_deadline(&self) -> Option<Instant> {
         self.logs_due.first().map(|(at, _)| *at)
     }
 
@@ -453,7 +452,7 @@ impl Groups {
         &mut self,
         parameters: &Parameters,
         now: Time,
-        wall: Timestamp,
+        wall: Now,
         out: &mut dyn Host,
     ) {
         self.partners.tick(&self.account, parameters, now, out);
@@ -486,7 +485,7 @@ impl Groups {
         }
 
         while let Some((at, id)) = self.logs_due.first().copied()
-            && at <= wall
+            && at <= wall.steady
         {
             self.logs_due.pop_first();
             if let Some(group) = self.groups.get_mut(&id) {

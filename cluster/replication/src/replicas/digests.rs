@@ -11,8 +11,7 @@ use cluster_raft::types::PeerId;
 use jetstream::shard::GroupId;
 use jetstream_api::types::StreamSequence;
 use jetstream_stream::Stream;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time};
 
 /// How long a leader waits for its own digest before it skips the stream for this pass.
 const MAX_WAIT: Time = Time::from_secs(10);
@@ -80,7 +79,7 @@ impl DigestPass {
         stream: &Stream,
         id: u64,
         time: Time,
-        now: Timestamp,
+        now: Now,
     ) -> Marker {
         if std::mem::replace(&mut self.group, group) != group {
             self.range = None;
@@ -88,7 +87,7 @@ impl DigestPass {
         let (from, _) = *self.range.get_or_insert((StreamSequence::new(1), stream.last_sequence()));
         self.pending = Some((id, time));
         let max_age = stream.config().max_age;
-        let since = if max_age > 0 { now.nanos().saturating_sub(max_age / 2) } else { i64::MIN };
+        let since = if max_age > 0 { now.wall.nanos().saturating_sub(max_age / 2) } else { i64::MIN };
         Marker::Digest { id, from: from.get(), since }
     }
 

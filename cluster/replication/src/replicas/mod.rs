@@ -215,7 +215,7 @@ impl Replicas {
         self.groups_of.insert(stream.into(), id);
         cx.out.set_replicated(stream.into(), true);
         self.streams
-            .insert(id, StreamReplica::new(id, stream, assignment, is_starting, cx.facts, cx.time));
+            .insert(id, StreamReplica::new(id, stream, assignment, is_starting, cx.facts, cx.now));
         self.choose_traffic_account(id, cx);
         id
     }

@@ -365,7 +365,7 @@ impl StreamReplica {
 
         let replies = |message: &ReplicatedMessage| match role {
             Role::Leader => true,
-            Role::Successor => now.saturating_since(message.timestamp) < REPLY_WITHIN,
+            Role::Successor => now.wall.saturating_since(message.timestamp) < REPLY_WITHIN,
             Role::Follower => false,
         };
         let mut op = StreamOp::decode(&entry.data);

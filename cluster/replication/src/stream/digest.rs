@@ -13,8 +13,7 @@ use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time};
 use std::sync::{Arc, OnceLock};
 use xxhash_rust::xxh64::Xxh64;
 
@@ -37,9 +36,9 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
-    fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Timestamp) -> Digest {
+    fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Now) -> Digest {
         let max_age = store.config().max_age;
-        let mut is_sure = max_age <= 0 || now.nanos().saturating_sub(max_age) < since;
+        let mut is_sure = max_age <= 0 || now.wall.nanos().saturating_sub(max_age) < since;
         let mut hasher = Xxh64::new(0);
         let mut hashed = 0;
         let mut skipped = 0;
@@ -91,7 +90,7 @@ impl ReplicaDigest {
         id: u64,
         from: u64,
         since: i64,
-        now: Timestamp,
+        now: Now,
     ) -> impl FnOnce(&mut dyn Store) + Send + use<> {
         let result = Arc::new(OnceLock::new());
         self.latest = Some((id, result.clone()));

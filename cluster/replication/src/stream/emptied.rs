@@ -10,14 +10,14 @@ use jetstream_api::config::StorageType;
 use jetstream_api::problem::Kind;
 use jetstream_disk::{SideFile, write_new};
 use jetstream_stream::Stream;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::path::PathBuf;
 
 /// Makes a stream report that it was emptied, and saves the report so that it survives a restart.
 pub fn record(
     entry: &mut StreamEntry,
     cause: String,
-    now: Timestamp,
+    now: Now,
     engine: &mut ShardContext<'_>,
 ) {
     let stream = entry.stream_mut();
@@ -31,7 +31,7 @@ pub fn record(
 }
 
 /// Makes a newly opened stream report the loss that an earlier run recorded, if any.
-pub fn recall(entry: &mut StreamEntry, now: Timestamp, engine: &mut ShardContext<'_>) {
+pub fn recall(entry: &mut StreamEntry, now: Now, engine: &mut ShardContext<'_>) {
     let stream = entry.stream_mut();
     let Some(path) = path_of(stream, engine.files) else { return };
     let Some(saved) = engine.files.disk().read_if_exists(&path).transpose() else { return };

@@ -46,7 +46,7 @@ use jetstream_api::types::StreamState;
 use jetstream_store::age::AgeRule;
 use jetstream_store::limits::Limits;
 use jetstream_stream::{Change, QueueReaders, ReplicaStatus, Stream};
-use jetstream_util::time::Time;
+use jetstream_util::time::{Now, Time};
 use power_loss::LossRecovery;
 use read_failure::ReadFailure;
 pub use state::Condition;
@@ -110,8 +110,9 @@ impl StreamReplica {
         assignment: &StreamAssignment,
         is_starting: bool,
         facts: &ClusterFacts,
-        now: Time,
+        now: Now,
     ) -> StreamReplica {
+        let uptime = now.steady.saturating_since(facts.since);
         let is_restart = is_starting && facts.started_after(assignment.created.to_timestamp(), now);
         StreamReplica {
             id,
@@ -120,7 +121,7 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
-            new_until: if is_starting { Time::ZERO } else { now + NEW_FOR },
+            new_until: if is_starting { Time::ZERO } else { uptime + NEW_FOR },
             is_restart,
             expects_history: is_restart && assignment.group.peers.len() > 1,
             ..StreamReplica::default()

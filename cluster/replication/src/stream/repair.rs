@@ -536,7 +536,7 @@ impl StreamReplica {
         cx.random.append_name(22, &mut nuid);
         let name = format!("io.nats.jetstream.advisory.v1.stream_{}", kind.to_lowercase());
         let common = json!({
-            "type": name, "id": nuid, "timestamp": cx.now, "account": self.account,
+            "type": name, "id": nuid, "timestamp": cx.now.wall, "account": self.account,
             "stream": self.name, "server": cx.facts.settings.server_name,
         });
         fields.extend(common.as_object().cloned().unwrap_or_default());

@@ -17,8 +17,7 @@ use jetstream_api::message::Incoming;
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_stream::OutboundMessage;
 use jetstream_util::meter::Charge;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Time, Timestamp};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How long a read may wait. The time is long enough for an election after a crash, and short

@@ -77,7 +77,7 @@ impl<'a> ConsumerApi<'a> {
                     return Err(ErrorKind::StreamOfflineReason.with(reason));
                 }
                 let group = cx.plan_without_loads(|p| p.consumer_group(&parent, &config))?;
-                let (client, created) = (request.client.clone(), cx.now.to_date_time());
+                let (client, created) = (request.client.clone(), cx.now.wall.to_date_time());
                 ConsumerAssignment::new(client, created, stream, &name, config, group)
             }
             (Err(error), None) => return Err(error),
@@ -115,7 +115,7 @@ impl<'a> ConsumerApi<'a> {
             body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);
-        let paused = PauseResponse::new(&config, cx.now);
+        let paused = PauseResponse::new(&config, cx.now.wall);
 
         let new = ConsumerAssignment { consumer: ProposedConfig::new(config), ..old };
         cx.propose(Op::AssignConsumer(new));

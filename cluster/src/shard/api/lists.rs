@@ -329,7 +329,7 @@ fn assigned_info(asset: &Asset, cx: &LeaderContext<'_>) -> Option<Vec<u8>> {
         }
     };
 
-    info["ts"] = json!(cx.now);
+    info["ts"] = json!(cx.now.wall);
     info["cluster"] = json!(ClusterInfo {
         name: cx.facts.nodes.cluster_of(&group.cluster, &group.peers).to_owned(),
         raft_group: group.name.clone(),

@@ -97,7 +97,7 @@ fn repeat_at_start(
     }
     let stream = assignments.stream(account, call.stream());
     let is_old = stream
-        .is_some_and(|it| cx.facts.started_after(it.assignment.created.to_timestamp(), cx.time));
+        .is_some_and(|it| cx.facts.started_after(it.assignment.created.to_timestamp(), cx.now));
     (is_info(&call) && (is_recovering || is_old)).then_some(RepeatPolicy::UntilAnswered)
 }
 

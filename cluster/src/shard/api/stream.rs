@@ -67,7 +67,7 @@ impl<'a> StreamApi<'a> {
         let group = cx.plan(|planner, _| planner.stream_group(&config, &nearest))?;
         Ok(new_assignment(
             self.request.client.clone(),
-            cx.now.to_date_time(),
+            cx.now.wall.to_date_time(),
             config,
             group,
             cx.random,

@@ -11,7 +11,7 @@ use jetstream::shard::Host;
 use jetstream::shard::{ClientId, GroupId};
 use jetstream_api::message::Outgoing;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use serde_json::{Value, json};
 
 /// The kind of an advisory, and its subject below `$JS.EVENT.ADVISORY`.
@@ -28,7 +28,7 @@ impl Advisory<'_> {
         account: &str,
         fields: impl FnOnce() -> Value,
         facts: &ClusterFacts,
-        now: Timestamp,
+        now: Now,
         random: &mut Random,
         out: &mut dyn Host,
     ) {
@@ -41,7 +41,7 @@ impl Advisory<'_> {
         let Value::Object(mut advisory) = fields() else { return };
         advisory.insert("type".to_owned(), format!("io.nats.jetstream.advisory.v1.{kind}").into());
         advisory.insert("id".to_owned(), random.id().into());
-        advisory.insert("timestamp".to_owned(), json!(now));
+        advisory.insert("timestamp".to_owned(), json!(now.wall));
         if !facts.settings.domain.is_empty() {
             advisory.insert("domain".to_owned(), facts.settings.domain.clone().into());
         }
@@ -57,7 +57,7 @@ pub(crate) fn system(
     kind: &str,
     fields: Value,
     facts: &ClusterFacts,
-    now: Timestamp,
+    now: Now,
     random: &mut Random,
     out: &mut dyn Host,
 ) {

@@ -553,7 +553,7 @@ impl Hosting {
                 }
 
                 let is_restart =
-                    attempt.is_starting && cx.facts.started_after(created.to_timestamp(), cx.time);
+                    attempt.is_starting && cx.facts.started_after(created.to_timestamp(), cx.now);
                 if is_restart && !is_replica && orphans::take_back(new, cx).map_err(failed)? {
                     return Poll::Pending;
                 }
@@ -838,7 +838,7 @@ impl Hosting {
             None
         });
         let is_restart =
-            attempt.is_starting && cx.facts.started_after(new.created.to_timestamp(), cx.time);
+            attempt.is_starting && cx.facts.started_after(new.created.to_timestamp(), cx.now);
         let start = if is_restart && config.mem_storage {
             // A consumer in memory loses its state at every restart. Pass it the last sequence that
             // the stream had when it was opened, so that it does not redeliver all messages each

@@ -298,7 +298,7 @@ impl Assets {
                 if let AssetId::Consumer(local) = group.local {
                     seed_consumer_log(id, local, term, cx);
                 }
-                self.registry.set_leads(id, Some((term, cx.now)), time);
+                self.registry.set_leads(id, Some((term, cx.now.wall)), time);
                 self.replies.elected(id, time);
                 advisories::leader_elected(id, self, cx);
             }

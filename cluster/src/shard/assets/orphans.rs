@@ -609,7 +609,7 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut LocalContex
     }
 
     let dir = if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR };
-    let label = format!("{}.{}", cx.now.seconds(), label_of(account, name));
+    let label = format!("{}.{}", cx.now.wall.seconds(), label_of(account, name));
     let mut to = cx.facts.logs_dir().with_file_name(dir).join(FileName::of(&label));
     let mut moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
     // Only trying the move reveals a mount boundary, because a bind mount has the device number of

@@ -9,8 +9,7 @@ use crate::meta::convergence::asset;
 use crate::shard::requests::passed_requests::LedTerm;
 use cluster_raft::types::{PeerId, Term};
 use jetstream::shard::{AssetId, GroupId};
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Time, Timestamp};
 use std::collections::BTreeMap;
 
 /// A group counts as leaderless after this long, which is enough for a leadership transfer to

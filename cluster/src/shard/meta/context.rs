@@ -23,14 +23,14 @@ use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::responses::{EmptyBody, Response};
 use jetstream_api::subjects::Call;
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 use std::sync::Arc;
 
 /// Lets a function plan and propose assignments. The function cannot change the committed
 /// assignments or the known servers, and cannot command a stream shard.
 pub(crate) struct LeaderContext<'a> {
     pub facts: &'a ClusterFacts,
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     pub meta: &'a mut Meta,
@@ -46,7 +46,7 @@ pub(crate) struct LeaderContext<'a> {
 /// cannot propose assignments.
 pub(crate) struct MembershipContext<'a> {
     pub facts: &'a mut ClusterFacts,
-    pub now: Timestamp,
+    pub now: Now,
     /// The monotonic time.
     pub time: Time,
     pub meta: &'a Meta,
@@ -202,7 +202,7 @@ impl LeaderContext<'_> {
     /// Proposes several changes to the assignments, which are applied in the given order.
     pub(crate) fn propose_ops(&mut self, mut ops: Vec<Op>) {
         let (Some(term), id) = (self.meta.term(), self.meta.id()) else { return };
-        ops.iter_mut().for_each(|op| op.date_desired_state(self.now.to_date_time()));
+        ops.iter_mut().for_each(|op| op.date_desired_state(self.now.wall.to_date_time()));
         let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
         let before = last(self.groups);
         let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {

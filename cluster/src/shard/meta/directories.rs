@@ -83,7 +83,7 @@ pub(crate) struct DirectoryCheck {
 
 impl DirectoryCheck {
     pub(crate) fn new(mut known: Directories, cx: &MembershipContext<'_>) -> DirectoryCheck {
-        known.own = known.own.or(Some(cx.now.nanos()));
+        known.own = known.own.or(Some(cx.now.wall.nanos()));
         known.others.retain(|name, _| cx.facts.nodes.get(peer_id(name)).is_some());
         DirectoryCheck { known, announce_at: Some(Time::ZERO), ..DirectoryCheck::default() }
     }

@@ -361,7 +361,7 @@ pub(crate) fn expects_servers(cx: &LeaderContext<'_>) -> bool {
             && !is_usable(replica.peer, cx)
             && cx.facts.nodes.get(replica.peer).is_none_or(has_returned)
     };
-    cx.now.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
+    cx.now.wall.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
 }
 
 /// Makes this server broadcast its statistics now, instead of when the statistics timer next

@@ -131,7 +131,7 @@ impl Reconciler {
         // return with different messages under the same sequences.
         let old = cx.planned_stream(new.account(), new.name());
         if old.is_ok_and(|old| !old.group.shares_peer_with(&new.group)) {
-            new.start_over(cx.now);
+            new.start_over(cx.now.wall);
         }
 
         remap_before_return(&new, cx);

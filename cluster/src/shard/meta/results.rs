@@ -94,7 +94,7 @@ impl Report {
 
         let now = cx.now;
         let is_new = |created: DateTime| {
-            !self.is_update && now.saturating_since(created.to_timestamp()) < NEW_FOR
+            !self.is_update && now.wall.saturating_since(created.to_timestamp()) < NEW_FOR
         };
         let (reply, removal) = if self.consumer.is_empty() {
             let failed = &stream.assignment.clone();
@@ -170,7 +170,7 @@ fn place_farther(failed: &StreamAssignment, cx: &mut LeaderContext<'_>) -> bool 
     cx.out.log(Level::Warn, &text);
 
     let removal = StreamAssignment { reply: String::new(), ..failed.clone() };
-    let retry = StreamAssignment { group, created: cx.now.to_date_time(), ..failed.clone() };
+    let retry = StreamAssignment { group, created: cx.now.wall.to_date_time(), ..failed.clone() };
     cx.propose_ops(vec![Op::RemoveStream(removal), Op::AssignStream(retry)]);
     true
 }

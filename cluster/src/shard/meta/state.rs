@@ -12,8 +12,7 @@ use cluster_replication::facts::ClusterFacts;
 use cluster_replication::groups::Groups;
 use cluster_replication::start_time::StartTime;
 use jetstream::shard::GroupId;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Time, Timestamp};
 use std::collections::VecDeque;
 
 /// A server that has seen no meta leader for this long starts from its last snapshot.
@@ -141,8 +140,8 @@ impl Meta {
         self.leader = leader;
     }
 
-    pub(crate) fn start_leading(&mut self, term: Term, own: PeerId, now: Timestamp) {
-        self.leads = Some((term, now));
+    pub(crate) fn start_leading(&mut self, term: Term, own: PeerId, now: Now) {
+        self.leads = Some((term, now.wall));
         self.leader = Some(own);
     }
 

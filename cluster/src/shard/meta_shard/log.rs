@@ -220,7 +220,7 @@ impl MetaShard {
         let leader =
             self.services.meta.leader().filter(|leader| *leader != self.services.facts.own);
         let start = StartTime {
-            since: self.services.facts.since,
+            since: call.now.timestamp_of(self.services.facts.since),
             uptime: call.time,
             nodes: &self.services.facts.nodes,
             leader,

@@ -24,8 +24,7 @@ use cluster_replication::replicas::local_id;
 use cluster_replication::start_time::StartTime;
 use cluster_replication::stream::Condition;
 use jetstream::shard::{AssetId, GroupId, HealthProblem};
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Time};
 use parser::compat::quote::quote;
 use std::ops::Bound::{Included, Unbounded};
 
@@ -67,8 +66,8 @@ pub(crate) struct Check<'a> {
     pub(crate) failures: &'a Failures,
     pub(crate) restores: &'a Restores,
     /// When this server started.
-    pub(crate) since: Timestamp,
-    pub(crate) now: Timestamp,
+    pub(crate) since: Instant,
+    pub(crate) now: Now,
 }
 
 impl Check<'_> {
@@ -246,11 +245,12 @@ impl Check<'_> {
         }
 
         let created = assignment.created.to_timestamp();
-        let uptime = self.now.saturating_since(self.since);
+        let uptime = self.now.steady.saturating_since(self.since);
+        let since = self.now.timestamp_of(self.since);
         let start =
-            StartTime { since: self.since, uptime, nodes: &self.cluster.facts.nodes, leader: None };
-        if created > self.since
-            && self.now.saturating_since(created) < NEW_CONSUMER
+            StartTime { since, uptime, nodes: &self.cluster.facts.nodes, leader: None };
+        if created > since
+            && self.now.wall.saturating_since(created) < NEW_CONSUMER
             && !start.is_after(created)
         {
             return None;

@@ -22,8 +22,7 @@ use cluster_replication::groups::Groups;
 use jetstream::shard::{ConsumerRaftGroup, GroupId, StreamDetail};
 use jetstream_api::responses::ReplicaInfo;
 use jetstream_api::types::StreamState;
-use jetstream_util::time::Time;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Time, Timestamp};
 use serde::Serialize;
 use std::ops::Not;
 

@@ -28,7 +28,7 @@ use cluster_replication::groups::{GroupEvent, Groups};
 use cluster_replication::publish_credit::OwedCredit;
 use jetstream::shard::{GroupId, Shard, ShardEvent};
 use jetstream_util::random::Random;
-use jetstream_util::time::{Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 
 /// The state of a stream shard.
 pub(crate) struct StreamShard {
@@ -96,7 +96,7 @@ impl StreamShard {
         }
     }
 
-    pub(crate) fn view<'a>(&'a self, engine: &'a Shard, now: Timestamp) -> ClusterView<'a> {
+    pub(crate) fn view<'a>(&'a self, engine: &'a Shard, now: Now) -> ClusterView<'a> {
         let StreamServices { facts, groups, .. } = &self.services;
         ClusterView { engine, time: facts.uptime(now), facts, groups, assets: &self.assets }
     }

@@ -27,7 +27,7 @@ use jetstream_api::route::Route;
 use jetstream_disk::{Disk, Journal, JournaledDisk, SimDisk};
 use jetstream_store::RandomSource;
 use jetstream_util::random::Random;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -465,6 +465,8 @@ pub struct TestCluster {
     pull_owners: BTreeMap<usize, pulls::Owner>,
     /// The simulated time.
     pub now: Timestamp,
+    /// How far all wall clocks have been set forward, in nanoseconds, or back if negative.
+    stepped_nanos: i64,
     /// How far the clocks of some servers are ahead of `now`.
     pub clocks_ahead: BTreeMap<usize, Duration>,
     clients: usize,
@@ -533,6 +535,7 @@ impl TestCluster {
             router: Router::default(),
             pull_owners: BTreeMap::new(),
             now,
+            stepped_nanos: 0,
             clocks_ahead: BTreeMap::new(),
             clients: 0,
             starts: seed,
@@ -792,11 +795,30 @@ impl TestCluster {
         self.now.saturating_add(self.clocks_ahead.get(&server).copied().unwrap_or_default())
     }
 
+    /// The time on both clocks of a server.
+    pub fn now_of(&self, server: usize) -> Now {
+        let wall = self.clock(server);
+        Now { wall, steady: Instant::from_nanos(wall.nanos() - self.stepped_nanos) }
+    }
+
+    /// Sets the wall clocks of all servers. Running servers notice the step.
+    pub fn set_clocks(&mut self, to: Timestamp) {
+        let step = Now::from_wall(self.now).set_wall(to);
+        for server in 0..self.servers() {
+            if self.runs(server) {
+                self.drive_all(server, |shard, _, _| shard.engine_mut().clock_stepped(step));
+            }
+        }
+        self.now = to;
+        self.stepped_nanos += step.nanos();
+    }
+
     /// The earliest deadline of a server's shards, converted from the server's clock to the
     /// simulated time `now`.
     fn deadline_of(&self, server: usize) -> Option<Timestamp> {
         let own = self.members[server].iter().filter_map(|member| member.next_deadline()).min()?;
-        Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
+        let own = self.now_of(server).timestamp_of(own);
+Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
     }
 
     /// Calls a shard.
@@ -804,10 +826,10 @@ impl TestCluster {
         &mut self,
         server: usize,
         shard: usize,
-        call: impl FnOnce(&mut ServerShard, Timestamp, &mut Port<'_>) -> T,
+        call: impl FnOnce(&mut ServerShard, Now, &mut Port<'_>) -> T,
     ) -> T {
         self.woken.insert((server, shard));
-        let now = self.clock(server);
+        let now = self.now_of(server);
         let member = self.members[server].get_mut(shard).expect("it runs");
         let before = self.disks[server].sync_counts();
         let result = call(member, now, &mut Port { router: &mut self.router, server, shard });
@@ -830,7 +852,7 @@ impl TestCluster {
     pub fn drive_all(
         &mut self,
         server: usize,
-        mut call: impl FnMut(&mut ServerShard, Timestamp, &mut dyn Host),
+        mut call: impl FnMut(&mut ServerShard, Now, &mut dyn Host),
     ) {
         for shard in 0..self.members[server].len() {
             self.drive(server, shard, |member, now, port| call(member, now, port));
@@ -1118,7 +1140,7 @@ impl TestCluster {
     /// Lets a shard process its input. Returns whether there was any work.
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
-        let clock = self.clock(server);
+        let clock = self.now_of(server);
         self.drive(server, shard, |member, now, port| member.start_commit(now, port));
         while (self.saturated != Some(server) || shard == META_SHARD)
             && let Some(work) = self.members[server][shard].next_job(clock)
@@ -1220,7 +1242,7 @@ impl TestCluster {
             for shard in 0..self.members[server].len() {
                 if self.members[server][shard]
                     .next_deadline()
-                    .is_some_and(|at| at <= self.clock(server))
+                    .is_some_and(|at| at <= self.now_of(server).steady)
                 {
                     self.drive(server, shard, |member, now, port| member.tick(now, port));
                 }

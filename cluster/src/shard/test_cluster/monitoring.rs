@@ -39,13 +39,13 @@ impl TestCluster {
                     ["", "", ""],
                     &Default::default(),
                     &mut check,
-                    self.clock(server),
+                    self.now_of(server),
                 );
             }
             Some(check.problems).filter(|problems| !problems.is_empty())
         });
         self.meta_shard(server)
-            .meta_problem(self.clock(server))
+            .meta_problem(self.now_of(server))
             .or_else(|| Some(format!("{:?}", problems.next()?)))
             .or_else(|| {
                 let routes = self.router.routes(server);

@@ -26,15 +26,7 @@ fn with_pending_messages(replicas: usize) -> TestCluster {
 
 /// Sets the clocks of all servers. Running servers notice the change.
 fn set_clocks(cluster: &mut TestCluster, seconds: i64) {
-    let then = Timestamp::from_nanos(cluster.now.nanos() + seconds * SECOND);
-    let step =
-        WallClock::new(cluster.now, Duration::ZERO).look(then, Duration::ZERO).expect("a step");
-    for server in 0..cluster.servers() {
-        if cluster.runs(server) {
-            cluster.drive_all(server, |shard, _, _| shard.clock_stepped(step));
-        }
-    }
-    cluster.now = then;
+    cluster.set_clocks(Timestamp::from_nanos(cluster.now.nanos() + seconds * SECOND));
 }
 
 /// Asserts that the ack wait and the NAK delay keep their lengths. At most 20 s may have passed

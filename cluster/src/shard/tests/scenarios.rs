@@ -4,7 +4,6 @@ use super::script::{SECOND, error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
 use cluster_replication::settings::Compaction;
 use cluster_replication::settings::Settings;
-use jetstream_util::clock::WallClock;
 use serde_json::json;
 use std::time::Duration;
 
@@ -297,10 +296,7 @@ fn message_timestamps_never_decrease_when_the_clock_is_set_back() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..1);
     let earlier = cluster.now.saturating_sub(Duration::from_secs(30));
-    let step =
-        WallClock::new(cluster.now, Duration::ZERO).look(earlier, Duration::ZERO).expect("a step");
-    (0..3).for_each(|server| cluster.drive_all(server, |shard, _, _| shard.clock_stepped(step)));
-    cluster.now = earlier;
+    cluster.set_clocks(earlier);
     cluster.step_down("S");
     cluster.fill(1..2);
     let time = |cluster: &mut TestCluster, sequence: u64| {

@@ -265,7 +265,7 @@ impl Shard {
             if has_leftovers {
                 // Write the configuration again. The leftover files of another stream, or of an
                 // interrupted creation, have a different configuration or none.
-                store.update_config(config, now.wall)?;
+                store.update_config(config, now)?;
             }
             if is_replica {
                 store.sync()?;

@@ -73,7 +73,7 @@ impl StagingArea for FileStaging {
         options.block_size = MAX_BLOCK_SIZE;
         options.encryption = self.files.settings().encryption(&self.account);
         options.is_temporary = true;
-        Ok(Box::new(FileStore::open(options, config, self.now.wall)?))
+        Ok(Box::new(FileStore::open(options, config, self.now)?))
     }
 }
 

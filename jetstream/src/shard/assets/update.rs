@@ -44,9 +44,9 @@ impl StreamUpdate {
             if self.expires_first {
                 // Updating with the old configuration expires the messages that are due, as a Go
                 // follower may already have done.
-                store.update_config(store.config().clone(), now.wall)?;
+                store.update_config(store.config().clone(), now)?;
             }
-            store.update_config(self.limits.applied_to(&self.config), now.wall)?;
+            store.update_config(self.limits.applied_to(&self.config), now)?;
             // Sync the new configuration now. A replica may otherwise not sync for minutes, and
             // recovery expires messages by the `max_age` that it finds on disk.
             if self.follows_log { store.sync().map(drop) } else { Ok(()) }

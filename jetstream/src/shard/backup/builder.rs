@@ -210,7 +210,7 @@ impl StreamBuilder {
         let config = store.config().clone();
         let unlimited =
             StreamConfig { max_msgs: -1, max_bytes: -1, max_msgs_per_subject: -1, ..config };
-        store.update_config(unlimited, now.wall).map_err(failed)?;
+        store.update_config(unlimited, now).map_err(failed)?;
         Ok(builder)
     }
 
@@ -410,7 +410,7 @@ impl StreamBuilder {
     ) -> StoreResult<()> {
         let store = self.filled.store();
         let check = DiscardNewCheck::Skip;
-        let stored = store.store_raw_message(message, self.next, timestamp, check, now.wall)?;
+        let stored = store.store_raw_message(message, self.next, timestamp, check, now)?;
         self.filled.drop_effects();
         self.stored_bytes += stored.bytes;
         self.next = self.next.next();
@@ -421,7 +421,7 @@ impl StreamBuilder {
     fn skip_to(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         let gap = sequence.get().saturating_sub(self.next.get());
         if gap > 0 {
-            self.filled.store().skip_many(self.next, gap, now.wall)?;
+            self.filled.store().skip_many(self.next, gap, now)?;
             self.memory_bytes += (gap / SKIPPED_PER_BYTE).min(GAP_BYTES);
             self.next = sequence;
         }
@@ -468,7 +468,7 @@ impl StreamBuilder {
         let memory = match self.filled {
             TargetStore::Files(mut store) => {
                 store.sync().map_err(failed)?;
-                store.stop(now.wall).map_err(failed)?;
+                store.stop(now).map_err(failed)?;
                 kept::save_restored(plan.files.disk(), &plan.dir, kept_through).map_err(failed)?;
                 None
             }
@@ -538,7 +538,7 @@ impl StreamBuilder {
         let per_subject = StreamConfig { max_msgs_per_subject, ..store.config().clone() };
         for config in [per_subject, config.clone()] {
             if *store.config() != config {
-                store.update_config(config, now.wall)?;
+                store.update_config(config, now)?;
             }
         }
         Ok(())
@@ -563,7 +563,7 @@ impl CompleteStream {
         let is_changed = created.is_some() || plan.config != *config;
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
-                store.update_config(config.clone(), now.wall)?;
+                store.update_config(config.clone(), now)?;
                 // Sync even with a `sync_interval`. Files with a different creation time belong to
                 // another stream, so the next startup would set them aside.
                 store.sync()?;

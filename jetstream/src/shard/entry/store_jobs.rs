@@ -149,7 +149,7 @@ impl StoreHandle<'_> {
         {
             // The error can be ignored here, because the log entry gets the same error when it is
             // applied again.
-            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now.wall);
+            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
             self.spawn(cost, truncate, cx, |_, (), _| {});
         } else if self.entry.stream.has_more()
             && self.entry.stream.has_rollup()
@@ -408,7 +408,7 @@ impl StreamEntry {
         };
         jobs.begin_maintenance();
         let class = JobClass::Maintenance;
-        let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due.wall));
+        let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due));
         Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
             if let Some((entry, result)) = entry.zip(result) {
                 entry.stream.end_maintenance(result);

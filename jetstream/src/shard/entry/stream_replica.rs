@@ -441,7 +441,7 @@ impl StreamEntry {
         // Recovery enforces the limits that it finds, so they must be durable before later
         // messages.
         let update = move |store: &mut dyn Store| {
-            store.update_config(config, now.wall)?;
+            store.update_config(config, now)?;
             store.sync()
         };
 

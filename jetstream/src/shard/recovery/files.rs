@@ -210,7 +210,7 @@ impl Files {
         let files = if is_replica { &self.for_replica() } else { self };
         let mut store = files.open_store(account, &first, stored.created, now)?;
         if stored.config != wanted {
-            store.update_config(wanted, now.wall)?;
+            store.update_config(wanted, now)?;
         }
         Ok(store)
     }
@@ -224,7 +224,7 @@ impl Files {
         now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         let mut store = self.for_replica().open_store(account, config, created, now)?;
-        store.update_config(config.clone(), now.wall)?;
+        store.update_config(config.clone(), now)?;
         store.sync()?;
         Ok(store)
     }
@@ -247,7 +247,7 @@ impl Files {
         let mut options = self.options(account, dir, created);
         // The two parents are the account's directory and its `streams` subdirectory.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
-        Ok(Box::new(FileStore::open(options, config.clone(), now.wall)?))
+        Ok(Box::new(FileStore::open(options, config.clone(), now)?))
     }
 
     /// Creates the store of a stream in memory.
@@ -264,7 +264,7 @@ impl Files {
         created: DateTime,
         now: Now,
     ) -> StoreResult<FileStore> {
-        FileStore::open(self.options(account, dir, created), config.clone(), now.wall)
+        FileStore::open(self.options(account, dir, created), config.clone(), now)
     }
 
     fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {

@@ -107,7 +107,7 @@ impl StreamFiles {
             allow_msg_schedules: false,
             ..meta.config.clone()
         };
-        Ok(Box::new(FileStore::open(options, timeless, now.wall)?))
+        Ok(Box::new(FileStore::open(options, timeless, now)?))
     }
 
     /// Begins to check the block files.

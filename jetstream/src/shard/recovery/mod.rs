@@ -130,7 +130,7 @@ fn make_unreplicated(
     config: &mut StreamConfig,
     now: Now,
 ) -> StoreResult<()> {
-    store.update_config(StreamConfig { num_replicas: 1, ..config.clone() }, now.wall)?;
+    store.update_config(StreamConfig { num_replicas: 1, ..config.clone() }, now)?;
     config.num_replicas = 1;
     store.sync()?;
     Ok(())

@@ -117,7 +117,7 @@ use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_disk::SharedDisk;
 use jetstream_util::meter::Meter;
 use jetstream_util::parallel::{ParallelFor, in_turn};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Instant, Now, Timestamp};
 
 pub use self::api::raft_log::SuspendedLog;
 pub use self::directory::epochs::forget_stored_epochs;
@@ -251,7 +251,7 @@ pub struct FileStore {
     /// [`Store::unreadable`](crate::Store::unreadable).
     unreadable: Option<u32>,
     /// When a write last checked that its file has not been unlinked.
-    link_checked_at: i64,
+    link_checked_at: Instant,
     consumers: u64,
     sources: SourceFile,
     epochs: EpochFile,
@@ -268,7 +268,7 @@ pub struct FileStore {
     effects: Effects,
     surcharge: Surcharge,
     /// The latest time passed to any call.
-    now: i64,
+    now: Now,
     maintenance: Maintenance,
     reclaimer: Reclaimer,
     expiry: Expiry,
@@ -319,8 +319,9 @@ impl FileStore {
         error
     }
 
-    fn record_time(&mut self, now: Timestamp) {
-        self.now = self.now.max(now.nanos());
+    fn record_time(&mut self, now: Now) {
+        self.now.wall = self.now.wall.max(now.wall);
+self.now.steady = self.now.steady.max(now.steady);
     }
 
     fn hash_for_block(&self, index: u32) -> NamedHash {
@@ -403,7 +404,7 @@ impl FileStore {
             block_size: self.block_size.get(),
             is_bucket: self.config.max_msgs_per_subject > 0,
             is_log: self.is_log,
-            now: self.now,
+            now: self.now.steady,
         }
     }
 

@@ -8,7 +8,7 @@ use crate::limits::{Admission, StreamUsage};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
 use jetstream_api::config::DiscardPolicy;
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 impl MemoryStore {
     pub(super) fn store(
@@ -17,7 +17,7 @@ impl MemoryStore {
         sequence: StreamSequence,
         timestamp: Timestamp,
         check: DiscardNewCheck,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt> {
         self.check_open()?;
         let bytes = record::accounted_size(
@@ -56,16 +56,16 @@ impl MemoryStore {
         self.enforce_stream_limits();
         self.track_expiry(sequence, message.ttl, timestamp, now);
         if let Some(schedules) = &mut self.schedules {
-            schedules.on_stored(sequence, message.subject, message.header, timestamp, now);
+            schedules.on_stored(sequence, message.subject, message.header, timestamp, now.wall);
         }
         Ok(StoreReceipt { sequence: sequence.into(), timestamp, bytes })
     }
 
     /// Advances the last sequence to `last` without storing anything.
-    pub(super) fn skip_to(&mut self, last: u64, now: Timestamp) {
+    pub(super) fn skip_to(&mut self, last: u64, now: Now) {
         self.last = last;
         if self.last_time.is_zero() {
-            self.last_time = now;
+            self.last_time = now.wall;
         }
         if self.slots.is_empty() {
             self.first = last.saturating_add(1);

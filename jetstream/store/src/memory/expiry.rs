@@ -12,7 +12,7 @@ use crate::schedules::{ScheduleSource, Schedules};
 use crate::timewheel::TimeWheel;
 use jetstream_api::ttl;
 use jetstream_api::types::MessageTtl;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 use std::time::Duration;
 use sublist::stree::SubjectTree;
 
@@ -59,7 +59,7 @@ impl MemoryStore {
         sequence: u64,
         ttl: MessageTtl,
         stored: Timestamp,
-        now: Timestamp,
+        now: Now,
     ) {
         // After a truncation, a new message may get a sequence below `age_cursor`.
         self.age_cursor = self.age_cursor.min(sequence);
@@ -69,13 +69,13 @@ impl MemoryStore {
         } else if self.age_deadline.is_none()
             && let Some(max_age) = self.max_age()
         {
-            self.age_deadline = Some(now.saturating_add(max_age));
+            self.age_deadline = Some(now.wall.saturating_add(max_age));
         }
     }
 
     /// The first message with a caller-supplied timestamp may already be old, so schedule an early
     /// expiry pass.
-    pub(super) fn record_replicated(&mut self, timestamp: Timestamp, now: Timestamp) {
+    pub(super) fn record_replicated(&mut self, timestamp: Timestamp, now: Now) {
         if !self.received_any && self.config.max_age != 0 && timestamp.nanos() > 0 {
             self.received_any = true;
             self.arm_expiry(Some(MIN_INTERVAL), now);
@@ -92,7 +92,7 @@ impl MemoryStore {
     /// Sets the deadline of the next expiry pass. An existing deadline is never postponed, and a
     /// new deadline is at least [`MIN_INTERVAL`] away. `oldest_left` is the time until the oldest
     /// message expires, if known.
-    fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
+    fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Now) {
         // A sealed store tracks TTLs only to apply the expiries that are already in its log.
         let next_ttl = if self.config.sealed {
             None
@@ -108,16 +108,16 @@ impl MemoryStore {
         let wait = [
             max_age,
             waiting.then_some(PROPOSED_INTERVAL),
-            next_ttl.map(|expiry| expiry.saturating_since(now)),
+            next_ttl.map(|expiry| expiry.saturating_since(now.wall)),
             oldest_left,
         ];
         let wait = wait.into_iter().flatten().min().unwrap_or(MIN_INTERVAL).max(MIN_INTERVAL);
         let deadline = now.saturating_add(wait);
-        self.age_deadline = Some(self.age_deadline.map_or(deadline, |armed| armed.min(deadline)));
+        self.age_deadline = Some(self.age_deadline.map_or(deadline.wall, |armed| armed.min(deadline.wall)));
     }
 
     /// Updates the TTL wheel, the schedules and the expiry deadline after a configuration change.
-    pub(super) fn update_tracking(&mut self, now: Timestamp) {
+    pub(super) fn update_tracking(&mut self, now: Now) {
         if self.config.allow_msg_ttl {
             self.track_ttls();
         } else {
@@ -131,9 +131,9 @@ impl MemoryStore {
             for (sequence, slot) in self.slots.from(0) {
                 let record = Record(&slot.record);
                 let (subject, header) = (record.subject(), record.header());
-                schedules.replay(sequence, subject, header, record.timestamp(), now);
+                schedules.replay(sequence, subject, header, record.timestamp(), now.wall);
             }
-            schedules.arm(now);
+            schedules.arm(now.wall);
             self.schedules = Some(schedules);
         }
 
@@ -156,33 +156,33 @@ impl MemoryStore {
     }
 
     /// Removes expired messages, or asks the stream to remove them.
-    pub(super) fn expire(&mut self, now: Timestamp) {
+    pub(super) fn expire(&mut self, now: Now) {
         let mut budget = MAX_PER_PASS;
-        let until = self.expiry_limit.apply(now, self.config.max_age);
+        let until = self.expiry_limit.apply(now.wall, self.config.max_age);
         let mut oldest_left = None;
         if let Some(until) = until {
-            oldest_left = self.expire_by_age(until, &mut budget);
+            oldest_left = self.expire_by_age(Now { wall: until, ..now }, &mut budget);
             self.effects.extend(self.age.end_pass(budget > 0, until));
-            self.expire_by_ttl(until, &mut budget);
+            self.expire_by_ttl(Now { wall: until, ..now }, &mut budget);
         }
 
-        if until != Some(now) && !self.slots.is_empty() {
+        if until != Some(now.wall) && !self.slots.is_empty() {
             oldest_left = Some(LIMITED_INTERVAL);
         } else if self.age.waits_since().is_some() {
             oldest_left = oldest_left.map(|left| left.min(PROPOSED_INTERVAL));
         }
         self.age_deadline = None;
         if budget == 0 {
-            self.age_deadline = Some(now);
+            self.age_deadline = Some(now.wall);
         } else {
             self.arm_expiry(oldest_left, now);
         }
     }
 
     /// Expires messages by the stream's `max_age`. Returns the time until the next message expires.
-    fn expire_by_age(&mut self, now: Timestamp, budget: &mut usize) -> Option<Duration> {
+    fn expire_by_age(&mut self, now: Now, budget: &mut usize) -> Option<Duration> {
         let max_age = self.max_age()?;
-        let cutoff = now.saturating_sub(max_age);
+        let cutoff = now.wall.saturating_sub(max_age);
         let mut from = self.first.max(self.age_cursor);
         let mut is_at_cursor = true;
         while *budget > 0 {
@@ -267,18 +267,18 @@ impl MemoryStore {
 
     /// Returns whether the stream, rather than the store, decides about a message that expired at
     /// `expiry`.
-    fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
-        rule_cutoff(self.has_markers(), self.proposes_expiry, now).is_none_or(|it| it < expiry)
+    fn leaves_to_stream(&self, expiry: Timestamp, now: Now) -> bool {
+        rule_cutoff(self.has_markers(), self.proposes_expiry, now.wall).is_none_or(|it| it < expiry)
     }
 
     /// Expires messages by their own TTL, in sequence order.
-    fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
+    fn expire_by_ttl(&mut self, now: Now, budget: &mut usize) {
         if self.config.sealed {
             return;
         }
         let Some(wheel) = self.wheel.as_ref() else { return };
-        let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now);
-        let expired = self.age.decide_ttls(wheel, self.last, cutoff, now, &mut self.effects);
+        let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now.wall);
+        let expired = self.age.decide_ttls(wheel, self.last, cutoff, now.wall, &mut self.effects);
         for (sequence, expiry) in expired {
             if *budget == 0 {
                 return;
@@ -293,7 +293,7 @@ impl MemoryStore {
 
     /// Removes an expired message. With delete markers, asks the stream instead to remove it or
     /// replace it with a marker. Returns false if that request is already pending.
-    fn expire_one(&mut self, sequence: u64, expiry: Timestamp, now: Timestamp) -> bool {
+    fn expire_one(&mut self, sequence: u64, expiry: Timestamp, now: Now) -> bool {
         let marker_ttl = self.config.subject_delete_marker_ttl;
         if !self.leaves_to_stream(expiry, now) {
             return self.remove_one(sequence);
@@ -302,7 +302,7 @@ impl MemoryStore {
         let record = Record(&slot.record);
         let subject = record.subject();
         let held = self.subjects.find(subject).map_or(0, |state| state.messages);
-        let Some(last) = self.markers.propose(sequence, subject, held, now) else { return false };
+        let Some(last) = self.markers.propose(sequence, subject, held, now.steady) else { return false };
         let effect = if last && self.has_markers() && !ttl::is_delete_marker(record.header()) {
             marker_for(sequence, subject, self.last, marker_ttl)
         } else {
@@ -313,10 +313,10 @@ impl MemoryStore {
     }
 
     /// Emits the scheduled messages that are due.
-    pub(super) fn fire_schedules(&mut self, now: Timestamp) {
+    pub(super) fn fire_schedules(&mut self, now: Now) {
         let Some(schedules) = &mut self.schedules else { return };
         let mut source = Source { slots: &self.slots, subjects: &self.subjects };
-        for message in schedules.fire(now, &mut source) {
+        for message in schedules.fire(now.wall, &mut source) {
             self.effects.push_back(message.into_effect(self.last.into()));
         }
     }

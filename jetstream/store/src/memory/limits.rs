@@ -4,7 +4,7 @@ use super::MemoryStore;
 use crate::error::{StoreError, StoreResult};
 use crate::limits::{limit, removing_subject_limit};
 use jetstream_api::config::{DiscardPolicy, StorageType, StreamConfig};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl MemoryStore {
     pub(super) fn max_per_subject(&self) -> Option<u64> {
@@ -35,7 +35,7 @@ impl MemoryStore {
     }
 
     /// Implements [`Store::update_config`](crate::Store::update_config).
-    pub(super) fn apply_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn apply_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()> {
         self.check_open()?;
         if config.storage != StorageType::Memory {
             return Err(StoreError::MemoryStorageRequired);

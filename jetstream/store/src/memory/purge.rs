@@ -7,7 +7,7 @@ use super::record::Record;
 use crate::error::{StoreError, StoreResult};
 use crate::{ListedMessages, PurgeRequest, StoreEffect};
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl MemoryStore {
     /// Removes all messages. The next message gets the sequence `first`, or the sequence after the
@@ -109,7 +109,7 @@ impl MemoryStore {
     pub(super) fn truncate_to(
         &mut self,
         sequence: StreamSequence,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         self.check_open()?;
         let sequence = sequence.get();
@@ -118,7 +118,7 @@ impl MemoryStore {
             self.clear_messages();
             self.first = 0;
             self.last = 0;
-            self.last_time = now;
+            self.last_time = now.wall;
             self.report_many(messages, bytes);
             return Ok(());
         }

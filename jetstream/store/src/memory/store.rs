@@ -27,7 +27,7 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{MAX_SEQUENCE, SimpleState, StreamSequence, StreamState};
 use jetstream_disk::DiskJob;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 
 impl Store for MemoryStore {
     fn check_invariants(&self) {
@@ -41,9 +41,9 @@ impl Store for MemoryStore {
     fn store_message(
         &mut self,
         message: NewMessage<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt> {
-        self.store(&message, StreamSequence::ZERO, now, DiscardNewCheck::Enforce, now)
+        self.store(&message, StreamSequence::ZERO, now.wall, DiscardNewCheck::Enforce, now)
     }
 
     fn store_raw_message(
@@ -52,14 +52,14 @@ impl Store for MemoryStore {
         sequence: StreamSequence,
         timestamp: Timestamp,
         check: DiscardNewCheck,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt> {
         let stored = self.store(&message, sequence, timestamp, check, now)?;
         self.record_replicated(timestamp, now);
         Ok(stored)
     }
 
-    fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence> {
+    fn skip(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<StreamSequence> {
         self.check_open()?;
         let sequence = self.next_sequence(sequence)?;
         self.skip_to(sequence, now);
@@ -69,10 +69,10 @@ impl Store for MemoryStore {
     fn skip_no_interest(
         &mut self,
         sequence: StreamSequence,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StreamSequence> {
         let sequence = self.skip(sequence, now)?;
-        self.last_time = now;
+        self.last_time = now.wall;
         Ok(sequence)
     }
 
@@ -80,7 +80,7 @@ impl Store for MemoryStore {
         &mut self,
         sequence: StreamSequence,
         count: u64,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         self.check_open()?;
         let first = self.next_sequence(sequence)?;
@@ -250,7 +250,7 @@ impl Store for MemoryStore {
         self.compact_to(sequence)
     }
 
-    fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    fn truncate(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         self.truncate_to(sequence, now)
     }
 
@@ -262,7 +262,7 @@ impl Store for MemoryStore {
         self.encode_state(failed)
     }
 
-    fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
+    fn update_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()> {
         self.apply_config(config, now)
     }
 
@@ -313,9 +313,9 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Now) {
         if let Some(schedules) = &mut self.schedules {
-            schedules.on_event(event, now);
+            schedules.on_event(event, now.wall);
         }
     }
 
@@ -329,21 +329,21 @@ impl Store for MemoryStore {
         }
     }
 
-    fn next_deadline(&self) -> Option<Timestamp> {
+    fn next_deadline(&self, now: Now) -> Option<Instant> {
         if self.closed {
             return None;
         }
         let schedules = self.schedules.as_ref().and_then(Schedules::next_deadline);
-        [self.age_deadline, schedules].into_iter().flatten().min()
+        [self.age_deadline, schedules].into_iter().flatten().min().map(|at| now.instant_of(at))
     }
 
-    fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn tick(&mut self, now: Now) -> StoreResult<()> {
         self.check_open()?;
-        if self.age_deadline.is_some_and(|deadline| deadline <= now) {
+        if self.age_deadline.is_some_and(|deadline| deadline <= now.wall) {
             self.expire(now);
         }
         let schedules = self.schedules.as_ref().and_then(Schedules::next_deadline);
-        if schedules.is_some_and(|deadline| deadline <= now) {
+        if schedules.is_some_and(|deadline| deadline <= now.wall) {
             self.fire_schedules(now);
         }
         Ok(())
@@ -351,7 +351,6 @@ impl Store for MemoryStore {
 
     fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(&mut self.age_deadline);
-        self.markers.clock_stepped(step);
         self.age.clock_stepped(step);
         if let Some(schedules) = &mut self.schedules {
             schedules.clock_stepped(step);
@@ -370,7 +369,7 @@ impl Store for MemoryStore {
         Err(StoreError::NotImplemented)
     }
 
-    fn stop(&mut self, _now: Timestamp) -> StoreResult<()> {
+    fn stop(&mut self, _now: Now) -> StoreResult<()> {
         if self.closed {
             return Ok(());
         }
@@ -390,7 +389,7 @@ impl Store for MemoryStore {
     }
 
     fn delete(&mut self) -> StoreResult<()> {
-        self.stop(Timestamp::ZERO)
+        self.stop(Now::ZERO)
     }
 
     // A memory store has no disk: nothing fails, waits or is cached, and nothing is left to sync.
@@ -450,13 +449,13 @@ impl Store for MemoryStore {
 
     fn prefetch(&mut self, _access: &Access<'_>) {}
 
-    fn eviction_rank(&mut self, _now: Timestamp) -> Option<u64> {
+    fn eviction_rank(&mut self, _now: Instant) -> Option<u64> {
         None
     }
 
     fn release_memory(&mut self) {}
 
-    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    fn start_stop(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>> {
         self.stop(now).map(|()| None)
     }
 

@@ -186,7 +186,7 @@ fn many_expired_messages_are_removed_in_several_passes() {
     let mut bench = bench(StreamConfig { max_age: 1_000_000_000, ..conformance::config() });
     bench.put_many("foo", 25_000);
     let deadline = bench.store.next_deadline().expect("armed");
-    bench.store.tick(deadline).expect("open");
+    bench.store.tick(bench.now.advanced_to(deadline)).expect("open");
     assert_eq!(bench.store.fast_state().messages, 15_000);
     assert_eq!(bench.store.next_deadline(), Some(deadline));
     bench.run(Duration::from_secs(2));

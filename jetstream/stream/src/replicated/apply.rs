@@ -327,7 +327,7 @@ impl Stream {
                 return Err(ApplyError::Busy);
             }
             self.store
-                .with(|store| store.truncate(last, now.wall))
+                .with(|store| store.truncate(last, now))
                 .map_err(|error| self.not_applied(error))?;
             self.forget_truncated();
         } else if !was_tried {
@@ -360,7 +360,7 @@ impl Stream {
     ) -> StoreResult<bool> {
         let sequence = self.last_sequence.next();
         if committed.is_skip() {
-            self.last_sequence = self.store.with(|store| store.skip(sequence, now.wall))?;
+            self.last_sequence = self.store.with(|store| store.skip(sequence, now))?;
             self.drain_store();
             return Ok(true);
         }
@@ -402,7 +402,7 @@ impl Stream {
         let actions = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {
             self.last_sequence =
-                self.store.with(|store| store.skip_no_interest(sequence, committed.timestamp))?;
+                self.store.with(|store| store.skip_no_interest(sequence, Now { wall: committed.timestamp, ..now }))?;
             self.record_source_position(&proposal.header, committed.timestamp);
             self.record_skipped_firing(&proposal.header, now);
             self.ids.record(actions.message_id, sequence, committed.timestamp);
@@ -433,7 +433,7 @@ impl Stream {
             );
             let stored = match self
                 .store
-                .with(|store| store.store_raw_message(message, sequence, time, check, now.wall))
+                .with(|store| store.store_raw_message(message, sequence, time, check, now))
             {
                 Ok(stored) => stored,
                 Err(
@@ -454,7 +454,7 @@ impl Stream {
             if fields.schedule.is_some() {
                 let event =
                     ScheduleEvent::Committed { sequence, header: header.clone(), timestamp: time };
-                self.store.notify(move |store| store.record_schedule_event(event, now.wall));
+                self.store.notify(move |store| store.record_schedule_event(event, now));
             }
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
@@ -650,7 +650,7 @@ impl Stream {
         let check = DiscardNewCheck::Skip;
         if let Err(error) = self
             .store
-            .with(|store| store.store_raw_message(message, sequence, *timestamp, check, now.wall))
+            .with(|store| store.store_raw_message(message, sequence, *timestamp, check, now))
         {
             self.replica_write_failed(committed, &error);
             return Err(error);
@@ -712,7 +712,7 @@ impl Stream {
             return Err(StoreError::SequenceMismatch);
         }
         if let Err(error) =
-            self.store.with(|store| store.skip_many(next, end - next.get(), now.wall))
+            self.store.with(|store| store.skip_many(next, end - next.get(), now))
         {
             self.store_failed(error.clone());
             return Err(error);

@@ -115,7 +115,7 @@ impl StoreTail {
             payload.put_slice(&message.payload);
             let (subject, header) = (&message.subject, &message.header);
             let new = NewMessage { subject, header, payload: &payload, ..NewMessage::default() };
-            copy.store_message(new, now.wall)?;
+            copy.store_message(new, now)?;
         }
         copy.sync().map(drop)
     }

@@ -311,7 +311,7 @@ impl Stream {
             self.propose_gap(last);
             return Ok(());
         }
-        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now.wall))?;
+        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now))?;
         self.drain_store();
         self.last_sequence = last;
         Ok(())

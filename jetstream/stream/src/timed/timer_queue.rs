@@ -115,7 +115,7 @@ impl TimerQueue {
         if cause.is_schedule {
             if published.sequence().is_none() && *published != PublishOutcome::Staged {
                 let event = ScheduleEvent::Refused(cause.sequence);
-                store.notify(move |store| store.record_schedule_event(event, now.wall));
+                store.notify(move |store| store.record_schedule_event(event, now));
             }
         } else if matches!(published, PublishOutcome::Refused(error) if is_limit(error)) {
             // A limit has refused the marker. Remove the expired message without a marker, because

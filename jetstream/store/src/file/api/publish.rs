@@ -8,7 +8,7 @@ use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::write::append::{Placement, fits_skips};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 impl FileStore {
     /// Implements [`crate::Store::store_raw_message`].
@@ -63,7 +63,7 @@ impl FileStore {
             Timestamp::from_nanos(timestamp),
             &message,
             &self.config,
-            Timestamp::from_nanos(self.now),
+            self.now.wall,
         );
 
         let had_unrecorded = self.displacements.has_unrecorded;
@@ -100,12 +100,12 @@ impl FileStore {
         &mut self,
         sequence: u64,
         dates_last: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<u64> {
         self.writable()?;
         let seq = self.totals.next_sequence(sequence)?;
         let last_time = self.totals.last.timestamp;
-        let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
+        let timestamp = if dates_last || last_time == 0 { now.wall.nanos() } else { last_time };
         if dates_last && sequence == 0 {
             self.roll_if_earlier(timestamp)?;
         }
@@ -118,7 +118,7 @@ impl FileStore {
         &mut self,
         sequence: u64,
         count: u64,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         self.writable()?;
         let first = self.totals.next_sequence(sequence)?;
@@ -135,7 +135,7 @@ impl FileStore {
         }
 
         let last_time = self.totals.last.timestamp;
-        let timestamp = if last_time == 0 { now.nanos() } else { last_time };
+        let timestamp = if last_time == 0 { now.wall.nanos() } else { last_time };
         self.append_skip(Mark { seq: last, timestamp })?;
         Ok(())
     }

@@ -7,7 +7,7 @@ use crate::file::format::encryption::AssetKey;
 use crate::file::{FileStore, FileStoreOptions};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The state of a closed log with one block, equivalent to the content of an index file.
 ///
@@ -57,7 +57,7 @@ impl FileStore {
         SuspendedLog { mut block, totals, key }: SuspendedLog,
         options: FileStoreOptions,
         config: StreamConfig,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<FileStore> {
         let mut store = FileStore::unopened(options, config, now)?;
         store.keys.replace_stream_key(key);

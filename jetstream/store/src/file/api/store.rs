@@ -28,7 +28,7 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{SimpleState, StreamSequence, StreamState};
 use jetstream_disk::{DiskJob, hide_dir};
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 
 impl Store for FileStore {
     fn config(&self) -> &StreamConfig {
@@ -38,10 +38,10 @@ impl Store for FileStore {
     fn store_message(
         &mut self,
         message: NewMessage<'_>,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt> {
         self.record_time(now);
-        self.store(message, 0, now.nanos(), DiscardNewCheck::Enforce)
+        self.store(message, 0, now.wall.nanos(), DiscardNewCheck::Enforce)
     }
 
     fn store_raw_message(
@@ -50,13 +50,13 @@ impl Store for FileStore {
         sequence: StreamSequence,
         timestamp: Timestamp,
         check: DiscardNewCheck,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StoreReceipt> {
         self.record_time(now);
         self.store(message, sequence.get(), timestamp.nanos(), check)
     }
 
-    fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence> {
+    fn skip(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<StreamSequence> {
         self.record_time(now);
         self.skip_one(sequence.get(), false, now).map(StreamSequence::new)
     }
@@ -64,7 +64,7 @@ impl Store for FileStore {
     fn skip_no_interest(
         &mut self,
         sequence: StreamSequence,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<StreamSequence> {
         self.record_time(now);
         self.skip_one(sequence.get(), true, now).map(StreamSequence::new)
@@ -74,7 +74,7 @@ impl Store for FileStore {
         &mut self,
         sequence: StreamSequence,
         count: u64,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         self.record_time(now);
         self.skip_range(sequence.get(), count, now)
@@ -159,8 +159,8 @@ impl Store for FileStore {
         let _ = self.check_open().and_then(|()| self.load_for(access));
     }
 
-    fn eviction_rank(&mut self, now: Timestamp) -> Option<u64> {
-        let rank = self.cache.rank(now.nanos());
+    fn eviction_rank(&mut self, now: Instant) -> Option<u64> {
+        let rank = self.cache.rank(now);
         (self.cache.holds_memory() || self.index_bytes.total() > 0).then_some(rank)
     }
 
@@ -337,7 +337,7 @@ impl Store for FileStore {
         self.compact_to(sequence.get())
     }
 
-    fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    fn truncate(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         self.record_time(now);
         self.truncate_to(sequence.get(), now)
     }
@@ -398,7 +398,7 @@ impl Store for FileStore {
         Ok(self.totals.replicated_state(&self.blocks, failed))
     }
 
-    fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
+    fn update_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()> {
         self.record_time(now);
         self.check_open()?;
         let config = checked_config(config)?;
@@ -460,7 +460,7 @@ impl Store for FileStore {
             self.expiry.forget_aged();
         }
         self.expire(now)?;
-        self.expiry.arm_after_open(&self.config, &self.totals, now);
+        self.expiry.arm_after_open(&self.config, &self.totals, now.wall);
         self.tidy()
     }
 
@@ -510,9 +510,9 @@ impl Store for FileStore {
         }
     }
 
-    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Timestamp) {
+    fn record_schedule_event(&mut self, event: ScheduleEvent, now: Now) {
         if let Some(schedules) = self.expiry.schedules_mut() {
-            schedules.on_event(event, now);
+            schedules.on_event(event, now.wall);
         }
     }
 
@@ -521,29 +521,27 @@ impl Store for FileStore {
         self.expiry.arm_alignment(&self.config, &self.totals);
     }
 
-    fn next_deadline(&self) -> Option<Timestamp> {
+    fn next_deadline(&self, now: Now) -> Option<Instant> {
         if self.closed {
             return None;
         }
         let timers = if self.failed.is_none() { self.expiry.deadline() } else { None };
-        [timers, self.maintenance_deadline()].into_iter().flatten().min().map(Timestamp::from_nanos)
+let timers = timers.map(|nanos| now.instant_of(Timestamp::from_nanos(nanos)));
+        [timers, self.maintenance_deadline()].into_iter().flatten().min()
     }
 
-    fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn tick(&mut self, now: Now) -> StoreResult<()> {
         self.record_time(now);
         self.check_open()?;
         if self.failed.is_none() {
             self.run_timers(now)?;
         }
-        self.run_maintenance(now)
+        self.run_maintenance(now.steady)
     }
 
     fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos([&mut self.now]);
+        step.shift([&mut self.now.wall]);
         self.expiry.clock_stepped(step);
-        self.maintenance.clock_stepped(step);
-        self.reclaimer.clock_stepped(step);
-        self.cache.clock_stepped(&mut self.blocks, step);
     }
 
     fn poll_effect(&mut self) -> Option<StoreEffect> {
@@ -564,12 +562,12 @@ impl Store for FileStore {
         self.lost.check_repaired().map(|()| snapshot)
     }
 
-    fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn stop(&mut self, now: Now) -> StoreResult<()> {
         let Some(job) = self.start_stop(now)? else { return Ok(()) };
         job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
     }
 
-    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    fn start_stop(&mut self, now: Now) -> StoreResult<Option<Arc<DiskJob>>> {
         self.record_time(now);
         self.check_open()?;
         let is_current =

@@ -216,7 +216,7 @@ impl FileStore {
             disk: self.files.disk().clone(),
             name_hash: self.name_hash.clone(),
             parts,
-            writer: ArchiveWriter::new(time_or_now(request.now, self.now)),
+            writer: ArchiveWriter::new(time_or_now(request.now, self.now.wall.nanos())),
             encoder: StreamEncoder::default(),
             ready: Vec::new(),
             taken: 0,

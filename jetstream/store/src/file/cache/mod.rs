@@ -19,6 +19,7 @@
 
 pub(super) mod readahead;
 
+use jetstream_util::time::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -27,7 +28,6 @@ use crate::file::block::Block;
 use crate::file::block::marks::Marks;
 use crate::file::block::spare_tails::SpareTails;
 use crate::memory_budget::{MemoryBudget, Purpose};
-use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
 
 /// A stream may stay fully loaded if the stream is no larger than the memory budget divided by this
@@ -42,7 +42,7 @@ const FIRST_SHARE: usize = 4;
 /// The wanted size grows to at most the configured size times this, however large the budget is.
 const MAX_GROWTH: usize = 8;
 /// A store releases all its memory if eviction rounds have found it unused for this long.
-const IDLE_IN_ROUND_NANOS: u64 = 1_000_000_000;
+const IDLE_IN_ROUND: Duration = Duration::from_secs(1);
 /// The maximum number of bytes of the last block that stay loaded when an eviction round trims the
 /// block.
 const MAX_NEWEST_BYTES: usize = 256 << 10;
@@ -86,7 +86,7 @@ struct Activity {
     /// The store was read or written since the last round.
     is_used: bool,
     /// When a round last found the store used.
-    used_at: i64,
+    used_at: Instant,
     is_idle: bool,
     /// An eviction round has ranked the store, but has not yet asked the store to release memory.
     is_in_round: bool,
@@ -110,9 +110,9 @@ pub(super) struct BlockCache {
     /// The bytes of blocks that are worth keeping, if the budget has room.
     wanted_bytes: usize,
     /// How long an unused block stays loaded.
-    idle_nanos: i64,
+    idle_time: Duration,
     accesses: u64,
-    deadline: Option<i64>,
+    deadline: Option<Instant>,
     windows: Windows,
     /// The record of [`BlockCache::keep_record`], with the index of its block.
     record: Option<(u32, ColdRecord)>,
@@ -130,7 +130,7 @@ impl BlockCache {
             budget,
             configured_bytes,
             wanted_bytes: configured_bytes / FIRST_SHARE,
-            idle_nanos: i64::try_from(cache_expire.as_nanos()).unwrap_or(i64::MAX),
+            idle_time: cache_expire,
             accesses: 0,
             deadline: None,
             windows: Windows::default(),
@@ -178,7 +178,7 @@ impl BlockCache {
     }
 
     /// Records that a block is read.
-    pub(super) fn record_read(&mut self, block: &mut Block, now: i64) {
+    pub(super) fn record_read(&mut self, block: &mut Block, now: Instant) {
         self.accesses += 1;
         self.activity.is_used = true;
         block.cached_mut().usage_mut().record_read(self.accesses, now);
@@ -194,18 +194,18 @@ impl BlockCache {
     }
 
     /// Records that the last block is written.
-    pub(super) fn record_write(&mut self, block: &mut Block, now: i64) {
+    pub(super) fn record_write(&mut self, block: &mut Block, now: Instant) {
         block.cached_mut().usage_mut().record_write(now);
         self.count_last(Some(block));
         self.arm(now);
     }
 
     /// Records that a reader has to load a block.
-    pub(super) fn record_miss(&mut self, block: &mut Block, now: i64) {
+    pub(super) fn record_miss(&mut self, block: &mut Block, now: Instant) {
         self.activity.missed_in_round = self.budget.rounds();
         self.activity.missed_block = Some(block.index());
         let evicted_at = block.cached_mut().usage_mut().record_miss();
-        if evicted_at.is_some_and(|at| now.saturating_sub(at).max(0) < self.idle_nanos) {
+        if evicted_at.is_some_and(|at| now.saturating_since(at) < self.idle_time) {
             // The block was evicted recently, so the cache is too small for its readers.
             let wanted = self.wanted_bytes.saturating_add(block.file().raw_len() as usize);
             self.wanted_bytes = wanted.min(self.max_bytes());
@@ -239,7 +239,7 @@ impl BlockCache {
     /// Unloads the least recently read blocks, except the block at position `keep`, until the cache
     /// is within its wanted size. Also enforces the budget's limit, because a job may load many
     /// blocks while no eviction round can reach its store.
-    pub(super) fn shrink(&mut self, blocks: &mut VecDeque<Block>, keep: usize, now: i64) {
+    pub(super) fn shrink(&mut self, blocks: &mut VecDeque<Block>, keep: usize, now: Instant) {
         self.count(blocks);
         let held = self.charges.total();
         let over_budget = held.saturating_sub(self.budget.allowance(held, self.budget.limit()));
@@ -261,7 +261,7 @@ impl BlockCache {
         blocks: &mut VecDeque<Block>,
         keep: Option<usize>,
         mut excess: usize,
-        now: i64,
+        now: Instant,
     ) -> usize {
         let last = blocks.len().saturating_sub(1);
         // A stream at its limits reloads each block once, to remove the block's messages. A larger
@@ -289,13 +289,13 @@ impl BlockCache {
 
     /// See [`Store::eviction_rank`](crate::Store::eviction_rank). Idle stores rank first, and
     /// stores that have just loaded a block rank last.
-    pub(super) fn rank(&mut self, now: i64) -> u64 {
+    pub(super) fn rank(&mut self, now: Instant) -> u64 {
         let activity = &mut self.activity;
         activity.is_in_round = true;
         if std::mem::take(&mut activity.is_used) {
             activity.used_at = now;
         }
-        activity.is_idle = now.abs_diff(activity.used_at) >= IDLE_IN_ROUND_NANOS;
+        activity.is_idle = now.saturating_since(activity.used_at) >= IDLE_IN_ROUND;
         if activity.is_idle { 0 } else { activity.missed_in_round.saturating_add(1) }
     }
 
@@ -336,7 +336,7 @@ impl BlockCache {
         blocks: &mut VecDeque<Block>,
         keep: Option<usize>,
         allowance: u64,
-        now: i64,
+        now: Instant,
     ) {
         let excess = self.charges.total().saturating_sub(allowance);
         let excess = to_usize(excess).saturating_sub(self.spare.memory());
@@ -366,32 +366,32 @@ impl BlockCache {
 
     /// Sets the idle deadline for memory or a file that is in use now, unless a deadline is already
     /// set.
-    pub(super) fn arm(&mut self, now: i64) {
-        self.deadline.get_or_insert(now.saturating_add(self.idle_nanos));
+    pub(super) fn arm(&mut self, now: Instant) {
+        self.deadline.get_or_insert(now.saturating_add(self.idle_time));
     }
 
     /// Whether a block has not been used for so long that [`BlockCache::expire`] unloads it.
-    pub(super) fn has_expired(&self, block: &Block, now: i64) -> bool {
-        block.cached().usage().used_at().saturating_add(self.idle_nanos) <= now
+    pub(super) fn has_expired(&self, block: &Block, now: Instant) -> bool {
+        block.cached().usage().used_at().saturating_add(self.idle_time) <= now
     }
 
     /// When [`BlockCache::expire`] has work next.
-    pub(super) fn deadline(&self) -> Option<i64> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
     /// Frees the windows, bytes and files that have been idle for long enough.
-    pub(super) fn expire(&mut self, blocks: &mut VecDeque<Block>, now: i64) {
+    pub(super) fn expire(&mut self, blocks: &mut VecDeque<Block>, now: Instant) {
         if self.deadline.is_none_or(|due| due > now) {
             return;
         }
 
         self.record = None;
         self.activity.rounds_at_expiry = self.budget.rounds();
-        let oldest = self.windows.expire(now.saturating_sub(self.idle_nanos));
-        let mut next = oldest.map(|used| used.saturating_add(self.idle_nanos));
+        let oldest = self.windows.expire(now.saturating_sub(self.idle_time));
+        let mut next = oldest.map(|used| used.saturating_add(self.idle_time));
         for block in &mut *blocks {
-            let due = block.cached().usage().used_at().saturating_add(self.idle_nanos);
+            let due = block.cached().usage().used_at().saturating_add(self.idle_time);
             if due <= now {
                 release(block);
             }
@@ -427,7 +427,7 @@ impl BlockCache {
     }
 
     /// Keeps a read window until it is idle.
-    pub(super) fn add_window(&mut self, window: Window, now: i64) {
+    pub(super) fn add_window(&mut self, window: Window, now: Instant) {
         self.windows.add(window);
         self.count_windows();
         self.arm(now);
@@ -435,13 +435,13 @@ impl BlockCache {
 
     /// Caches one record like a read window, until the next call replaces it. A put needs the value
     /// that it displaces several times: to find the value, to compare its size, and to remove it.
-    pub(super) fn keep_record(&mut self, block: u32, record: ColdRecord, now: i64) {
+    pub(super) fn keep_record(&mut self, block: u32, record: ColdRecord, now: Instant) {
         self.record = Some((block, record));
         self.arm(now);
     }
 
     /// The record of a live sequence in `block`, if it is kept or a window holds it.
-    pub(super) fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
+    pub(super) fn find(&mut self, block: u32, seq: u64, now: Instant) -> Option<ColdRecord> {
         self.activity.is_used = true;
         match &self.record {
             Some((index, record)) if *index == block && record.raw.seq == seq => {
@@ -468,15 +468,6 @@ impl BlockCache {
         self.windows.clear();
         self.count_windows();
         self.record = None;
-    }
-
-    /// Shifts all times after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, blocks: &mut VecDeque<Block>, step: ClockStep) {
-        step.shift_nanos(&mut self.deadline);
-        self.windows.clock_stepped(step);
-        for block in blocks {
-            block.cached_mut().usage_mut().clock_stepped(step);
-        }
     }
 
     /// Panics if the wanted size is out of its range, or unwritten bytes were evicted.

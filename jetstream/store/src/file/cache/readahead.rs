@@ -3,10 +3,10 @@
 //! A sequential reader needs each record once, and there may be hundreds of readers at different
 //! positions. One window per reader takes little memory and is cheap to reload after an eviction.
 
+use jetstream_util::time::Instant;
 use bytes::Bytes;
 
 use crate::file::format::record::{NamedHash, RawRecord, RecordKind, RecordRun};
-use jetstream_util::clock::ClockStep;
 
 /// The maximum number of windows cached at a time.
 const MAX: usize = 64;
@@ -18,13 +18,13 @@ pub(in crate::file) struct Window {
     bytes: Bytes,
     /// Sequences, ascending, with the offsets of their records.
     records: Vec<(u64, u32)>,
-    used_at: i64,
+    used_at: Instant,
 }
 
 impl Window {
     /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a
     /// record.
-    pub(in crate::file) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
+    pub(in crate::file) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: Instant) -> Window {
         let mut records = Vec::new();
         let mut run = RecordRun::default();
         let mut at = 0;
@@ -71,7 +71,7 @@ pub(in crate::file) struct Windows(Vec<Window>);
 
 impl Windows {
     /// The record of a live sequence in `block`, if a window holds it.
-    pub(super) fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
+    pub(super) fn find(&mut self, block: u32, seq: u64, now: Instant) -> Option<ColdRecord> {
         let mut windows = self.0.iter().enumerate().filter(|(_, window)| window.block == block);
         let (at, record) = windows.find_map(|(at, window)| Some((at, window.record(seq)?)))?;
         if at > 0 {
@@ -93,14 +93,9 @@ impl Windows {
     }
 
     /// Drops the windows not used after `since`. Returns the oldest last-use time among the rest.
-    pub(super) fn expire(&mut self, since: i64) -> Option<i64> {
+    pub(super) fn expire(&mut self, since: Instant) -> Option<Instant> {
         self.0.retain(|window| window.used_at > since);
         self.0.iter().map(|window| window.used_at).min()
-    }
-
-    /// Shifts the last-use times after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(self.0.iter_mut().map(|window| &mut window.used_at));
     }
 
     /// Drops the windows of a block whose content changes.

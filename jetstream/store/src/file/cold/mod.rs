@@ -4,6 +4,7 @@
 //! * `index_search` finds the matches of a filter in the index of a block.
 //! * `growing_index` indexes a block that has no summary file yet.
 
+use jetstream_util::time::Instant;
 use crate::error::StoreResult;
 use crate::file::block::Block;
 use crate::file::cache::BlockCache;
@@ -36,7 +37,7 @@ pub(super) struct ColdReader<'a> {
     /// The stream has a per-subject limit, as a key-value bucket does.
     pub(super) is_bucket: bool,
     pub(super) is_log: bool,
-    pub(super) now: i64,
+    pub(super) now: Instant,
 }
 
 impl ColdReader<'_> {

@@ -52,7 +52,7 @@ impl FileStore {
             summaries: &self.maintenance.summaries,
             stream: &self.config.name,
             is_log: self.is_log,
-            now: self.now,
+            now: self.now.wall.nanos(),
         }
     }
 }

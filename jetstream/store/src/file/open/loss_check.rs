@@ -26,7 +26,7 @@ impl FileStore {
             blocks: &self.blocks,
             totals: &self.totals,
             config: &self.config,
-            now: self.now,
+            now: self.now.wall.nanos(),
         }
     }
 }

@@ -35,7 +35,7 @@ use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::{DirEntry, remove_dir_if_exists, remove_file_if_exists};
 use jetstream_util::parallel::ParallelFor;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now, Timestamp};
 
 /// Validates a configuration for a file store, and returns it in the form that the store keeps.
 pub(in crate::file) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
@@ -61,7 +61,7 @@ impl FileStore {
     pub fn open(
         options: FileStoreOptions,
         config: StreamConfig,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<FileStore> {
         let FileStoreOptions { unsynced_parents, synced_through, .. } = options;
         let parallel_for = options.parallel_for.clone();
@@ -105,7 +105,7 @@ impl FileStore {
     pub(in crate::file) fn unopened(
         options: FileStoreOptions,
         config: StreamConfig,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<FileStore> {
         let config = checked_config(config)?;
         if options.block_size > MAX_BLOCK_SIZE {
@@ -130,11 +130,11 @@ impl FileStore {
             created: options.created,
             keys: StoreKeys::new(options.encryption, options.random, options.is_temporary),
             is_log: options.is_log,
-            block_size: BlockSize::new(block_size, now.nanos()),
+            block_size: BlockSize::new(block_size, now.steady),
             cache: BlockCache::within(options.memory, options.cache_expire, options.is_log),
             meter: ReadMeter::default(),
             unreadable: None,
-            link_checked_at: 0,
+            link_checked_at: Instant::EARLIEST,
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),
@@ -151,7 +151,7 @@ impl FileStore {
             index: Default::default(),
             effects: Default::default(),
             surcharge: Default::default(),
-            now: now.nanos(),
+            now,
             maintenance: Maintenance::new(1, Summaries::new(options.summaries_from)),
             reclaimer: Default::default(),
             expiry: Expiry::new(options.age_rule, options.expiry_limit),
@@ -166,7 +166,7 @@ impl FileStore {
         has_lost_all: bool,
         synced_through: Option<StreamSequence>,
         parallel_for: &ParallelFor,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<()> {
         let convert_key = !self.keys.open_key(&self.files, &mut self.effects, &self.config.name)?
             && self.keys.is_encrypted();
@@ -335,7 +335,7 @@ impl FileStore {
     fn after_recovery(
         &mut self,
         entries: &[DirEntry],
-        now: Timestamp,
+        now: Now,
         convert_key: bool,
     ) -> StoreResult<()> {
         if self.blocks.is_empty()
@@ -343,7 +343,7 @@ impl FileStore {
         {
             self.start_block_without_file(error)?;
         }
-        let ended_schedules = self.recover_timers(now)?;
+        let ended_schedules = self.recover_timers(now.wall)?;
         if !self.is_log {
             let stale_from =
                 self.sources.recover(&self.files, &mut self.effects, &self.config, &self.totals)?;
@@ -385,12 +385,12 @@ impl FileStore {
         }
 
         self.files.remove_leftovers(&self.blocks, entries);
-        self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+        self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
         Ok(())
     }
 
     /// Releases the caches and file handles of a freshly opened store, and arms its timers.
-    fn rest(&mut self, now: Timestamp) {
+    fn rest(&mut self, now: Now) {
         let last = self.blocks.len().saturating_sub(1);
         // If the memory budget is tight, unload the last block too. Startup opens all stores before
         // any stream runs, and an eviction round reaches only the stores of running streams.
@@ -408,7 +408,7 @@ impl FileStore {
         self.cache.count(&self.blocks);
 
         self.expiry.disarm();
-        self.expiry.arm_after_open(&self.config, &self.totals, now);
+        self.expiry.arm_after_open(&self.config, &self.totals, now.wall);
 
         // The caller gets the total usage, not the individual changes made during recovery.
         self.effects.retain(|effect| {

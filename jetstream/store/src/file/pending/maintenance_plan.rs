@@ -1,5 +1,6 @@
 //! The work that waits for a store's maintenance.
 
+use jetstream_util::time::Instant;
 use std::collections::BTreeSet;
 
 use crate::error::StoreResult;
@@ -14,7 +15,6 @@ use crate::file::format::files::disk_error;
 use crate::file::summary::summaries::Summaries;
 use crate::file::summary::suspect_blocks::SuspectBlocks;
 use jetstream_disk::{Journal, remove_dir_if_exists, remove_file_if_exists};
-use jetstream_util::clock::ClockStep;
 
 /// Purged files removed per maintenance pass.
 const TRASH_BATCH: usize = 64;
@@ -49,7 +49,7 @@ pub(in crate::file) struct Maintenance {
     pub next_key: Option<NextKey>,
     pub summaries: Summaries,
     pub suspects: SuspectBlocks,
-    pub(in crate::file) index_deadline: Option<i64>,
+    pub(in crate::file) index_deadline: Option<Instant>,
 }
 
 impl Maintenance {
@@ -74,12 +74,6 @@ impl Maintenance {
         self.next_key = None;
         self.emptied = false;
         self.next_block_index = last.saturating_add(1);
-    }
-
-    /// Shifts the deadline after a step of the wall clock.
-    pub(in crate::file) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(&mut self.index_deadline);
-        self.summaries.clock_stepped(step);
     }
 
     pub(in crate::file) fn has_work(&self) -> bool {

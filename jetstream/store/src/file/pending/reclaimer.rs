@@ -11,22 +11,23 @@
 //! * No block with a pinned tombstone is dropped, and no unread block is rewritten.
 //! * A rewrite frees at least half as many bytes as it writes.
 
+use jetstream_util::time::Instant;
+use std::time::Duration;
 use std::collections::BTreeMap;
 
 use crate::file::block::Block;
 use crate::file::contents::block_list::BlockList;
 use crate::file::contents::block_size::{BlockSize, MIN_BLOCK_SIZE};
 use crate::file::format::record::EMPTY_RECORD_LEN;
-use jetstream_util::clock::ClockStep;
 
 const TOMBSTONE_BYTES: u64 = EMPTY_RECORD_LEN as u64;
 /// This many reclaimable bytes are freed without waiting for the periodic pass.
 pub(in crate::file) const URGENT_BYTES: u64 = 1 << 20;
 /// The pause after a pass. Most blocks of a busy queue become empty during the pause, and then need
 /// no rewrite.
-const PAUSE_NANOS: i64 = 1_000_000_000;
+const PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a pass that has failed, for example for lack of disk space.
-const RETRY_NANOS: i64 = 10 * PAUSE_NANOS;
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Which blocks a pass rewrites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +65,7 @@ pub(in crate::file) struct Reclaimer {
     /// The ledgers by block number. A block without an entry has the default ledger.
     ledgers: BTreeMap<u32, Ledger>,
     wanted: Option<Scope>,
-    paused_until: Option<i64>,
+    paused_until: Option<Instant>,
     /// The last block for which the current pass has failed.
     failed_through: Option<u32>,
     /// The bytes of the blocks dropped since the last pass.
@@ -191,7 +192,7 @@ impl Reclaimer {
     }
 
     /// When the requested pass is due, and its scope.
-    pub(in crate::file) fn next_pass(&self, now: i64) -> Option<(i64, Scope)> {
+    pub(in crate::file) fn next_pass(&self, now: Instant) -> Option<(Instant, Scope)> {
         Some((self.paused_until.unwrap_or(now), self.wanted?))
     }
 
@@ -206,24 +207,19 @@ impl Reclaimer {
     }
 
     /// Records that a pass has ended. The pass is repeated if it has skipped a block.
-    pub(in crate::file) fn end_pass(&mut self, now: i64) {
+    pub(in crate::file) fn end_pass(&mut self, now: Instant) {
         if self.failed_through.is_some() {
             return self.postpone_pass(now);
         }
         self.wanted = None;
         self.dropped_bytes = 0;
-        self.paused_until = Some(now.saturating_add(PAUSE_NANOS));
+        self.paused_until = Some(now.saturating_add(PAUSE));
     }
 
     /// Records a pass that has failed, and is to be repeated.
-    pub(in crate::file) fn postpone_pass(&mut self, now: i64) {
+    pub(in crate::file) fn postpone_pass(&mut self, now: Instant) {
         self.failed_through = None;
-        self.paused_until = Some(now.saturating_add(RETRY_NANOS));
-    }
-
-    /// Shifts the pause after a step of the wall clock.
-    pub(in crate::file) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(&mut self.paused_until);
+        self.paused_until = Some(now.saturating_add(RETRY_INTERVAL));
     }
 
     /// Panics unless the sums agree with the pins, and only blocks that exist have a ledger.
@@ -272,7 +268,7 @@ impl Reclaimer {
         &mut self,
         blocks: &BlockList,
         block_size: &BlockSize,
-        now: i64,
+        now: Instant,
     ) {
         if self.is_last_worth_closing(blocks, block_size, now)
             || self.next_to_compact(blocks, 0, Scope::All).is_some()
@@ -286,7 +282,7 @@ impl Reclaimer {
         &self,
         blocks: &BlockList,
         block_size: &BlockSize,
-        now: i64,
+        now: Instant,
     ) -> bool {
         let tolerated =
             if block_size.has_oversized_block(blocks, now) { MIN_BLOCK_SIZE } else { URGENT_BYTES };

@@ -20,7 +20,7 @@ use jetstream_api::ttl;
 use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_disk::DiskJob;
 use jetstream_util::clock::ClockStep;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Timestamp};
 
 /// Expiry does not run more often than this.
 const MIN_INTERVAL: i64 = 250_000_000;
@@ -33,7 +33,7 @@ const MAX_SAVED_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy)]
 struct Proposal {
-    at: i64,
+    at: Instant,
     last_of_subject: bool,
 }
 
@@ -219,7 +219,6 @@ impl Expiry {
         step.hasten(&mut deadline);
         self.deadline = deadline.map(Timestamp::nanos);
         self.age.clock_stepped(step);
-        step.shift_nanos(self.proposed.values_mut().map(|(_, proposal)| &mut proposal.at));
         if let Some(schedules) = &mut self.schedules {
             schedules.clock_stepped(step);
         }
@@ -270,7 +269,7 @@ impl Expiry {
         subjects: &Subjects,
         effects: &mut Effects,
         message: &StoredMessage,
-        now: Timestamp,
+        now: Instant,
     ) -> bool {
         let seq = message.sequence().get();
         let subject = message.subject();
@@ -278,18 +277,18 @@ impl Expiry {
         let pending = self.proposed_of_subject.get(subject).copied().unwrap_or(0);
         let last = match self.proposed.get_mut(&seq) {
             Some((_, proposal)) => {
-                if now.nanos() - proposal.at < PROPOSAL_INTERVAL {
+                if now.saturating_since(proposal.at) < crate::markers::PROPOSAL_INTERVAL {
                     return false;
                 }
                 if proposal.last_of_subject && held > pending {
                     proposal.last_of_subject = false;
                 }
-                proposal.at = now.nanos();
+                proposal.at = now;
                 proposal.last_of_subject
             }
             None => {
                 let last = held.saturating_sub(pending) == 1;
-                let proposal = Proposal { at: now.nanos(), last_of_subject: last };
+                let proposal = Proposal { at: now, last_of_subject: last };
                 self.proposed.insert(seq, (subject.into(), proposal));
                 *self.proposed_of_subject.entry(subject.into()).or_default() += 1;
                 last

@@ -28,7 +28,7 @@ impl FileStore {
         let Some(block) = self.blocks.get_mut(position) else {
             return Err(StoreError::NoMessageBlock);
         };
-        self.cache.record_read(block, now);
+        self.cache.record_read(block, now.steady);
         if block.is_loaded() {
             return Ok(());
         }
@@ -37,7 +37,7 @@ impl FileStore {
         self.settle_purge()?;
         let block = &mut self.blocks[position];
         let load = self.cache.budget().begin_load(block.file().raw_len());
-        self.cache.record_miss(block, now);
+        self.cache.record_miss(block, now.steady);
         let path = self.files.paths().block(block.index());
         let content = match files::read_block(
             self.files.disk().as_ref(),
@@ -60,7 +60,7 @@ impl FileStore {
         let index = block.index();
         // Release the permission to load first, because handling corruption loads further blocks.
         drop(load);
-        self.cache.arm(now);
+        self.cache.arm(now.steady);
         match damage {
             None => {}
             Some(missing) if missing.sequences.is_empty() => {
@@ -75,7 +75,7 @@ impl FileStore {
                 }
             }
         }
-        self.cache.shrink(&mut self.blocks, position, now);
+        self.cache.shrink(&mut self.blocks, position, now.steady);
         Ok(())
     }
 
@@ -103,10 +103,10 @@ impl FileStore {
 
             let block = &mut self.blocks[position];
             block.cached_mut().keep_table(table, summary.into_marks());
-            self.cache.arm(self.now);
-            self.cache.shrink(&mut self.blocks, position, self.now);
+            self.cache.arm(self.now.steady);
+            self.cache.shrink(&mut self.blocks, position, self.now.steady);
         }
-        self.cache.record_read(&mut self.blocks[position], self.now);
+        self.cache.record_read(&mut self.blocks[position], self.now.steady);
         Ok(())
     }
 
@@ -124,13 +124,13 @@ impl FileStore {
             return Ok(());
         }
         if block.is_loaded() || block.cached().table().is_some() {
-            self.cache.record_read(block, self.now);
+            self.cache.record_read(block, self.now.steady);
             return Ok(());
         }
         // Removing a block's first message also needs the timestamp of the next message.
         let next = if block.first().seq == seq { block.next_live(seq + 1) } else { None };
         let mut needed = [Some(seq), next].into_iter().flatten();
-        if needed.all(|seq| self.cache.find(block.index(), seq, self.now).is_some()) {
+        if needed.all(|seq| self.cache.find(block.index(), seq, self.now.steady).is_some()) {
             return Ok(());
         }
 
@@ -150,7 +150,7 @@ impl FileStore {
         // different blocks keep evicting each other's tables.
         let block = &mut self.blocks[position];
         if !had_table && block.cached().table().is_some() {
-            self.cache.record_miss(block, self.now);
+            self.cache.record_miss(block, self.now.steady);
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl FileStore {
             && block.has_tail_from(seq)
             && let Ok(message) = read_live(block, seq)
         {
-            self.cache.record_read(block, self.now);
+            self.cache.record_read(block, self.now.steady);
             return Ok(message);
         }
 
@@ -313,7 +313,7 @@ impl FileStore {
             }
 
             let prepared = if is_in_tail {
-                self.cache.record_read(&mut self.blocks[position], self.now);
+                self.cache.record_read(&mut self.blocks[position], self.now.steady);
                 SearchPlan::Loaded
             } else {
                 self.prepare_search(position, filter, candidates.as_deref())?

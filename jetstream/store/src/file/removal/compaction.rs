@@ -5,6 +5,7 @@
 //! durable first: the messages that displaced the block's dead records, and the removal of the
 //! files that pinned the block's tombstones.
 
+use jetstream_util::time::Instant;
 use super::kept_records::KeptRecords;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
@@ -19,7 +20,7 @@ const MIN_BYTES_PER_BLOCK: u64 = 1 << 20;
 
 impl FileStore {
     /// Continues the requested compaction pass, if the pass is due.
-    pub(in crate::file) fn reclaim(&mut self, now: i64) -> StoreResult<()> {
+    pub(in crate::file) fn reclaim(&mut self, now: Instant) -> StoreResult<()> {
         let Some((_, scope)) = self.reclaimer.next_pass(now).filter(|(due, _)| *due <= now) else {
             return Ok(());
         };
@@ -52,7 +53,7 @@ impl FileStore {
         self.unlink_unneeded()?;
         let mut outcome = Ok(());
         if scope == Scope::All
-            && self.reclaimer.is_last_worth_closing(&self.blocks, &self.block_size, self.now)
+            && self.reclaimer.is_last_worth_closing(&self.blocks, &self.block_size, self.now.steady)
         {
             self.index.mark_stale();
             outcome = self.roll();

@@ -11,7 +11,7 @@ use crate::filter::SubjectFilter;
 use crate::schedules::Schedules;
 use crate::timewheel::TimeWheel;
 use jetstream_api::types::MessageTtl;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// The maximum number of messages that one pass removes or proposes to remove. The next pass
 /// follows immediately and handles the rest.
@@ -30,11 +30,11 @@ enum NextPass {
 
 impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
-    pub(in crate::file) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.expiry.is_pass_due(now) {
+    pub(in crate::file) fn run_timers(&mut self, now: Now) -> StoreResult<()> {
+        if self.expiry.is_pass_due(now.wall) {
             let expired = self.expire(now);
             if let Err(error) = expired {
-                self.expiry.set_next_pass(now.nanos().saturating_add(PROPOSAL_INTERVAL));
+                self.expiry.set_next_pass(now.wall.nanos().saturating_add(PROPOSAL_INTERVAL));
                 if self.failed.is_some()
                     || !matches!(error, StoreError::Io(_) | StoreError::ReadFailed(_))
                 {
@@ -45,7 +45,7 @@ impl FileStore {
             }
         }
         let fires = self.expiry.schedules().and_then(Schedules::next_deadline);
-        if fires.is_some_and(|due| due <= now) {
+        if fires.is_some_and(|due| due <= now.wall) {
             self.fire_schedules(now);
         }
         Ok(())
@@ -56,7 +56,7 @@ impl FileStore {
     /// budget of messages, and is decremented.
     fn expire_by_age(
         &mut self,
-        now: Timestamp,
+        now: Now,
         left: &mut usize,
     ) -> StoreResult<(Option<i64>, bool)> {
         let mut waiting = false;
@@ -64,7 +64,7 @@ impl FileStore {
             return Ok((None, false));
         }
 
-        let cutoff = now.nanos().saturating_sub(self.config.max_age);
+        let cutoff = now.wall.nanos().saturating_sub(self.config.max_age);
         let mut start = self.expiry.age_cursor();
         let mut is_at_cursor = true;
         while *left > 0
@@ -100,8 +100,8 @@ impl FileStore {
                 continue;
             }
 
-            let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
-            if self.expiry.leaves_to_stream(&self.config, expiry, now) {
+            let expiry = Timestamp::from_nanos(now.wall.nanos().saturating_add(age_left));
+            if self.expiry.leaves_to_stream(&self.config, expiry, now.wall) {
                 is_at_cursor = false;
                 waiting = true;
                 match self.read_message(seq, position) {
@@ -112,7 +112,7 @@ impl FileStore {
                             &self.subjects,
                             &mut self.effects,
                             &message,
-                            now,
+                            now.steady,
                         ))
                     }
                     Err(error) if error.is_io() => break,
@@ -208,43 +208,43 @@ impl FileStore {
 
     /// Removes the messages that expired while the store was closed, before any client can read
     /// them.
-    pub(in crate::file) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        match self.expiry.limited(&self.config, now) {
+    pub(in crate::file) fn expire_at_open(&mut self, now: Now) -> StoreResult<()> {
+        match self.expiry.limited(&self.config, now.wall) {
             Some(until) if self.expiry.removes_at_open(&self.config) => {
-                self.expire_by_age(until, &mut { usize::MAX }).map(drop)
+                self.expire_by_age(Now { wall: until, ..now }, &mut { usize::MAX }).map(drop)
             }
             _ => Ok(()),
         }
     }
 
     /// Runs one expiry pass, for `max_age` and for per-message TTLs.
-    pub(in crate::file) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(in crate::file) fn expire(&mut self, now: Now) -> StoreResult<()> {
         self.expiry.disarm();
-        let until = self.expiry.limited(&self.config, now);
+        let until = self.expiry.limited(&self.config, now.wall);
         let mut next = match until {
-            Some(until) => self.expire_until(until)?,
+            Some(until) => self.expire_until(Now { wall: until, ..now })?,
             None => NextPass::After(None),
         };
-        if until != Some(now) && matches!(next, NextPass::After(_)) {
+        if until != Some(now.wall) && matches!(next, NextPass::After(_)) {
             next = NextPass::After(i64::try_from(LIMITED_INTERVAL.as_nanos()).ok());
         }
 
         match next {
-            NextPass::Now => self.expiry.set_next_pass(now.nanos()),
-            NextPass::After(oldest) => self.expiry.arm(&self.config, now, oldest),
+            NextPass::Now => self.expiry.set_next_pass(now.wall.nanos()),
+            NextPass::After(oldest) => self.expiry.arm(&self.config, now.wall, oldest),
             NextPass::Never => self.expiry.disarm(),
         }
         Ok(())
     }
 
     /// Expires the messages that are due by `now`, which may be earlier than the clock.
-    fn expire_until(&mut self, now: Timestamp) -> StoreResult<NextPass> {
+    fn expire_until(&mut self, now: Now) -> StoreResult<NextPass> {
         self.expiry.forget_proposals_of_absent(&self.blocks);
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
-        waiting |= self.expiry.end_age_pass(&mut self.effects, left > 0, now);
+        waiting |= self.expiry.end_age_pass(&mut self.effects, left > 0, now.wall);
 
-        let due = self.expiry.due_ttls(&self.config, &mut self.effects, self.totals.last.seq, now);
+        let due = self.expiry.due_ttls(&self.config, &mut self.effects, self.totals.last.seq, now.wall);
         for (seq, expiry) in due {
             if left == 0 {
                 break;
@@ -254,7 +254,7 @@ impl FileStore {
                 continue;
             };
 
-            if !self.expiry.leaves_to_stream(&self.config, expiry, now) {
+            if !self.expiry.leaves_to_stream(&self.config, expiry, now.wall) {
                 self.remove_message(seq)?;
                 self.expiry.remove_ttl(seq, expiry);
                 left -= 1;
@@ -268,7 +268,7 @@ impl FileStore {
                     &self.subjects,
                     &mut self.effects,
                     &message,
-                    now,
+                    now.steady,
                 ));
             }
         }
@@ -288,7 +288,7 @@ impl FileStore {
     }
 
     /// Starts or stops the timers, as the configuration requires.
-    pub(in crate::file) fn adopt_timers(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(in crate::file) fn adopt_timers(&mut self, now: Now) -> StoreResult<()> {
         if self.config.allow_msg_ttl {
             self.track_ttls()?;
         } else {
@@ -297,7 +297,7 @@ impl FileStore {
         if !self.config.allow_msg_schedules {
             self.expiry.replace_schedules(None);
         } else if self.expiry.schedules().is_none() {
-            self.replay_schedules(Schedules::new(), 0, Some(now), now)?;
+            self.replay_schedules(Schedules::new(), 0, Some(now.wall), now.wall)?;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ use crate::{PurgeRequest, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_disk::{DiskJob, remove_dir_if_exists, write_new};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 /// A purge of more than this many messages from the start of a stream drops whole blocks. Dropping
 /// blocks needs no tombstones, for which a full disk would have no space.
@@ -191,7 +191,7 @@ impl FileStore {
         let before = self.totals.bytes;
         let messages = self.remove_requested(request)?;
         if before.saturating_sub(self.totals.bytes) >= URGENT_BYTES {
-            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
         }
         Ok(messages)
     }
@@ -604,7 +604,7 @@ impl FileStore {
     }
 
     /// Removes everything above `seq`, which becomes the last sequence.
-    pub(in crate::file) fn truncate_to(&mut self, seq: u64, now: Timestamp) -> StoreResult<()> {
+    pub(in crate::file) fn truncate_to(&mut self, seq: u64, now: Now) -> StoreResult<()> {
         self.writable()?;
         self.settle_sync()?;
         self.lost.give_up(&self.files, &mut self.effects, seq.saturating_add(1), u64::MAX);
@@ -901,7 +901,7 @@ impl FileStore {
     }
 
     /// Removes everything and forgets the sequences: numbering starts again.
-    fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn reset(&mut self, now: Now) -> StoreResult<()> {
         // Remove all summaries first. A crash during the reset may leave any block as the last
         // block, even a dropped block, and the last block must have no summary.
         let numbers = self
@@ -943,10 +943,10 @@ impl FileStore {
         self.totals = Totals::default();
         self.totals.last.timestamp = 0;
         self.roll()?;
-        self.totals.last.timestamp = now.nanos();
+        self.totals.last.timestamp = now.wall.nanos();
         self.totals.first = Mark::default();
         if let Some(block) = self.blocks.back_mut() {
-            block.empty_at(Mark { timestamp: now.nanos(), ..block.last() });
+            block.empty_at(Mark { timestamp: now.wall.nanos(), ..block.last() });
         }
 
         self.sync_now()?;

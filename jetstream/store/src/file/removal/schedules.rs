@@ -15,13 +15,13 @@ use crate::file::format::scan::each_record;
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::schedules::{ScheduleSource, Schedules, ends_schedule};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Now, Timestamp};
 
 impl FileStore {
     /// Asks the stream to publish the scheduled messages that are due.
-    pub(super) fn fire_schedules(&mut self, now: Timestamp) {
+    pub(super) fn fire_schedules(&mut self, now: Now) {
         let Some(mut schedules) = self.expiry.replace_schedules(None) else { return };
-        let messages = schedules.fire(now, &mut StoreSource(self));
+        let messages = schedules.fire(now.wall, &mut StoreSource(self));
         self.expiry.replace_schedules(Some(schedules));
         for message in messages {
             self.effects.push_back(message.into_effect(self.totals.last.seq.into()));

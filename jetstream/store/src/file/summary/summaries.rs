@@ -10,6 +10,8 @@
 //! * The file name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules,
 //!   and remove such files when they open a stream.
 
+use jetstream_util::time::Instant;
+use std::time::Duration;
 use std::collections::BTreeSet;
 use std::io;
 
@@ -33,11 +35,10 @@ use crate::file::format::files::{SUMMARY_SUFFIX, numbers_of, read_block_into};
 use crate::file::format::record::trailing_checksum;
 use jetstream_api::config::StreamConfig;
 use jetstream_disk::{DirEntry, if_exists, write_new};
-use jetstream_util::clock::ClockStep;
 
 /// The pause after each block of the backlog. During the pause, clients can use the disk and the
 /// store.
-const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
+const BACKLOG_PAUSE: Duration = Duration::from_millis(100);
 
 /// The pause between blocks of the backlog. The pause starts at the next tick, because a store has
 /// no clock and cannot tell when its work on a block has ended. If the pause started together with
@@ -47,7 +48,7 @@ enum BacklogPause {
     #[default]
     None,
     FromNextTick,
-    Until(i64),
+    Until(Instant),
 }
 
 /// Tracks which blocks have a summary file and which blocks still need one. The module
@@ -152,13 +153,6 @@ impl Summaries {
         *self = Summaries::new(self.min_blocks);
     }
 
-    /// Shifts the pause after a step of the wall clock.
-    pub(in crate::file) fn clock_stepped(&mut self, step: ClockStep) {
-        if let BacklogPause::Until(end) = &mut self.backlog_pause {
-            step.shift_nanos([end]);
-        }
-    }
-
     /// Records which summary files a listing of the message directory contains. Returns the numbers
     /// of the block files.
     pub(in crate::file) fn record_listing(&mut self, entries: &[DirEntry]) -> Vec<u32> {
@@ -184,8 +178,8 @@ impl Summaries {
         syncs: &SyncOrder,
         index: &IndexState,
         compress: &BTreeSet<u32>,
-        now: i64,
-    ) -> Option<(i64, usize)> {
+        now: Instant,
+    ) -> Option<(Instant, usize)> {
         if blocks.len() < self.min_blocks {
             return None;
         }
@@ -268,9 +262,9 @@ impl Summaries {
     }
 
     /// Begins the pause that the previous tick has requested, if any.
-    pub(in crate::file) fn start_tick(&mut self, now: i64) {
+    pub(in crate::file) fn start_tick(&mut self, now: Instant) {
         if matches!(self.backlog_pause, BacklogPause::FromNextTick) {
-            self.backlog_pause = BacklogPause::Until(now.saturating_add(BACKLOG_PAUSE_NANOS));
+            self.backlog_pause = BacklogPause::Until(now.saturating_add(BACKLOG_PAUSE));
         }
     }
 

@@ -72,7 +72,7 @@ fn compacting_most_of_a_large_compressed_block_keeps_its_remaining_messages() {
             for number in 1..=50 {
                 let mut payload = vec![0; 64 << 10];
                 random.fill(&mut payload);
-                let now = Timestamp::from_nanos(rig.now + number);
+                let now = Now::from_wall(Timestamp::from_nanos(rig.now + number));
                 let message =
                     NewMessage { subject: b"zzz", payload: &payload, ..NewMessage::default() };
                 rig.store().store_message(message, now).unwrap();
@@ -550,7 +550,7 @@ fn a_block_full_of_tombstones_that_are_still_needed_is_not_compacted_repeatedly(
     );
     let store = rig.store();
     store.reclaimer.look_for_garbage(&store.blocks, &store.block_size, store.now);
-    assert_eq!(rig.store().reclaimer.next_pass(0), None, "it would only be written again");
+    assert_eq!(rig.store().reclaimer.next_pass(Instant::EARLIEST), None, "it would only be written again");
     assert_recovers(&mut rig);
 }
 

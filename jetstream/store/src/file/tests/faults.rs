@@ -162,7 +162,7 @@ fn store_reopens_without_loss_after_a_failure_of_any_single_disk_call() {
 /// removed.
 #[test]
 fn a_removal_that_fails_at_any_disk_call_leaves_the_totals_correct() {
-    type Removal = fn(&mut FileStore, Timestamp) -> bool;
+    type Removal = fn(&mut FileStore, Now) -> bool;
     let removals: [(&str, Removal); 6] = [
         ("reset", |store, now| store.truncate(seq(0), now).is_ok()),
         ("truncate", |store, now| store.truncate(seq(9), now).is_ok()),

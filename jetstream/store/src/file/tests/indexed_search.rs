@@ -396,11 +396,11 @@ fn indexing_pauses_between_blocks_even_on_a_slow_disk() {
 
     for written in 1..=3 {
         rig.tick_after(0.11);
-        assert!(rig.store().next_deadline().unwrap() <= rig.time());
+        assert!(rig.deadline().unwrap() <= rig.now);
         // Simulate a slow disk, on which the previous tick took a second.
         rig.tick_after(1.0);
         assert_eq!(rig.files(SUMMARY_SUFFIX).len(), written);
-        assert_eq!(rig.store().next_deadline().unwrap().nanos(), rig.now + 100_000_000);
+        assert_eq!(rig.deadline().unwrap(), rig.now + 100_000_000);
     }
 }
 

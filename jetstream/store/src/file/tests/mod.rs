@@ -231,7 +231,7 @@ impl Rig {
             assert!(!journal.recover(|| Ok(())).map_err(failed)?.is_damaged);
             journal.open();
         }
-        let store = FileStore::open(options, self.config.clone(), Timestamp::from_nanos(self.now))?;
+        let store = FileStore::open(options, self.config.clone(), self.time())?;
         self.store = Some(store);
         self.opened = self.effects();
         self.store().check_invariants();
@@ -246,8 +246,14 @@ impl Rig {
         self.store.as_mut().unwrap()
     }
 
-    pub(super) fn time(&self) -> Timestamp {
-        Timestamp::from_nanos(self.now)
+    pub(super) fn time(&self) -> Now {
+        Now::from_wall(Timestamp::from_nanos(self.now))
+    }
+
+    /// The store's next deadline, in the nanoseconds of `now`.
+    pub(super) fn deadline(&mut self) -> Option<i64> {
+        let now = self.time();
+        self.store().next_deadline(now).map(|due| now.timestamp_of(due).nanos())
     }
 
     /// Advances the clock by `seconds`.

@@ -199,7 +199,7 @@ fn messages_missing_only_on_this_replica_are_restored_durably() {
 
         rig.store().mark_missing(&state);
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
-        let timestamp = rig.time();
+        let timestamp = rig.time().wall;
         let all: Vec<_> =
             (1..=9).map(|it| RestoredMessage { sequence: seq(it), timestamp, message }).collect();
         assert_eq!(rig.store().restore(&all), Ok(removed.len() as u64));

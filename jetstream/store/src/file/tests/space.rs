@@ -10,11 +10,11 @@ impl Rig {
     fn run_for(&mut self, seconds: i64) -> StoreResult<()> {
         let end = self.now + seconds * 1_000_000_000;
         for _ in 0..1_000 {
-            let Some(due) = self.store().next_deadline().filter(|due| due.nanos() <= end) else {
+            let Some(due) = self.deadline().filter(|due| *due <= end) else {
                 self.now = end;
                 return Ok(());
             };
-            self.now = self.now.max(due.nanos());
+            self.now = self.now.max(due);
             let now = self.time();
             self.store().tick(now)?;
             self.store().check_invariants();
@@ -32,7 +32,7 @@ impl Rig {
     /// `docs/internals/storage.md`.
     pub(super) fn assert_bounded_at_rest(&mut self, context: &str) {
         self.run_for(600).unwrap();
-        assert_eq!(self.store().next_deadline(), None, "{context}");
+        assert_eq!(self.deadline(), None, "{context}");
         assert!(!self.disk.exists(&Rig::dir().join("__msgs__")), "{context}");
 
         let StreamState { messages, bytes, .. } = self.store().fast_state();

@@ -192,7 +192,7 @@ fn a_block_is_summarised_from_memory_once_its_sync_has_ended() {
 
     job.run().unwrap();
     rig.store().end_sync().unwrap();
-    assert_eq!(rig.store().next_deadline(), Some(rig.time()));
+    assert_eq!(rig.deadline(), Some(rig.now));
     assert_eq!(rig.bytes_read_by(|rig| rig.tick_after(0.0)), 0);
     assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 10);
 }
@@ -216,7 +216,7 @@ fn blocks_without_summaries_get_them_gradually_after_the_first_write_to_the_stre
 #[test]
 #[ignore = "long"]
 fn a_crash_during_an_erase_compaction_truncation_or_purge_leaves_no_wrong_summary() {
-    type Change = fn(&mut FileStore, Timestamp) -> StoreResult<()>;
+    type Change = fn(&mut FileStore, Now) -> StoreResult<()>;
     let changes: [(&str, Change); 6] = [
         ("erase", |store, _| store.erase(seq(7), &mut TestRandom(1)).map(drop)),
         ("erase in place", |store, _| store.erase_records(&[7].into(), &mut NoFiller).map(drop)),
@@ -639,8 +639,8 @@ fn summaries_are_removed_when_the_disk_is_nearly_full() {
     // Other streams fill the disk while this store is idle.
     rig.maintenance();
     rig.disk.set_capacity(Some(100 << 20));
-    let due = rig.store().next_deadline().expect("a check of the free space");
-    rig.store().tick(due).unwrap();
+    let due = rig.deadline().expect("a check of the free space");
+    rig.store().tick(Now::from_wall(Timestamp::from_nanos(due))).unwrap();
     assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 0);
 
     rig.kill_after_sync();

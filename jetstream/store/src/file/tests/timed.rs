@@ -11,8 +11,8 @@ fn messages_expire_by_age_at_the_reported_deadline() {
     rig.put_many("foo", 10);
     rig.wait(5.0);
     rig.put_many("foo", 10);
-    let due = rig.store().next_deadline().unwrap();
-    assert!(due.nanos() <= rig.now + 10 * SECOND);
+    let due = rig.deadline().unwrap();
+    assert!(due <= rig.now + 10 * SECOND);
     rig.tick_after(4.0);
     assert_eq!(rig.shape(), (20, 1, 20));
     rig.tick_after(1.5);

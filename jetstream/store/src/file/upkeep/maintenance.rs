@@ -10,7 +10,7 @@ use crate::file::FileStore;
 use crate::file::block::Block;
 use crate::file::format::compression;
 use crate::file::format::files::{disk_error, replace_block};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Instant;
 
 /// How often the index file is written while the stream changes.
 const INDEX_INTERVAL: Duration = Duration::from_secs(120);
@@ -22,12 +22,9 @@ const MAX_BURIED: u64 = 100_000;
 /// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
 
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
-}
 
 impl FileStore {
-    pub(in crate::file) fn maintenance_deadline(&self) -> Option<i64> {
+    pub(in crate::file) fn maintenance_deadline(&self) -> Option<Instant> {
         if self.closed || self.failed.is_some() {
             return None;
         }
@@ -35,18 +32,18 @@ impl FileStore {
             || self.wanted_key().is_some()
             || !self.maintenance.suspects.is_empty()
         {
-            return Some(self.now);
+            return Some(self.now.steady);
         }
         let index = if self.index.is_stale() {
-            Some(self.maintenance.index_deadline.unwrap_or(self.now))
+            Some(self.maintenance.index_deadline.unwrap_or(self.now.steady))
         } else {
             None
         };
-        let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
+        let pass = self.reclaimer.next_pass(self.now.steady).map(|(due, _)| due);
         let summary = self
             .maintenance
             .summaries
-            .next_due(&self.blocks, &self.syncs, &self.index, &self.maintenance.compress, self.now)
+            .next_due(&self.blocks, &self.syncs, &self.index, &self.maintenance.compress, self.now.steady)
             .map(|(due, _)| due);
         [self.cache.deadline(), index, pass, summary, self.next_room_check()]
             .into_iter()
@@ -56,15 +53,14 @@ impl FileStore {
 
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones the
     /// maintenance, because the old files are intact.
-    pub(in crate::file) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(in crate::file) fn run_maintenance(&mut self, now: Instant) -> StoreResult<()> {
         match self.maintain_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
             done => done,
         }
     }
 
-    fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
-        let now = now.nanos();
+    fn maintain_files(&mut self, now: Instant) -> StoreResult<()> {
         let is_leaving =
             |last: &Block| last.cached().loaded().is_some() && self.cache.has_expired(last, now);
         if self.blocks.back().is_some_and(is_leaving) {
@@ -97,7 +93,7 @@ impl FileStore {
 
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
             // This comes before writing the index file, because a rewrite removes the index file.
-            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+            self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
             if self.files.has_free_bytes(ROOM_TO_WRITE) {
                 self.maintenance.summaries.retry();
             }
@@ -117,11 +113,11 @@ impl FileStore {
             match self.maintenance.index_deadline {
                 None => {
                     self.maintenance.index_deadline =
-                        Some(now.saturating_add(nanos(INDEX_INTERVAL)))
+                        Some(now.saturating_add(INDEX_INTERVAL))
                 }
                 Some(due) if due <= now => {
                     self.maintenance.index_deadline =
-                        Some(now.saturating_add(nanos(INDEX_INTERVAL)));
+                        Some(now.saturating_add(INDEX_INTERVAL));
                     while let Some(index) = self.maintenance.erase.first().copied() {
                         if let Some(position) = self.blocks.position_of_block(index) {
                             self.rewrite_live(position)?;
@@ -130,7 +126,7 @@ impl FileStore {
                     }
                     self.write_index_if_small()?;
                     // The tombstones that were written for the index may make a rewrite worthwhile.
-                    self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now);
+                    self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
                 }
                 Some(_) => {}
             }

@@ -16,7 +16,6 @@ use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::format::scan::each_record;
 use crate::{NewMessage, RestoredMessage, ScrubProgress, StoreEffect};
 use jetstream_api::types::StreamSequence;
-use jetstream_util::time::Timestamp;
 
 impl FileStore {
     /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.
@@ -173,7 +172,7 @@ impl FileStore {
                 info.last = LAST_BLOCK_IS_BOUND;
             }
 
-            let now = Timestamp::from_nanos(self.now);
+            let now = self.now.wall;
             self.expiry.track(seq, *timestamp, message, &self.config, now);
             if let Some(schedules) = self.expiry.schedules_mut() {
                 schedules.on_restored(seq, subject, header, *timestamp, now);

@@ -1,6 +1,8 @@
 //! When a store loads, writes and removes the summaries of its blocks. The `summaries` module has
 //! the rules and the state.
 
+use jetstream_util::time::Instant;
+use std::time::Duration;
 use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::pending::maintenance_plan::Maintenance;
@@ -16,7 +18,7 @@ const ROOM_TO_KEEP: u64 = 128 << 20;
 /// being written again immediately.
 pub(super) const ROOM_TO_WRITE: u64 = ROOM_TO_KEEP + (64 << 20);
 /// How often an idle store checks the free disk space, which other streams may use up.
-const ROOM_CHECK_NANOS: i64 = 10_000_000_000;
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The summary of a smaller block is not removed for lack of disk space, because removing it frees
 /// too little.
 const MIN_YIELDING_BLOCK_BYTES: u64 = 1 << 20;
@@ -49,11 +51,11 @@ impl FileStore {
 
     /// Returns the deadline for the next call of [`FileStore::yield_summaries`], if the store has
     /// summaries that could be removed.
-    pub(super) fn next_room_check(&self) -> Option<i64> {
+    pub(super) fn next_room_check(&self) -> Option<Instant> {
         let can_yield = !self.is_log
             && self.block_size.get() >= MIN_YIELDING_BLOCK_BYTES
             && self.maintenance.summaries.has_any();
-        can_yield.then(|| self.now.saturating_add(ROOM_CHECK_NANOS))
+        can_yield.then(|| self.now.steady.saturating_add(ROOM_CHECK_INTERVAL))
     }
 
     /// Removes the oldest summaries while the disk is nearly full. No storage limit counts
@@ -86,7 +88,7 @@ impl FileStore {
 
     /// Writes the summaries that are due. The next recovery scans any block that gets no summary.
     pub(super) fn write_summaries(&mut self) {
-        self.maintenance.summaries.start_tick(self.now);
+        self.maintenance.summaries.start_tick(self.now.steady);
 
         let mut buffer = Vec::new();
         for _ in 0..BLOCKS_PER_TICK {
@@ -98,9 +100,9 @@ impl FileStore {
                     &self.syncs,
                     &self.index,
                     &self.maintenance.compress,
-                    self.now,
+                    self.now.steady,
                 )
-                .filter(|(due, _)| *due <= self.now);
+                .filter(|(due, _)| *due <= self.now.steady);
             if self.failed.is_some() {
                 return;
             }

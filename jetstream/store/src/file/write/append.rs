@@ -4,6 +4,7 @@
 //! writes, at the latest when [`FLUSH_THRESHOLD`] bytes are pending. The `sync` module makes the
 //! records durable.
 
+use std::time::Duration;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::Block;
@@ -20,7 +21,7 @@ const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
 /// If the clock is set back by more than this, a new block is started.
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 /// How often a store that is being written checks that its open file has not been unlinked.
-const LINK_CHECK_NANOS: u64 = 1_000_000_000;
+const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Which block takes a record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -115,7 +116,7 @@ impl FileStore {
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
         if !self.last_block_takes(len) {
             self.roll()?;
-            self.block_size.adapt(&self.blocks, self.now);
+            self.block_size.adapt(&self.blocks, self.now.steady);
         }
         Ok(())
     }
@@ -184,7 +185,7 @@ impl FileStore {
         self.blocks.push_back(block);
         // Keep as many recent blocks loaded as fit, for readers that follow the writer.
         let last = self.blocks.len() - 1;
-        self.cache.shrink(&mut self.blocks, last, self.now);
+        self.cache.shrink(&mut self.blocks, last, self.now.steady);
         self.syncs.add_block(index);
         self.maintenance.next_block_index = index.saturating_add(1);
         self.keep_room_for_tombstones(0);
@@ -255,7 +256,7 @@ impl FileStore {
         self.check_linked()?;
 
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
-        self.cache.record_write(block, self.now);
+        self.cache.record_write(block, self.now.steady);
         let path = self.files.paths().block(block.index());
         let mut written = block.write_pending(self.files.disk().as_ref(), &path);
         if written.as_ref().is_err_and(is_full) && !makes_room {
@@ -280,10 +281,10 @@ impl FileStore {
     /// Fails the store if another process has deleted its last block. Without this check, writes
     /// and syncs of the open file would continue to succeed.
     fn check_linked(&mut self) -> StoreResult<()> {
-        if self.now.abs_diff(self.link_checked_at) < LINK_CHECK_NANOS {
+        if self.now.steady.saturating_since(self.link_checked_at) < LINK_CHECK_INTERVAL {
             return Ok(());
         }
-        self.link_checked_at = self.now;
+        self.link_checked_at = self.now.steady;
 
         let is_unlinked = |block: &&Block| block.file().handle().is_some_and(|it| it.is_unlinked());
         let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };

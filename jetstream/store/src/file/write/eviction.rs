@@ -26,6 +26,6 @@ impl FileStore {
             // the error.
             let _ = self.write_last(false);
         }
-        self.cache.release(&mut self.blocks, keep, allowance, self.now);
+        self.cache.release(&mut self.blocks, keep, allowance, self.now.steady);
     }
 }

@@ -6,6 +6,7 @@
 //! durable. The purge unlinks the oldest files first, and never unlinks the only record of the last
 //! durable sequence, so a crash leaves merely a partial purge.
 
+use std::time::Duration;
 use std::collections::BTreeSet;
 use std::io;
 
@@ -25,7 +26,7 @@ use jetstream_disk::OpenMode;
 /// While the disk has ample free space, the store checks the free space again after this many bytes
 /// or nanoseconds.
 const UNASKED_BYTES: u64 = 1 << 20;
-const UNASKED_NANOS: i64 = 1_000_000_000;
+const UNASKED_TIME: Duration = Duration::from_secs(1);
 /// With less free space than this, the first record of a new block may not fit on the disk.
 pub(in crate::file) const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
 /// The space that is reserved for tombstones after each message.
@@ -49,7 +50,7 @@ impl FileStore {
     /// not enough space.
     #[inline]
     pub(in crate::file) fn find_room(&mut self, len: u64) -> StoreResult<()> {
-        if len <= self.room.bytes && self.now < self.room.until {
+        if len <= self.room.bytes && self.now.steady < self.room.until {
             self.room.bytes -= len;
             return Ok(());
         }
@@ -58,7 +59,7 @@ impl FileStore {
 
     pub(in crate::file) fn look_for_room(&mut self, len: u64) -> StoreResult<()> {
         if self.files.has_ample_room() {
-            let until = self.now.saturating_add(UNASKED_NANOS);
+            let until = self.now.steady.saturating_add(UNASKED_TIME);
             let packs = self.keep_room_for_tombstones(len);
             let bytes = if packs { UNASKED_BYTES_OF_PACKED } else { UNASKED_BYTES };
             self.room = SpaceReserve { bytes, until };

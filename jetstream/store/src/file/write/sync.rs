@@ -101,7 +101,7 @@ impl FileStore {
             self.blocks.iter_mut().for_each(|block| block.file_mut().close());
         }
         // Files kept open for the sync are closed once they are idle.
-        self.cache.arm(self.now);
+        self.cache.arm(self.now.steady);
         self.syncs.finish(&mut self.index);
         Ok(())
     }
