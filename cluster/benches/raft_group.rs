@@ -24,7 +24,7 @@ use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
 use jetstream_store::RandomSource;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 /// The same allocator as in the server.
 #[cfg(target_os = "linux")]
@@ -201,8 +201,8 @@ impl Groups {
         self.carry_out((group, member), now, effects)
     }
 
-    fn timestamp(&self) -> Timestamp {
-        Timestamp::from_seconds(1_700_000_000).saturating_add(self.began.elapsed())
+    fn timestamp(&self) -> Now {
+        Now::from_seconds(1_700_000_000).saturating_add(self.began.elapsed())
     }
 
     fn step(&mut self, at: Address, input: Input, now: Duration) -> Outcome<()> {

@@ -23,7 +23,7 @@ use jetstream_api::metadata::Metadata;
 use jetstream_disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::keys::Secrets;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -71,8 +71,8 @@ fn open(disk: &SharedDisk, dir: &Path, group: usize, began: Instant) -> Outcome<
     Ok(Group { log: GroupLog::open(options, now(began))?.0, last: Position::START, term: Term(0) })
 }
 
-fn now(began: Instant) -> Timestamp {
-    Timestamp::from_seconds(1_700_000_000).saturating_add(began.elapsed())
+fn now(began: Instant) -> Now {
+    Now::from_seconds(1_700_000_000).saturating_add(began.elapsed())
 }
 
 /// A stand-in for a group's engine, with only the state that the log needs.
@@ -273,7 +273,7 @@ fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
         while let Some(mut job) = next.and_then(|now| group.log.begin(now)) {
             job.run();
             group.log.finish(job);
-            next = group.log.next_deadline();
+            next = group.log.next_deadline().map(|due| now(began).advanced_to(due));
         }
         groups.push(group);
     }

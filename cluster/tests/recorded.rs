@@ -21,7 +21,7 @@ use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::file::encryption::Cipher;
 use jetstream_store::keys::Keys;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 const VERSIONS: [&str; 2] = ["v2.14.5", "main"];
 
@@ -73,8 +73,8 @@ fn options(disk: &SimDisk, group: &str, keys: Option<&str>) -> LogOptions {
     }
 }
 
-fn now() -> Timestamp {
-    Timestamp::from_seconds(1_800_000_000)
+fn now() -> Now {
+    Now::from_seconds(1_800_000_000)
 }
 
 /// Runs the writes that are queued in the log.

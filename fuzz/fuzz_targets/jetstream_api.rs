@@ -185,7 +185,7 @@ fuzz_target!(|input: &[u8]| {
         js.check_invariants();
         if step % 16 == 15 {
             now = now.saturating_add(std::time::Duration::from_secs(2));
-            while js.next_deadline().is_some_and(|at| at <= now) {
+            while js.next_deadline().is_some_and(|at| at <= now.steady) {
                 js.tick(now, &mut world);
                 settle(&mut js, &mut world, now);
             }

@@ -17,7 +17,7 @@ use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{RandomSource, Store};
-use jetstream_util::time::{DateTime, Now, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]
@@ -155,7 +155,7 @@ fuzz_target!(|input: Input| {
     let mut store = open(&disk, &config);
     assert_eq!(contents(&mut store), found, "without its index");
     assert!(store.fast_state().last_seq >= last);
-    store.stop(Timestamp::from_seconds(1_700_000_001)).expect("a disk");
+    store.stop(Now::from_seconds(1_700_000_001)).expect("a disk");
     let mut store = open(&disk, &config);
     assert_eq!(contents(&mut store), found, "with its index");
     assert!(store.fast_state().last_seq >= last);

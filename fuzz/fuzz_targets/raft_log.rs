@@ -13,7 +13,7 @@ use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_store::RandomSource;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use libfuzzer_sys::fuzz_target;
 
 /// The files of a group, and other files that might be in its directory.
@@ -62,7 +62,7 @@ fn open(disk: &SimDisk) -> (GroupLog, RecoveredState) {
         was_member: false,
         memory: Default::default(),
     };
-    GroupLog::open(options, Timestamp::from_seconds(1)).expect("the disk has no faults")
+    GroupLog::open(options, Now::from_seconds(1)).expect("the disk has no faults")
 }
 
 fn append(previous: Position, term: Term) -> LogWrite {
@@ -78,7 +78,7 @@ fn write(log: &mut GroupLog, writes: Vec<LogWrite>) {
         log.write(write);
     }
     let mut seconds = 1;
-    while let Some(mut job) = log.begin(Timestamp::from_seconds(seconds)) {
+    while let Some(mut job) = log.begin(Now::from_seconds(seconds)) {
         job.run();
         let events = log.finish(job);
         assert!(!events.iter().any(|event| matches!(event, LogEvent::Failed(_))), "{events:?}");

@@ -1,6 +1,5 @@
 //! Benchmarks of a consumer: delivering and acknowledging, many filters, and many consumers.
 
-use jetstream_util::time::Now;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
 use jetstream_api::consumer::config::{ConsumerLimits, defaults};
@@ -13,6 +12,7 @@ use jetstream_consumer::{
 use jetstream_store::lease::StoreRef;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::{NewMessage, Store};
+use jetstream_util::time::Now;
 use std::hint::black_box;
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ fn put(store: &mut MemoryStore, subject: &str) -> u64 {
         payload: &[b'x'; 128],
         ttl: MessageTtl::Unset,
     };
-    let stored = store.store_message(message, NOW.wall).expect("no limit refuses");
+    let stored = store.store_message(message, NOW).expect("no limit refuses");
     while let Some(effect) = store.poll_effect() {
         black_box(effect);
     }

@@ -15,7 +15,7 @@ use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{NewMessage, RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::fs::File;
 use std::hint::black_box;
 use std::io::Write;
@@ -330,7 +330,7 @@ fn loading(criterion: &mut Criterion) {
     for (name, second) in [("start", 0), ("middle", 2048), ("end", 4095)] {
         let time = NOW.saturating_add(Duration::from_secs(second));
         group.bench_function(format!("sequence_from_time/blocks=4096/{name}"), |bencher| {
-            bencher.iter(|| black_box(store.sequence_from_time(time).expect("readable")));
+            bencher.iter(|| black_box(store.sequence_from_time(time.wall).expect("readable")));
         });
     }
     group.finish();
@@ -391,7 +391,7 @@ fn making_consumers(criterion: &mut Criterion) {
                 let mut store =
                     ConsumerStore::in_files(Arc::new(directory), &name, created, config)
                         .expect("a new directory");
-                store.stop(NOW).expect("a disk");
+                store.stop(NOW.wall).expect("a disk");
             });
         });
     }

@@ -9,7 +9,7 @@ use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_disk::{DiskJob, RealDisk};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::{NewMessage, RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::error::Error;
 use std::fs::{self, File};
 use std::hint::black_box;

@@ -11,7 +11,7 @@ use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::memory_budget::MemoryBudget;
 use jetstream_store::{NewMessage, RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now, Timestamp};
 use std::error::Error;
 use std::fs;
 use std::hint::black_box;
@@ -94,7 +94,7 @@ fn open(dir: &Path, cache_bytes: usize) -> Outcome<FileStore> {
     // up to a quarter of the budget.
     options.memory = MemoryBudget::new(4 * cache_bytes as u64);
     options.parallel_for = Arc::new(with_threads);
-    Ok(FileStore::open(options, config, Timestamp::from_nanos(START))?)
+    Ok(FileStore::open(options, config, Now::from_wall(Timestamp::from_nanos(START)))?)
 }
 
 fn is_test() -> bool {
@@ -122,7 +122,10 @@ fn write(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
                 payload: &[b'x'; 128],
                 ..NewMessage::default()
             };
-            store.store_message(message, Timestamp::from_nanos(START + number as i64))?;
+            store.store_message(
+                message,
+                Now::from_wall(Timestamp::from_nanos(START + number as i64)),
+            )?;
             while let Some(effect) = store.poll_effect() {
                 black_box(effect);
             }
@@ -131,7 +134,7 @@ fn write(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
         Ok(())
     })?;
     println!("resident after writing: {:.1} MB", resident_megabytes()? - before);
-    store.stop(Timestamp::from_nanos(START))?;
+    store.stop(Now::from_wall(Timestamp::from_nanos(START)))?;
     Ok(())
 }
 
@@ -209,13 +212,13 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
         if found == total { Ok(()) } else { Err("messages are missing".into()) }
     })?;
     println!("resident: {:.1} MB", resident_megabytes()? - before);
-    timed("stop", 1, || Ok(store.stop(Timestamp::from_nanos(START))?))?;
+    timed("stop", 1, || Ok(store.stop(Now::from_wall(Timestamp::from_nanos(START)))?))?;
     drop(store);
     fs::remove_file(dir.join("S/msgs/index.db"))?;
     let before = resident_megabytes()?;
     let mut store = timed("open without index", 1, || open(dir, cache))?;
     println!("resident after opening: {:.1} MB", resident_megabytes()? - before);
-    timed("stop", 1, || Ok(store.stop(Timestamp::from_nanos(START))?))?;
+    timed("stop", 1, || Ok(store.stop(Now::from_wall(Timestamp::from_nanos(START)))?))?;
     Ok(())
 }
 

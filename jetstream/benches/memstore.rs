@@ -6,7 +6,7 @@ use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::{Lookup, NewMessage, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::hint::black_box;
 
 /// Unoptimised builds only show that the bench runs, so they store less.

@@ -1,13 +1,13 @@
 //! Measures the cost of a publish, from the subscription to the acknowledgement. The store is in
 //! memory, so that its own cost is small.
 
-use jetstream_util::time::Now;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::stream::config::{ConfigContext, validate};
 use jetstream_store::memory::MemoryStore;
 use jetstream_stream::{InboundMessage, Stream, StreamContext};
+use jetstream_util::time::Now;
 use std::hint::black_box;
 
 const NOW: Now = Now::from_seconds(1_700_000_000);

@@ -22,7 +22,7 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{
     ConsumerSnapshot, DiscardNewCheck, NewMessage, RandomSource, SnapshotRequest, Store,
 };
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now, Timestamp};
 use serde::{Deserialize, Serialize};
 
 const KINDS: [&str; 7] = ["plain", "s2", "chacha", "aes", "aes-s2", "ttl", "kv"];
@@ -85,7 +85,7 @@ fn open(dir: &Path, kind: &str) -> FileStore {
     if kind.ends_with("s2") {
         config.compression = StoreCompression::S2;
     }
-    FileStore::open(options, config, Timestamp::from_nanos(NOW)).unwrap()
+    FileStore::open(options, config, Now::from_wall(Timestamp::from_nanos(NOW))).unwrap()
 }
 
 fn state_of(store: &mut FileStore) -> State {
@@ -156,7 +156,7 @@ fn check_directories(samples: &Path) -> usize {
             if round == 1 {
                 store.sync().unwrap();
             } else {
-                store.stop(Timestamp::from_nanos(NOW)).unwrap();
+                store.stop(Now::from_wall(Timestamp::from_nanos(NOW))).unwrap();
             }
             drop(store);
             if round == 1 {
@@ -180,7 +180,7 @@ fn write_directory(dir: &Path, kind: &str, stop: bool) {
     let mut store = filled(&dir.join("S"), kind);
     let state = state_of(&mut store);
     if stop {
-        store.stop(Timestamp::from_nanos(NOW)).unwrap();
+        store.stop(Now::from_wall(Timestamp::from_nanos(NOW))).unwrap();
     } else {
         store.sync().unwrap();
     }
@@ -190,7 +190,7 @@ fn write_directory(dir: &Path, kind: &str, stop: bool) {
 /// Returns a store on which most kinds of operations have been performed.
 fn filled(dir: &Path, kind: &str) -> FileStore {
     let mut store = open(dir, kind);
-    let now = Timestamp::from_nanos(NOW);
+    let now = Now::from_wall(Timestamp::from_nanos(NOW));
     let put = |store: &mut FileStore, subject: &str, header: &str, payload: &str, ts: i64| {
         let message = NewMessage {
             subject: subject.as_bytes(),
@@ -416,7 +416,8 @@ fn positions_of_sources_are_those_of_the_go_server() {
         serde_json::from_slice(&fs::read(dir.join("meta.inf")).unwrap()).unwrap();
     let random = Box::new(Counter(1));
     let options = FileStoreOptions::new(Arc::new(RealDisk), &dir, meta.created, random);
-    let store = FileStore::open(options, meta.config, Timestamp::from_nanos(NOW)).unwrap();
+    let store =
+        FileStore::open(options, meta.config, Now::from_wall(Timestamp::from_nanos(NOW))).unwrap();
     let state = store.fast_state();
     assert_eq!((state.messages, state.last_seq.get()), (0, 40));
     let positions = store.source_positions();

@@ -122,8 +122,8 @@ impl ClusterFacts {
 
     /// Returns whether this server started after `created`, the creation time of an asset.
     pub fn started_after(&self, created: Timestamp, now: Now) -> bool {
-let since = now.timestamp_of(self.since);
-let uptime = now.steady.saturating_since(self.since);
+        let since = now.timestamp_of(self.since);
+        let uptime = now.steady.saturating_since(self.since);
         let leader = self.view.leader.filter(|leader| *leader != self.own);
         StartTime { since, uptime, nodes: &self.nodes, leader }.is_after(created)
     }

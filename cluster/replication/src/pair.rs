@@ -74,8 +74,8 @@ impl Pair {
     }
 
     pub(crate) fn run_for(&mut self, duration: Time) {
-        let end = self.now.saturating_add(duration);
-        while self.now < end {
+        let end = self.now.steady.saturating_add(duration);
+        while self.now.steady < end {
             self.now = self.now.saturating_add(Time::from_millis(5));
             for from in 0..2 {
                 self.servers[from].turn(self.now);

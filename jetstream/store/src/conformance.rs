@@ -97,7 +97,7 @@ impl Bench {
         check: DiscardNewCheck,
     ) -> StoreResult<StoreReceipt> {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        self.store.store_raw_message(message, StreamSequence::ZERO, self.now, check, self.now)
+        self.store.store_raw_message(message, StreamSequence::ZERO, self.now.wall, check, self.now)
     }
 
     pub(crate) fn remove(&mut self, numbers: impl IntoIterator<Item = u64>) {
@@ -112,12 +112,12 @@ impl Bench {
 
     /// Advances the clock, and ticks the store at every deadline on the way.
     pub(crate) fn run(&mut self, time: Duration) {
-        let end = self.now.saturating_add(time);
-        while let Some(deadline) = self.store.next_deadline().filter(|at| *at <= end) {
+        let end = self.now.steady.saturating_add(time);
+        while let Some(deadline) = self.store.next_deadline(self.now).filter(|at| *at <= end) {
             self.now = self.now.advanced_to(deadline);
             self.store.tick(self.now).expect("tick");
         }
-        self.now = end;
+        self.now = self.now.advanced_to(end);
     }
 
     pub(crate) fn effects(&mut self) -> Vec<StoreEffect> {
@@ -634,7 +634,7 @@ pub(crate) fn skip_sets_the_last_timestamp_only_if_it_is_unset(make: Maker<'_>) 
     let mut bench = Bench::new(make, config());
     assert!(bench.state().last_time.is_zero());
     bench.store.skip(sequence(0), bench.now).expect("next");
-    assert_eq!(bench.state().last_time, START);
+    assert_eq!(bench.state().last_time, START.wall);
     bench.pass(Duration::from_secs(60));
     bench.store.skip(sequence(0), bench.now).expect("next");
     bench.store.skip_many(sequence(0), 5, bench.now).expect("next");
@@ -647,12 +647,14 @@ pub(crate) fn skip_sets_the_last_timestamp_only_if_it_is_unset(make: Maker<'_>) 
     bench.store.skip_many(sequence(2), 10, bench.now).expect("next");
     bench.store.skip(sequence(12), bench.now).expect("next");
     bench.store.skip_many(sequence(13), 5, bench.now).expect("next");
-    assert_eq!(bench.state().last_time, START);
+    assert_eq!(bench.state().last_time, START.wall);
     bench.now = START.saturating_add(15 * day);
     assert_eq!(bench.put("foo"), 18);
     for (time, expected) in [(0, 1), (5, 18), (15, 18), (16, 19)] {
-        let found =
-            bench.store.sequence_from_time(START.saturating_add(time * day)).expect("readable");
+        let found = bench
+            .store
+            .sequence_from_time(START.wall.saturating_add(time * day))
+            .expect("readable");
         assert_eq!(found.get(), expected, "{time} days");
     }
 }
@@ -947,7 +949,7 @@ pub(crate) fn num_pending_with_last_per_subject_counts_each_subject_once(make: M
 
 pub(crate) fn lookup_by_time_skips_deleted_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    assert_eq!(bench.store.sequence_from_time(START).expect("readable").get(), 1);
+    assert_eq!(bench.store.sequence_from_time(START.wall).expect("readable").get(), 1);
     for _ in 0..10 {
         bench.put("foo");
         bench.pass(Duration::from_secs(1));
@@ -956,7 +958,7 @@ pub(crate) fn lookup_by_time_skips_deleted_messages(make: Maker<'_>) {
     for (seconds, expected) in [(0, 1), (1, 2), (2, 3), (3, 8), (6, 8), (7, 8), (9, 10), (10, 11)] {
         let found = bench
             .store
-            .sequence_from_time(START.saturating_add(Duration::from_secs(seconds)))
+            .sequence_from_time(START.wall.saturating_add(Duration::from_secs(seconds)))
             .expect("readable");
         assert_eq!(found.get(), expected, "{seconds} seconds");
     }
@@ -967,7 +969,7 @@ pub(crate) fn lookup_by_time_skips_deleted_messages(make: Maker<'_>) {
     bench.remove([10]);
     let found = bench
         .store
-        .sequence_from_time(START.saturating_add(Duration::from_secs(1)))
+        .sequence_from_time(START.wall.saturating_add(Duration::from_secs(1)))
         .expect("readable");
     assert_eq!(found.get(), 2);
 }
@@ -986,7 +988,7 @@ pub(crate) fn sealed_store_expires_ttl_messages_only_on_a_committed_expiry(make:
         assert_eq!(bench.ends(), (1, 2, 2));
     }
 
-    let committed = crate::age::ExpiredRange::by_ttl(1, bench.now);
+    let committed = crate::age::ExpiredRange::by_ttl(1, bench.now.wall);
     bench.store.expire_through(committed).expect("removed");
     bench.run(Duration::from_secs(5));
     assert_eq!(bench.ends(), (2, 2, 1));
@@ -1019,7 +1021,7 @@ pub(crate) fn message_ttl_applies_only_while_allow_msg_ttl_is_set(make: Maker<'_
     assert_eq!(bench.ends(), (12, 12, 1));
     // A file store also has a maintenance deadline.
     if bench.store.config().storage == StorageType::Memory {
-        assert_eq!(bench.store.next_deadline(), None);
+        assert_eq!(bench.store.next_deadline(bench.now), None);
     }
 }
 
@@ -1191,7 +1193,7 @@ pub(crate) fn closed_store_refuses_calls(make: Maker<'_>) {
     assert_eq!(bench.store.sync().map(|_| ()), Err(closed));
     let last = bench.store.load_last(&SubjectFilter::new("foo")).map(|_| ());
     assert_eq!(last, Err(StoreError::Closed));
-    assert_eq!(bench.store.next_deadline(), None);
+    assert_eq!(bench.store.next_deadline(bench.now), None);
 }
 
 /// When a quick read has used up its allowance, a long subject is reported as not matching. That

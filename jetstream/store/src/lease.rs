@@ -280,7 +280,7 @@ mod tests {
         let config = StreamConfig { name: "S".to_owned(), storage, ..StreamConfig::default() };
         let mut store = MemoryStore::new(config).expect("a store in memory");
         let message = NewMessage { subject: b"a", ..NewMessage::default() };
-        store.store_message(message, Timestamp::from_seconds(1)).expect("stored");
+        store.store_message(message, Now::from_seconds(1)).expect("stored");
         StoreSlot::Free(Box::new(store))
     }
 

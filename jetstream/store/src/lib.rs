@@ -410,11 +410,7 @@ pub trait Store: Send {
 
     /// Appends a message with the next sequence and the time `now`, enforcing the limits of a
     /// stream that discards new messages.
-    fn store_message(
-        &mut self,
-        message: NewMessage<'_>,
-        now: Now,
-    ) -> StoreResult<StoreReceipt>;
+    fn store_message(&mut self, message: NewMessage<'_>, now: Now) -> StoreResult<StoreReceipt>;
 
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
     /// next sequence, or 0 to let the store choose. Otherwise the call fails with
@@ -443,12 +439,7 @@ pub trait Store: Send {
     ) -> StoreResult<StreamSequence>;
 
     /// Uses up `count` sequences, from `sequence` as in [`Store::skip`].
-    fn skip_many(
-        &mut self,
-        sequence: StreamSequence,
-        count: u64,
-        now: Now,
-    ) -> StoreResult<()>;
+    fn skip_many(&mut self, sequence: StreamSequence, count: u64, now: Now) -> StoreResult<()>;
 
     /// Retries a write that failed with a transient error, usually a full disk, and the removals
     /// of [`StoreEffect::LimitsOverdue`].

@@ -8,7 +8,6 @@
 //! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working
 //! memory has no copy on the disk, so a full meter must refuse work instead of evicting.
 
-use std::time::Duration;
 use jetstream_util::meter::{Charge, Meter};
 use jetstream_util::time::Instant;
 use parking_lot::{Condvar, Mutex};
@@ -16,6 +15,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// The limit if the size of the machine is unknown.
 pub const DEFAULT_LIMIT_BYTES: u64 = 512 << 20;

@@ -126,13 +126,7 @@ impl Stream {
         let stored = match place {
             StorePosition::Next => self.store.with(|store| store.store_message(message, now)),
             StorePosition::At { sequence, timestamp } => self.store.with(|store| {
-                store.store_raw_message(
-                    message,
-                    sequence,
-                    timestamp,
-                    DiscardNewCheck::Enforce,
-                    now,
-                )
+                store.store_raw_message(message, sequence, timestamp, DiscardNewCheck::Enforce, now)
             }),
         };
 
@@ -200,13 +194,11 @@ impl Stream {
         member: BatchMember<'_>,
         now: Now,
     ) -> PublishOutcome {
-        let sequence = match self
-            .store
-            .with(|store| store.skip_no_interest(StreamSequence::default(), now))
-        {
-            Ok(sequence) => sequence,
-            Err(error) => return self.store_refused(&proposal.reply, member, error),
-        };
+        let sequence =
+            match self.store.with(|store| store.skip_no_interest(StreamSequence::default(), now)) {
+                Ok(sequence) => sequence,
+                Err(error) => return self.store_refused(&proposal.reply, member, error),
+            };
 
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header, now.wall);

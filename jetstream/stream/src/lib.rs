@@ -438,10 +438,7 @@ impl Stream {
 
     /// Returns the time at which [`tick`](Stream::tick) is next due, if any.
     pub fn next_deadline(&self, now: Now) -> Option<Instant> {
-        [self.store.next_deadline(now), self.own_deadline(now)]
-            .into_iter()
-            .flatten()
-            .min()
+        [self.store.next_deadline(now), self.own_deadline(now)].into_iter().flatten().min()
     }
 
     /// Returns the time at which [`tick_own`](Stream::tick_own) is next due, if any.
@@ -464,8 +461,7 @@ impl Stream {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Now) {
         if self.is_maintenance_due(now) {
-            let expired =
-                self.store.with(|store| count_expired(store, |store| store.tick(now)));
+            let expired = self.store.with(|store| count_expired(store, |store| store.tick(now)));
             self.end_maintenance(expired);
         }
         self.tick_own(now);

@@ -14,7 +14,7 @@ use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::frozen::FrozenMessages;
 use jetstream_store::message::StoredMessage;
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use serde_json::json;
 use std::io::Read;
 use std::path::{Component, Path, PathBuf};
@@ -41,7 +41,7 @@ pub(super) fn export(
     let mut rows = Vec::new();
     session.each_stream(Depth::Verify, report.findings(), |stream, findings| {
         let last = wanted.end.in_store(stream.store())?;
-        cut(stream.store(), last, now)?;
+        cut(stream.store(), last, Now::from_wall(now))?;
         let consumers = stream.consumers(findings);
         let dir = target(&wanted.output, stream.place());
         let mut row = stream_row(stream, consumers.len());
@@ -89,7 +89,7 @@ fn check_target(dir: &Path, store_dir: &Path) -> Result<(), Error> {
 }
 
 /// Removes the messages after `last`.
-fn cut(store: &mut dyn Store, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
+fn cut(store: &mut dyn Store, last: StreamSequence, now: Now) -> StoreResult<()> {
     let state = store.fast_state();
     if last >= state.last_seq {
         return Ok(());

@@ -545,10 +545,7 @@ impl WorkerPool {
 
 impl Worker {
     /// Calls the engine.
-    fn drive<T>(
-        &mut self,
-        call: impl FnOnce(&mut ServerShard, Now, &mut Driver<'_>) -> T,
-    ) -> T {
+    fn drive<T>(&mut self, call: impl FnOnce(&mut ServerShard, Now, &mut Driver<'_>) -> T) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
         let time = clock.notify(engine);
         let result = call(engine, time, &mut Driver::new(subscriptions, publisher));
@@ -620,7 +617,8 @@ impl Worker {
         // A stopping shard receives nothing from its peers. Its timers would start elections, and
         // keep it busy forever.
         let is_due = |engine: &ServerShard| {
-            !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time.steady)
+            !inbox.is_closed()
+                && engine.next_deadline().is_some_and(|deadline| deadline <= time.steady)
         };
         if is_due(engine) {
             out.turn_ends = Some(Instant::now() + SLICE / 2);

@@ -234,8 +234,10 @@ impl Entries {
         let bytes = record.bytes().map_err(|error| StoreError::Other(error.to_string()))?;
         let message = NewMessage { payload: bytes, ..NewMessage::default() };
         let check = DiscardNewCheck::Skip;
-        self.call(now, |store| store.store_raw_message(message, sequence(index), now.wall, check, now))
-            .map(|_| ())
+        self.call(now, |store| {
+            store.store_raw_message(message, sequence(index), now.wall, check, now)
+        })
+        .map(|_| ())
     }
 
     /// Removes every entry above `last`.

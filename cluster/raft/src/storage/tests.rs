@@ -66,8 +66,8 @@ pub(super) fn options(disk: &SimDisk, group: &str) -> LogOptions {
     }
 }
 
-pub(super) fn at(seconds: i64) -> Timestamp {
-    Timestamp::from_seconds(1_700_000_000 + seconds)
+pub(super) fn at(seconds: i64) -> Now {
+    Now::from_seconds(1_700_000_000 + seconds)
 }
 
 /// An entry that follows `previous`.
@@ -100,7 +100,7 @@ pub(super) fn write(log: &mut GroupLog, writes: &[LogWrite], now: Now) -> bool {
 /// Runs the maintenance jobs of an idle log.
 pub(super) fn settle(log: &mut GroupLog) {
     while let Some(due) = log.next_deadline() {
-        let mut job = log.begin(due).expect("it is due");
+        let mut job = log.begin(at(0).advanced_to(due)).expect("it is due");
         job.run();
         log.finish(job);
     }
@@ -215,7 +215,7 @@ fn log_maintenance_is_not_delayed_when_the_clock_is_set_back() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(3), at(0)));
-    assert!(log.begin(at(-3600)).is_some());
+    assert!(log.begin(Now { wall: at(-3600).wall, ..at(10) }).is_some());
 }
 
 /// Regression test: each snapshot made a busy log sync all the blocks that it was about to remove,

@@ -200,7 +200,7 @@ impl Group {
                 |(at, member): (usize, &Member)| Some((member.raft.as_ref()?.deadline(), at));
             let next = self.members.iter().enumerate().filter_map(deadline).min();
             let Some((deadline, at)) = next.filter(|(deadline, _)| *deadline < end) else { return };
-            self.now = self.now.advanced_to(deadline);
+            self.now = self.now.max(deadline);
             self.step(at, Input::Time);
         }
     }

@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn an_opening_job_yields_a_log_only_after_it_has_run() {
-        let opening = || OpeningJob::new(GroupId::new(1), log_options("g"), Timestamp::ZERO);
+        let opening = || OpeningJob::new(GroupId::new(1), log_options("g"), Now::ZERO);
         assert_eq!(opening().finish().1.err(), Some(StoreError::Closed));
         let mut opening = opening();
         opening.run();
@@ -189,15 +189,14 @@ mod tests {
     #[test]
     fn a_compacted_log_is_opened_with_its_snapshot() {
         let options = log_options("g");
-        let (mut log, recovered, _) =
-            open(options.clone(), None, Timestamp::ZERO).expect("a new log");
+        let (mut log, recovered, _) = open(options.clone(), None, Now::ZERO).expect("a new log");
         let (last, data) = (Position::new(2, 20), Bytes::from_static(b"state"));
         let installed = Arc::new(Snapshot { last, peers: recovered.peers, data });
         log.write(LogWrite::Install(installed.clone()));
-        let mut job = log.begin_last(Timestamp::ZERO).expect("a write");
+        let mut job = log.begin_last(Now::ZERO).expect("a write");
         job.run();
         log.finish(job);
-        let (_, recovered, snapshot) = open(options, None, Timestamp::ZERO).expect("the same log");
+        let (_, recovered, snapshot) = open(options, None, Now::ZERO).expect("the same log");
         assert_eq!((recovered.snapshot, snapshot), (last, Some(installed)));
     }
 }

@@ -199,10 +199,10 @@ mod tests {
     use super::*;
     use crate::fixtures::{Recorder, log_options};
     use crate::groups::job::OpeningJob;
+    use jetstream_util::time::Now;
 
     use cluster_raft::Config;
     use cluster_raft::types::EntryKind;
-    use jetstream_util::time::Timestamp;
 
     #[test]
     fn only_a_remove_peer_entry_for_the_given_peer_counts_as_its_removal() {
@@ -217,7 +217,7 @@ mod tests {
         let id = GroupId::new(1);
         let peers = [PeerId([1; 8]), PeerId([2; 8])];
         let mut groups = Groups::default();
-        let opening = OpeningJob::new(id, log_options("g"), Timestamp::ZERO);
+        let opening = OpeningJob::new(id, log_options("g"), Now::ZERO);
         groups.open(id, Config::new(peers[0], 1, 1), opening);
 
         groups.assign(id, &peers, Time::ZERO, &mut Recorder::default());

@@ -448,13 +448,7 @@ impl Groups {
     }
 
     /// Runs the timers that are due.
-    pub fn tick(
-        &mut self,
-        parameters: &Parameters,
-        now: Time,
-        wall: Now,
-        out: &mut dyn Host,
-    ) {
+    pub fn tick(&mut self, parameters: &Parameters, now: Time, wall: Now, out: &mut dyn Host) {
         self.partners.tick(&self.account, parameters, now, out);
         self.senders.stop_silent(now);
         self.send_admitted(now, out);

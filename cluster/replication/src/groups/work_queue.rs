@@ -221,7 +221,7 @@ impl WorkQueue {
 mod tests {
     use super::*;
     use crate::fixtures::log_options;
-    use jetstream_util::time::Timestamp;
+    use jetstream_util::time::Now;
 
     /// Takes all work, without finishing any.
     fn take_all(queue: &mut WorkQueue) -> Vec<String> {
@@ -237,8 +237,8 @@ mod tests {
     fn a_log_is_reopened_only_after_its_job_has_ended_and_its_directory_is_removed() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.remove_dir_when_returned(left, options.disk.clone(), options.dir.clone());
-        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Timestamp::ZERO));
-        queue.push_opening(OpeningJob::new(GroupId::new(3), log_options("other"), Timestamp::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Now::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(3), log_options("other"), Now::ZERO));
         assert_eq!(take_all(&mut queue), ["open other"]);
         queue.returned(left);
         assert_eq!(take_all(&mut queue), ["remove /g"]);
@@ -250,7 +250,7 @@ mod tests {
     fn a_kept_log_is_reopened_only_after_its_job_has_ended() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.keep_dir_until_returned(left, options.dir.clone());
-        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Timestamp::ZERO));
+        queue.push_opening(OpeningJob::new(GroupId::new(2), options, Now::ZERO));
         assert!(!queue.has_work());
         queue.returned(left);
         assert_eq!(take_all(&mut queue), ["open g"]);
@@ -262,7 +262,7 @@ mod tests {
         consumer.was_member = true;
         consumer.metadata.insert("type", "consumer");
         for (id, options) in [(1, consumer), (2, log_options("stream"))] {
-            queue.push_opening(OpeningJob::new(GroupId::new(id), options, Timestamp::ZERO));
+            queue.push_opening(OpeningJob::new(GroupId::new(id), options, Now::ZERO));
         }
         assert_eq!(take_all(&mut queue), ["open stream", "open consumer"]);
     }

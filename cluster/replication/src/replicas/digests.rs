@@ -87,7 +87,8 @@ impl DigestPass {
         let (from, _) = *self.range.get_or_insert((StreamSequence::new(1), stream.last_sequence()));
         self.pending = Some((id, time));
         let max_age = stream.config().max_age;
-        let since = if max_age > 0 { now.wall.nanos().saturating_sub(max_age / 2) } else { i64::MIN };
+        let since =
+            if max_age > 0 { now.wall.nanos().saturating_sub(max_age / 2) } else { i64::MIN };
         Marker::Digest { id, from: from.get(), since }
     }
 

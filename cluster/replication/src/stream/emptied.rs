@@ -14,12 +14,7 @@ use jetstream_util::time::Now;
 use std::path::PathBuf;
 
 /// Makes a stream report that it was emptied, and saves the report so that it survives a restart.
-pub fn record(
-    entry: &mut StreamEntry,
-    cause: String,
-    now: Now,
-    engine: &mut ShardContext<'_>,
-) {
+pub fn record(entry: &mut StreamEntry, cause: String, now: Now, engine: &mut ShardContext<'_>) {
     let stream = entry.stream_mut();
     if let Some(path) = path_of(stream, engine.files) {
         let saved = SideFile::Emptied.encode(&stream.encode_loss(&cause, now));

@@ -253,7 +253,10 @@ mod tests {
             assert_eq!(cluster.call_at_once(&vec![request.clone(); 10]), [0; 10]);
         }
         assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
-        assert_eq!(cluster.meta_shard(0).meta_report(cluster.now).expect("a report").ha_assets, 3);
+        assert_eq!(
+            cluster.meta_shard(0).meta_report(cluster.true_now()).expect("a report").ha_assets,
+            3
+        );
     }
 
     #[test]

@@ -43,7 +43,11 @@ impl ClusterTime {
         voters.insert(cx.facts.own);
         let origin_of = |peer: PeerId| {
             let reported = self.clocks.origin(peer);
-            if peer == cx.facts.own { reported.or(Some(cx.now.timestamp_of(cx.facts.since))) } else { reported }
+            if peer == cx.facts.own {
+                reported.or(Some(cx.now.timestamp_of(cx.facts.since)))
+            } else {
+                reported
+            }
         };
         let origins: Vec<(PeerId, Timestamp)> =
             voters.iter().filter_map(|peer| Some((*peer, origin_of(*peer)?))).collect();

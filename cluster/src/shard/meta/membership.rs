@@ -489,7 +489,7 @@ mod tests {
             let meta = json!(
                 cluster
                     .meta_shard(cluster.meta_leader().expect("a leader"))
-                    .meta_report(cluster.now)
+                    .meta_report(cluster.true_now())
             );
             [cluster.info("S")["cluster"]["replicas"].clone(), meta["replicas"].clone()]
         };
@@ -547,8 +547,11 @@ mod tests {
         [3, 4].into_iter().for_each(|server| cluster.kill(server, false));
         cluster.seconds(160);
         for server in 0..3 {
-            let replicas =
-                cluster.meta_shard(server).meta_report(cluster.now).expect("a report").replicas;
+            let replicas = cluster
+                .meta_shard(server)
+                .meta_report(cluster.true_now())
+                .expect("a report")
+                .replicas;
             let offline =
                 replicas.into_iter().filter(|replica| replica.offline).map(|replica| replica.name);
             assert_eq!(offline.collect::<Vec<_>>(), ["s3", "s4"]);

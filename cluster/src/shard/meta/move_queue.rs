@@ -462,7 +462,7 @@ mod tests {
                 assert_eq!(cluster.fetch(name, 201).len(), 201, "{name}, {replicas} replicas");
             }
             assert_eq!(cluster.hosts("S").len(), replicas + 1);
-            assert!(cluster.running(leaving).degraded_streams(cluster.now).is_empty());
+            assert!(cluster.running(leaving).degraded_streams(cluster.true_now()).is_empty());
 
             assert_eq!(finish(&mut cluster)[leaving], 0);
             assert_eq!(cluster.content("S").len(), 201);

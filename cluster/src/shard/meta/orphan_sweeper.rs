@@ -210,9 +210,9 @@ fn delete_expired(dir: &Path, cx: &mut MembershipContext<'_>) -> Result<(), Dire
     let is_low = || disk.free_bytes(dir).is_some_and(|free| free < LOW_SPACE_BYTES);
     for entry in cx.engine.files().list(dir)? {
         let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
-        if since
-            .is_some_and(|since| since.saturating_add(KEPT_SECONDS) <= cx.now.wall.seconds() || is_low())
-        {
+        if since.is_some_and(|since| {
+            since.saturating_add(KEPT_SECONDS) <= cx.now.wall.seconds() || is_low()
+        }) {
             let text = format!("Deleting the files of orphaned stream {}", entry.name);
             cx.out.log(Level::Info, &text);
             cx.groups.remove_dir(disk.clone(), dir.join(entry.name));

@@ -43,7 +43,8 @@ pub(crate) fn replace_mirror(
         preferred: Some(PeerId(from)).filter(|peer| old.group.has(*peer)),
         ..Group::default()
     };
-    let new = new_assignment(old.client.clone(), cx.now.wall.to_date_time(), config, group, cx.random);
+    let new =
+        new_assignment(old.client.clone(), cx.now.wall.to_date_time(), config, group, cx.random);
     let removal = StreamAssignment { reply: String::new(), ..(*old).clone() };
     cx.propose_ops(vec![Op::RemoveStream(removal), Op::AssignStream(new)]);
     Ok(())

@@ -247,8 +247,7 @@ impl Check<'_> {
         let created = assignment.created.to_timestamp();
         let uptime = self.now.steady.saturating_since(self.since);
         let since = self.now.timestamp_of(self.since);
-        let start =
-            StartTime { since, uptime, nodes: &self.cluster.facts.nodes, leader: None };
+        let start = StartTime { since, uptime, nodes: &self.cluster.facts.nodes, leader: None };
         if created > since
             && self.now.wall.saturating_since(created) < NEW_CONSUMER
             && !start.is_after(created)
@@ -429,7 +428,7 @@ mod tests {
                 ["", "", ""],
                 &Default::default(),
                 &mut check,
-                cluster.now,
+                cluster.true_now(),
             );
             calls += 1;
         }

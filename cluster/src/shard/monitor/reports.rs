@@ -416,16 +416,17 @@ mod tests {
         cluster.make_meta_leader(leader);
         cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
         let shard = cluster.running(leader);
-        let groups =
-            shard.group_reports(|asset, _| asset.stream == "S", cluster.now).expect("a cluster");
+        let groups = shard
+            .group_reports(|asset, _| asset.stream == "S", cluster.true_now())
+            .expect("a cluster");
         assert!(
             matches!(&groups[..], [it] if it.size == 3 && it.leader == Some(it.id)),
             "{groups:?}"
         );
-        assert!(shard.degraded_streams(cluster.now).is_empty());
+        assert!(shard.degraded_streams(cluster.true_now()).is_empty());
         assert_eq!(cluster.awake_members(), 0);
         cluster.take_down(follower);
-        let degraded = cluster.running(leader).degraded_streams(cluster.now);
+        let degraded = cluster.running(leader).degraded_streams(cluster.true_now());
         assert!(
             matches!(&degraded[..], [it] if it.offline.len() == 1 && !it.unavailable),
             "{degraded:?}"

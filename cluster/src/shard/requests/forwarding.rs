@@ -59,7 +59,11 @@ mod tests {
             assert!(held[0] == 0 && held[1..].iter().all(|count| *count > 0), "{held:?}");
             assert_eq!(held.iter().sum::<usize>(), 16);
             assert_eq!(
-                cluster.meta_shard(server).meta_report(cluster.now).expect("a report").ha_assets,
+                cluster
+                    .meta_shard(server)
+                    .meta_report(cluster.true_now())
+                    .expect("a report")
+                    .ha_assets,
                 33
             );
         }

@@ -797,8 +797,12 @@ impl TestCluster {
 
     /// The time on both clocks of a server.
     pub fn now_of(&self, server: usize) -> Now {
-        let wall = self.clock(server);
-        Now { wall, steady: Instant::from_nanos(wall.nanos() - self.stepped_nanos) }
+        self.true_now().saturating_add(self.clock(server).saturating_since(self.now))
+    }
+
+    /// The time on both clocks of a server that is not ahead.
+    pub fn true_now(&self) -> Now {
+        Now { wall: self.now, steady: Instant::from_nanos(self.now.nanos() - self.stepped_nanos) }
     }
 
     /// Sets the wall clocks of all servers. Running servers notice the step.
@@ -818,7 +822,7 @@ impl TestCluster {
     fn deadline_of(&self, server: usize) -> Option<Timestamp> {
         let own = self.members[server].iter().filter_map(|member| member.next_deadline()).min()?;
         let own = self.now_of(server).timestamp_of(own);
-Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
+        Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
     }
 
     /// Calls a shard.

@@ -119,7 +119,7 @@ impl TestCluster {
 
     /// Runs the next job of a server, if it has one.
     pub(crate) fn run_one_job(&mut self, server: usize) {
-        let (shard, now) = (self.holder(server, "S"), self.now);
+        let (shard, now) = (self.holder(server, "S"), self.true_now());
         if let Some(work) = self.member(server).next_job(now) {
             self.advance(server, super::PendingOperation::Job(shard, work));
         }

@@ -7,8 +7,8 @@ use crate::entries::stream::StreamOp;
 use cluster_raft::types::EntryKind;
 use jetstream_api::problem::Kind;
 use jetstream_stream::ReplicatedMessage;
-use jetstream_util::clock::{ClockCorrection, WallClock, distance};
-use jetstream_util::time::Timestamp;
+use jetstream_util::clock::{ClockCorrection, distance};
+use jetstream_util::time::{Now, Timestamp};
 use serde_json::json;
 use std::time::Duration;
 
@@ -163,9 +163,9 @@ fn a_server_learns_the_time_of_the_majority_from_a_peer_while_the_third_is_down(
     restart_ahead(&mut cluster, 2, 7_200);
 
     let correction = ClockCorrection::default();
-    let shown = cluster.now.saturating_add(Duration::from_secs(7_200));
-    cluster.drive_all(2, |shard, _, _| shard.share_time(&correction, shown, Duration::ZERO));
-    let error = distance(correction.apply(shown, Duration::ZERO), cluster.now);
+    let shown = Now::from_wall(cluster.now).saturating_add(Duration::from_secs(7_200));
+    cluster.drive_all(2, |shard, _, _| shard.share_time(&correction, shown));
+    let error = distance(correction.apply(shown).wall, cluster.now);
     assert!(error < Duration::from_secs(1), "{error:?}");
 }
 

@@ -328,7 +328,7 @@ fn messages_that_a_consumer_filters_out_do_not_grow_its_log() {
     }
     let groups = cluster
         .running(0)
-        .group_reports(|asset, _| asset.consumer.is_some(), cluster.now)
+        .group_reports(|asset, _| asset.consumer.is_some(), cluster.true_now())
         .expect("reports");
     assert!(groups[0].last_index < 20, "{} entries", groups[0].last_index);
     cluster.step_down("S.c");

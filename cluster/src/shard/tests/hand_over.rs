@@ -160,7 +160,7 @@ fn followers_are_told_about_frequent_pull_requests_in_batches() {
 #[ignore = "long"]
 fn shutdown_waits_briefly_for_a_new_leader_only_if_an_election_is_possible() {
     let waits = |cluster: &TestCluster| {
-        cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
+        cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.now_of(0)))
     };
     for (is_slow, is_alone) in [(false, false), (true, false), (false, true)] {
         let mut cluster = TestCluster::with_stream(json!({}));

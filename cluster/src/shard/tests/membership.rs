@@ -206,7 +206,7 @@ fn a_peer_that_is_unaware_of_its_removal_does_not_rejoin_the_group() {
     for server in peers {
         let groups = cluster
             .running(server)
-            .group_reports(|asset, _| asset.stream == "S", cluster.now)
+            .group_reports(|asset, _| asset.stream == "S", cluster.true_now())
             .expect("reports");
         assert!(
             groups[0].size == 3

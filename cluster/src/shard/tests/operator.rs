@@ -299,6 +299,6 @@ impl TestCluster {
     /// The number of members of the meta group.
     pub(crate) fn meta_size(&self) -> u32 {
         let leader = self.meta_shard(self.meta_leader().expect("a meta leader"));
-        leader.meta_report(self.now).expect("a report").cluster_size
+        leader.meta_report(self.true_now()).expect("a report").cluster_size
     }
 }

@@ -142,7 +142,7 @@ fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
             cluster.drive_all(server, |shard, _, _| shard.set_meta_compaction(thresholds))
         });
         let pending = |cluster: &TestCluster| {
-            json!(cluster.meta_shard(0).meta_report(cluster.now))["snapshot"]["pending_entries"]
+            json!(cluster.meta_shard(0).meta_report(cluster.true_now()))["snapshot"]["pending_entries"]
                 .clone()
         };
         for (streams, entries) in [(0..3, 3), (3..12, 0)] {
@@ -322,7 +322,7 @@ fn a_shutdown_leaves_one_snapshot_and_nothing_to_replay() {
     for server in 0..3 {
         let groups = cluster
             .running(server)
-            .group_reports(|asset, _| asset.stream == "S", cluster.now)
+            .group_reports(|asset, _| asset.stream == "S", cluster.true_now())
             .expect("reports");
         cluster.stop(server);
         let files = cluster.disk(server).list(&snapshots).expect("a directory");

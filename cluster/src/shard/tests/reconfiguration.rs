@@ -72,7 +72,7 @@ fn scaling_keeps_the_leader_and_the_messages() {
         for server in 0..6 {
             let groups = cluster
                 .running(server)
-                .group_reports(|asset, _| asset.stream == "S", cluster.now)
+                .group_reports(|asset, _| asset.stream == "S", cluster.true_now())
                 .expect("reports");
             let sizes: Vec<usize> = groups.iter().map(|group| group.size as usize).collect();
             assert_eq!(

@@ -190,7 +190,7 @@ fn the_meta_log_is_replaced_by_a_snapshot_soon_after_each_change() {
     for n in 0..3 {
         cluster.add_stream(json!({ "name": format!("T{n}"), "num_replicas": 1 }));
         let pending = |cluster: &TestCluster, server: usize| {
-            json!(cluster.meta_shard(server).meta_report(cluster.now))["snapshot"]["pending_entries"]
+            json!(cluster.meta_shard(server).meta_report(cluster.true_now()))["snapshot"]["pending_entries"]
                 .as_u64()
         };
         assert!(pending(&cluster, 0) > Some(0));

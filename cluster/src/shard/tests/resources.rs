@@ -346,7 +346,10 @@ fn max_ha_assets_bounds_the_replicated_streams_and_consumers_of_a_server() {
         "miscellaneous issue",
     );
     assert!((0..6).all(|server| {
-        cluster.meta_shard(server).meta_report(cluster.now).is_some_and(|meta| meta.ha_assets == 3)
+        cluster
+            .meta_shard(server)
+            .meta_report(cluster.true_now())
+            .is_some_and(|meta| meta.ha_assets == 3)
     }));
 }
 

@@ -316,10 +316,12 @@ fn idle_groups_share_their_timers_and_close_their_files() {
         cluster.add_consumer(json!({ "name": format!("c{n}"), "durable_name": format!("c{n}") }));
     }
     cluster.seconds(200);
-    let (mut wake_ups, until) = (0, cluster.now.saturating_add(Duration::from_secs(10)));
+    let (mut wake_ups, until) =
+        (0, cluster.now_of(0).steady.saturating_add(Duration::from_secs(10)));
     let calls = cluster.disk(0).calls();
     while let Some(due) = cluster.member(0).next_deadline().filter(|due| *due < until) {
-        cluster.run_for(due.saturating_since(cluster.now).max(Duration::from_millis(1)));
+        cluster
+            .run_for(due.saturating_since(cluster.now_of(0).steady).max(Duration::from_millis(1)));
         wake_ups += 1;
     }
     // Four checks and one heartbeat per second, and a leader's quorum check every ten seconds.

@@ -253,7 +253,7 @@ fn a_replica_is_not_healthy_before_it_has_recovered_from_a_power_loss() {
     let mut cluster = with_overwritten_keys();
     let is_healthy = |cluster: &TestCluster, server| {
         let (shard, mut check) = (cluster.running(server), HealthCheck::default());
-        shard.check_assets(["A", "S", ""], &Default::default(), &mut check, cluster.now);
+        shard.check_assets(["A", "S", ""], &Default::default(), &mut check, cluster.true_now());
         assert!(!(check.problems.is_empty() && lacks_keys(cluster, server)));
         check.problems.is_empty()
     };

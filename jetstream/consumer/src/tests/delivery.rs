@@ -80,7 +80,7 @@ fn names_with_percent_signs_are_literal_in_ack_subjects() {
         };
         let mut consumer = Consumer::new(&mut turn, new).expect("a consumer");
         let message = NewMessage { subject: b"foo", payload: b"x", ..NewMessage::default() };
-        turn.store.with(|store| store.store_message(message, START.wall)).expect("stored");
+        turn.store.with(|store| store.store_message(message, START)).expect("stored");
         consumer.stored(1.into(), b"foo");
         consumer.deliver(&mut turn, Budget::default());
         let reply = std::iter::from_fn(|| consumer.poll_effect()).find_map(|effect| match effect {
@@ -264,7 +264,7 @@ fn replays_at_its_pace(ack_policy: AckPolicy) {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
         let stored = START.wall.saturating_sub(Duration::from_secs(60));
         let stored = stored.saturating_add(Duration::from_millis(at));
-        store.store_message(message, stored).expect("stored");
+        store.store_message(message, Now::from_wall(stored)).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let config = push(|config| {
@@ -295,7 +295,7 @@ fn replay_at_the_original_pace_also_delays_a_pull_consumer() {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
         let stored = START.wall.saturating_sub(Duration::from_secs(1));
         let stored = stored.saturating_add(Duration::from_millis(at));
-        store.store_message(message, stored).expect("stored");
+        store.store_message(message, Now::from_wall(stored)).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let mut fixture =
@@ -337,7 +337,7 @@ fn last_per_subject_delivers_the_last_of_each_subject_and_then_new_messages() {
     let mut store = memory(stream(|_| {}));
     for subject in ["a.1", "a.2", "a.1", "b", "a.2", "a.3"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let mut fixture = Fixture::on(
@@ -428,7 +428,7 @@ fn last_per_subject_counts_each_subject_once_however_many_messages_it_has() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 2));
     for subject in ["p.a", "p.b", "p.c", "c.a", "c.b", "c.c", "p.b", "p.c"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -450,7 +450,7 @@ fn last_per_subject_moves_the_ack_floor_to_just_before_the_first_unacked_message
     for subject in ["e.1", "e.1", "d.1", "d.1", "d.1", "d.1", "d.1", "e.2", "e.2", "e.2", "o", "o"]
     {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -473,7 +473,7 @@ fn redeliveries_precede_the_remaining_initial_messages_of_last_per_subject() {
     for n in 0..20 {
         let subject = format!("foo.{n}");
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let mut fixture = Fixture::on(
@@ -570,7 +570,7 @@ fn late_notifications_of_stored_messages_cause_no_duplicate_delivery_or_count() 
     fixture.deliver();
     let message = NewMessage { subject: b"foo", ..NewMessage::default() };
     for _ in 0..3 {
-        fixture.store.store_message(message, START.wall).expect("stored");
+        fixture.store.store_message(message, START).expect("stored");
     }
     while fixture.store.poll_effect().is_some() {}
     fixture.consumer.stored(1.into(), b"foo");

@@ -27,7 +27,7 @@ fn open(disk: &SimDisk, now: Now) -> Fixture {
     let path = PathBuf::from("/jetstream/S");
     let shared = Arc::new(disk.clone());
     let options = FileStoreOptions::new(shared, path.clone(), created, Box::new(Counter(0)));
-    let store = FileStore::open(options, config, now.wall).expect("a store");
+    let store = FileStore::open(options, config, now).expect("a store");
     let directory = ConsumerDirectory {
         disk: Arc::new(disk.clone()),
         path: path.join("obs"),
@@ -48,7 +48,7 @@ fn open(disk: &SimDisk, now: Now) -> Fixture {
 fn close(mut fixture: Fixture) -> Now {
     let now = fixture.now;
     fixture.consumer.stop(now).expect("written");
-    fixture.store.stop(now.wall).expect("written");
+    fixture.store.stop(now).expect("written");
     now
 }
 
@@ -183,7 +183,7 @@ fn after_a_truncation_only_a_reset_that_was_beyond_the_streams_end_keeps_its_pos
         let to = Some(StreamSequence::new(reset));
         fixture.turn(|consumer, turn| consumer.reset(turn, to)).expect("allowed");
         // The stream loses its end, and gives those sequences to other messages.
-        fixture.store.truncate(1.into(), START.wall).expect("open");
+        fixture.store.truncate(1.into(), START).expect("open");
 
         for _ in 0..2 {
             fixture = open(&disk, close(fixture).saturating_add(Duration::from_secs(1)));

@@ -276,7 +276,7 @@ impl Fixture {
             payload: payload.as_bytes(),
             ttl: MessageTtl::Unset,
         };
-        let stored = self.store.store_message(message, self.now.wall).expect("no limit refuses");
+        let stored = self.store.store_message(message, self.now).expect("no limit refuses");
         self.pass_on(Some(subject));
         stored.sequence.get()
     }

@@ -471,7 +471,7 @@ fn expired_messages_count_as_acknowledged() {
     fixture.pull("r", "100");
     fixture.advance_millis(3_000);
     let now = fixture.now;
-    fixture.store.tick(now.wall).expect("expired");
+    fixture.store.tick(now).expect("expired");
     fixture.pass_on(None);
     assert_eq!(fixture.store.fast_state().messages, 0);
     assert_eq!(fixture.positions(), ((100, 100), (100, 100)));

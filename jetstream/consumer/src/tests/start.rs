@@ -9,7 +9,7 @@ fn filled() -> Box<dyn Store> {
     for (n, subject) in ["x", "x", "a", "b", "a", "b", "c"].into_iter().enumerate() {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
         let at = START.saturating_add(Duration::from_secs(n as u64));
-        store.store_message(message, at.wall).expect("stored");
+        store.store_message(message, at).expect("stored");
     }
     for sequence in [1, 2] {
         store.remove(sequence.into()).expect("removed");
@@ -119,7 +119,7 @@ fn last_per_subject_needs_no_skip_list_if_max_msgs_per_subject_is_1() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 1));
     for subject in ["a", "b", "a"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let per_subject = |config: &mut ConsumerConfig| {
@@ -138,7 +138,7 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
     let mut store = memory(stream(|_| {}));
     for subject in ["foo", "bar", "baz", "biz", "faz", "foo", "biz"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
     let past = START.wall.saturating_sub(Duration::from_secs(90));
@@ -177,7 +177,7 @@ fn opt_start_time_skips_only_the_earlier_messages_of_each_filter_subject() {
     let at = |seconds: u64| START.saturating_add(Duration::from_secs(seconds));
     for (seconds, subject) in (0..).zip(["a", "a", "b", "a"]) {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        store.store_message(message, at(seconds).wall).expect("stored");
+        store.store_message(message, at(seconds)).expect("stored");
     }
     while store.poll_effect().is_some() {}
 
@@ -213,7 +213,7 @@ fn last_per_subject_delivers_the_same_messages_after_a_restart_at_any_point() {
             let mut store = memory(stream(|_| {}));
             for subject in ["a", "b", "c", "b", "c"] {
                 let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-                store.store_message(message, START.wall).expect("stored");
+                store.store_message(message, START).expect("stored");
             }
             while store.poll_effect().is_some() {}
             let config = pull(|config| {
@@ -226,7 +226,7 @@ fn last_per_subject_delivers_the_same_messages_after_a_restart_at_any_point() {
             (0..before).for_each(|_| fixture.pull("r", "1"));
             let mut got = fixture.take_sequences();
             if kept < 7 {
-                fixture.store.truncate(StreamSequence::new(kept), START.wall).expect("open");
+                fixture.store.truncate(StreamSequence::new(kept), START).expect("open");
                 while fixture.store.poll_effect().is_some() {}
             }
 

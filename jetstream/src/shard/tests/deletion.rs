@@ -91,7 +91,7 @@ fn unneeded_messages_are_removed_in_short_turns_when_a_stream_is_opened() {
         let store =
             engine.streams.get_mut(id).expect("it runs").stream.store().free().expect("no job");
         let config = jetstream_api::config::StreamConfig { retention, ..store.config().clone() };
-        store.update_config(config, now.wall).expect("only the files change");
+        store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
         // Without `kept.db`, startup would remove no message. The file written here protects only
         // the first message, which is pending anyway.

@@ -68,7 +68,7 @@ fn an_idle_stream_on_an_idle_shard_gives_its_memory_to_a_busy_stream() {
             .expect("the stream")
             .store()
             .free()
-            .and_then(|it| it.eviction_rank(server.now.wall)),
+            .and_then(|it| it.eviction_rank(server.now.steady)),
         None
     );
 }

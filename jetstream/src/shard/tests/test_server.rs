@@ -331,7 +331,7 @@ impl TestServer {
         entry
             .stream
             .store()
-            .with(|store| store.skip_many(next, count, self.now.wall))
+            .with(|store| store.skip_many(next, count, self.now))
             .expect("they are skipped");
         notice_changes(&mut entry.stream, self.now);
         self.run();
@@ -375,7 +375,7 @@ impl TestServer {
         for subject in subjects {
             let subject = subject.as_bytes();
             let message = jetstream_store::NewMessage { subject, payload, ..Default::default() };
-            stream.store().with(|store| store.store_message(message, self.now.wall)).expect("room");
+            stream.store().with(|store| store.store_message(message, self.now)).expect("room");
         }
         notice_changes(stream, self.now);
     }

@@ -321,7 +321,7 @@ impl FileStore {
 
     fn record_time(&mut self, now: Now) {
         self.now.wall = self.now.wall.max(now.wall);
-self.now.steady = self.now.steady.max(now.steady);
+        self.now.steady = self.now.steady.max(now.steady);
     }
 
     fn hash_for_block(&self, index: u32) -> NamedHash {

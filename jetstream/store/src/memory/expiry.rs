@@ -113,7 +113,8 @@ impl MemoryStore {
         ];
         let wait = wait.into_iter().flatten().min().unwrap_or(MIN_INTERVAL).max(MIN_INTERVAL);
         let deadline = now.saturating_add(wait);
-        self.age_deadline = Some(self.age_deadline.map_or(deadline.wall, |armed| armed.min(deadline.wall)));
+        self.age_deadline =
+            Some(self.age_deadline.map_or(deadline.wall, |armed| armed.min(deadline.wall)));
     }
 
     /// Updates the TTL wheel, the schedules and the expiry deadline after a configuration change.
@@ -302,7 +303,9 @@ impl MemoryStore {
         let record = Record(&slot.record);
         let subject = record.subject();
         let held = self.subjects.find(subject).map_or(0, |state| state.messages);
-        let Some(last) = self.markers.propose(sequence, subject, held, now.steady) else { return false };
+        let Some(last) = self.markers.propose(sequence, subject, held, now.steady) else {
+            return false;
+        };
         let effect = if last && self.has_markers() && !ttl::is_delete_marker(record.header()) {
             marker_for(sequence, subject, self.last, marker_ttl)
         } else {

@@ -106,11 +106,7 @@ impl MemoryStore {
     }
 
     /// Implements [`Store::truncate`](crate::Store::truncate).
-    pub(super) fn truncate_to(
-        &mut self,
-        sequence: StreamSequence,
-        now: Now,
-    ) -> StoreResult<()> {
+    pub(super) fn truncate_to(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         self.check_open()?;
         let sequence = sequence.get();
         if sequence == 0 {

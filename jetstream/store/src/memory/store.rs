@@ -38,11 +38,7 @@ impl Store for MemoryStore {
         &self.config
     }
 
-    fn store_message(
-        &mut self,
-        message: NewMessage<'_>,
-        now: Now,
-    ) -> StoreResult<StoreReceipt> {
+    fn store_message(&mut self, message: NewMessage<'_>, now: Now) -> StoreResult<StoreReceipt> {
         self.store(&message, StreamSequence::ZERO, now.wall, DiscardNewCheck::Enforce, now)
     }
 
@@ -76,12 +72,7 @@ impl Store for MemoryStore {
         Ok(sequence)
     }
 
-    fn skip_many(
-        &mut self,
-        sequence: StreamSequence,
-        count: u64,
-        now: Now,
-    ) -> StoreResult<()> {
+    fn skip_many(&mut self, sequence: StreamSequence, count: u64, now: Now) -> StoreResult<()> {
         self.check_open()?;
         let first = self.next_sequence(sequence)?;
         if let Some(more) = count.checked_sub(1) {

@@ -176,7 +176,7 @@ fn replicated_message_already_past_max_age_expires_promptly() {
     let message = NewMessage { subject: b"foo", ..NewMessage::default() };
     let check = DiscardNewCheck::Skip;
     let now = bench.now;
-    bench.store.store_raw_message(message, sequence(1), START, check, now).expect("next");
+    bench.store.store_raw_message(message, sequence(1), START.wall, check, now).expect("next");
     bench.run(Duration::from_millis(250));
     assert_eq!(bench.ends(), (2, 1, 0));
 }
@@ -185,10 +185,10 @@ fn replicated_message_already_past_max_age_expires_promptly() {
 fn many_expired_messages_are_removed_in_several_passes() {
     let mut bench = bench(StreamConfig { max_age: 1_000_000_000, ..conformance::config() });
     bench.put_many("foo", 25_000);
-    let deadline = bench.store.next_deadline().expect("armed");
+    let deadline = bench.store.next_deadline(bench.now).expect("armed");
     bench.store.tick(bench.now.advanced_to(deadline)).expect("open");
     assert_eq!(bench.store.fast_state().messages, 15_000);
-    assert_eq!(bench.store.next_deadline(), Some(deadline));
+    assert_eq!(bench.store.next_deadline(bench.now), Some(deadline));
     bench.run(Duration::from_secs(2));
     assert_eq!(bench.store.fast_state().messages, 0);
 }

@@ -297,8 +297,7 @@ impl AtomicBatches {
         // complete. The documentation of `recovery` explains the timestamp.
         let next = Timestamp::from_nanos(cx.last_sequence.next().get().cast_signed());
         let check = DiscardNewCheck::Skip;
-        let stored =
-            batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
+        let stored = batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
         while batch.store.poll_effect().is_some() {}
         if !stored.is_ok_and(|stored| stored.sequence.get() == sequence) {
             self.abandon(id, AbandonReason::Incomplete, cx, now);

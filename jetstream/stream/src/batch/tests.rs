@@ -432,11 +432,7 @@ fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
     let mut bench = Bench::new(atomic());
     bench.put("foo.a");
     // Set the limit only in the store, so that the batch passes the stream's checks.
-    bench
-        .stream
-        .store()
-        .with(|store| store.update_config(one_per_subject(), START.wall))
-        .expect("open");
+    bench.stream.store().with(|store| store.update_config(one_per_subject(), START)).expect("open");
     let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[])]);
     is_error(&response, ErrorKind::StreamStoreFailed);
     assert_eq!(bench.held(), [1]);
@@ -449,7 +445,7 @@ fn recover(bench: &mut Bench, fields: &[(&str, &str)]) -> StoreResult<u64> {
     let header = crate::tests::header(&all);
     let message = NewMessage { subject: b"foo.a", header: &header, ..NewMessage::default() };
     let mut stage = MemoryStaging.open("b")?;
-    stage.store_message(message, START.wall)?;
+    stage.store_message(message, START)?;
     bench.stream.recover_batch(&mut *stage, 0, START)
 }
 
@@ -476,12 +472,12 @@ fn recovering_a_batch_completes_a_large_rollup_before_the_next_message() {
         let first = NewMessage { subject: b"foo.a", header: &rollup, ..NewMessage::default() };
         let last = NewMessage { subject: b"foo.b", header: &commit, ..NewMessage::default() };
         if stored_before_crash == 1 {
-            bench.stream.store.with(|store| store.store_message(first, START.wall)).expect("room");
+            bench.stream.store.with(|store| store.store_message(first, START)).expect("room");
             bench.stream.last_sequence = bench.stream.last_sequence.next();
         }
         let mut stage = MemoryStaging.open("b").expect("a store");
         for message in [first, last] {
-            stage.store_message(message, START.wall).expect("room");
+            stage.store_message(message, START).expect("room");
         }
         bench.stream.recover_batch(&mut *stage, stored_before_crash, START).expect("stored");
         assert_eq!(bench.held(), [1, 1_502, 1_503]);

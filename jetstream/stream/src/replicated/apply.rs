@@ -401,8 +401,9 @@ impl Stream {
 
         let actions = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {
-            self.last_sequence =
-                self.store.with(|store| store.skip_no_interest(sequence, Now { wall: committed.timestamp, ..now }))?;
+            self.last_sequence = self.store.with(|store| {
+                store.skip_no_interest(sequence, Now { wall: committed.timestamp, ..now })
+            })?;
             self.record_source_position(&proposal.header, committed.timestamp);
             self.record_skipped_firing(&proposal.header, now);
             self.ids.record(actions.message_id, sequence, committed.timestamp);
@@ -711,9 +712,7 @@ impl Stream {
         if first > next.get() {
             return Err(StoreError::SequenceMismatch);
         }
-        if let Err(error) =
-            self.store.with(|store| store.skip_many(next, end - next.get(), now))
-        {
+        if let Err(error) = self.store.with(|store| store.skip_many(next, end - next.get(), now)) {
             self.store_failed(error.clone());
             return Err(error);
         }

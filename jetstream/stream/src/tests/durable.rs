@@ -29,7 +29,7 @@ impl StagingArea for FileStaging {
     fn open(&mut self, hash: &str) -> StoreResult<Box<dyn Store>> {
         let config = StreamConfig { name: hash.to_owned(), ..StreamConfig::default() };
         let options = options(&self.0, Self::dir(hash));
-        Ok(Box::new(FileStore::open(options, config, START.wall)?))
+        Ok(Box::new(FileStore::open(options, config, START)?))
     }
 }
 
@@ -41,7 +41,7 @@ fn in_files() -> StreamConfig {
 
 /// Opens the stream that is stored on the disk.
 fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
-    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START.wall)?;
+    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START)?;
     let mut staging = FileStaging(disk.clone());
     let context =
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };
@@ -221,12 +221,12 @@ fn recovery_applies_the_remaining_counter_increments_of_a_partly_stored_batch() 
             payload: &payload,
             ..jetstream_store::NewMessage::default()
         };
-        store.store_message(message, START.wall).expect("stored");
+        store.store_message(message, START).expect("stored");
     };
     let hash = jetstream_util::base62::short_hash("b");
     let mut stage = FileStaging(disk.clone()).open(&hash).expect("made");
     let options = options(&disk, PathBuf::from(DIR));
-    let mut store = FileStore::open(options, config.clone(), START.wall).expect("new");
+    let mut store = FileStore::open(options, config.clone(), START).expect("new");
     for (number, payload) in [("1", &br#"{"val":"5"}"#[..]), ("2", br#"{"val":"10"}"#)] {
         put(&mut *stage, message(&fields(number, false), b""));
         put(&mut store, message(&fields(number, false), payload));

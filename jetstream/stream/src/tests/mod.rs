@@ -116,7 +116,7 @@ impl Stream {
 
     /// Gives the store a configuration, then the stream.
     pub(crate) fn update_config(&mut self, config: StreamConfig, now: Now) -> StoreResult<()> {
-        let updated = self.store.with(|store| store.update_config(config.clone(), now.wall));
+        let updated = self.store.with(|store| store.update_config(config.clone(), now));
         self.adopt_config(config, now);
         updated
     }

@@ -75,7 +75,8 @@ impl Survey {
     fn add_refusals(&mut self, server: &ServerServices) {
         let core = server.core();
         let interventions = core.account_registry().interventions();
-        self.findings.extend(core.stats.failures.check(interventions, crate::jetstream::clock::steady()));
+        self.findings
+            .extend(core.stats.failures.check(interventions, crate::jetstream::clock::steady()));
         for issuer in core.authenticator().oidc().issuers_without_keys() {
             let cause = "The server has no signing key of this issuer, so its users cannot log in.";
             self.findings.push(Finding::new(Kind::OidcKeysMissing, cause).with_item(issuer));

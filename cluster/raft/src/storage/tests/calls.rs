@@ -122,7 +122,7 @@ fn first_snapshot_survives_a_power_loss_when_written_after_a_failed_attempt() {
 fn an_idle_log_with_a_leftover_index_db_closes_without_a_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
-    let created = at(0).to_date_time();
+    let created = at(0).wall.to_date_time();
     let plain = FileStoreOptions::new(Arc::new(disk.clone()), dir(GROUP), created, secrets()());
     let config = StreamConfig {
         name: GROUP.to_owned(),

@@ -114,7 +114,7 @@ fn catch_up_in_small_writes_leaves_at_most_2_mib_unsynced() {
 /// Runs the job that a log wants at its next deadline.
 fn run_maintenance(log: &mut GroupLog) {
     let due = log.next_deadline().expect("the log has a deadline");
-    let mut job = log.begin(due).expect("it is due");
+    let mut job = log.begin(at(0).advanced_to(due)).expect("it is due");
     job.run();
     log.finish(job);
 }

@@ -3,6 +3,7 @@ use crate::shard::tests::script::header;
 use crate::shard::tests::test_cluster::TestCluster;
 use bytes::Bytes;
 use cluster_raft::types::EntryKind;
+use jetstream_util::time::Now;
 
 use jetstream_stream::{BatchPosition, ReplicatedMessage};
 use serde_json::json;
@@ -137,7 +138,10 @@ fn replica_restarted_in_the_middle_of_a_batch_stores_the_whole_batch() {
                 .hosted("A", "S")
                 .and_then(|id| member.engine_mut().replica(id))
                 .expect("a replica");
-            replica.store().with(|store| store.truncate(2.into(), now)).expect("cut");
+            replica
+                .store()
+                .with(|store| store.truncate(2.into(), Now::from_wall(now)))
+                .expect("cut");
             replica.sync().expect("synced");
             cluster.kill(follower, false);
         }

@@ -105,7 +105,7 @@ fn describe(cluster: &TestCluster) -> String {
         let groups = cluster
             .shards(server)
             .iter()
-            .flat_map(|shard| shard.group_reports(|_, _| true, cluster.now));
+            .flat_map(|shard| shard.group_reports(|_, _| true, cluster.true_now()));
         lines.extend(groups.flatten().map(|group| format!("[{server}] {group:?}")));
         lines.extend(
             cluster

@@ -114,12 +114,7 @@ impl FileStore {
     }
 
     /// Skips `count` sequences with one record.
-    pub(super) fn skip_range(
-        &mut self,
-        sequence: u64,
-        count: u64,
-        now: Now,
-    ) -> StoreResult<()> {
+    pub(super) fn skip_range(&mut self, sequence: u64, count: u64, now: Now) -> StoreResult<()> {
         self.writable()?;
         let first = self.totals.next_sequence(sequence)?;
         if count == 0 {

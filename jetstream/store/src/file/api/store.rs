@@ -35,11 +35,7 @@ impl Store for FileStore {
         &self.config
     }
 
-    fn store_message(
-        &mut self,
-        message: NewMessage<'_>,
-        now: Now,
-    ) -> StoreResult<StoreReceipt> {
+    fn store_message(&mut self, message: NewMessage<'_>, now: Now) -> StoreResult<StoreReceipt> {
         self.record_time(now);
         self.store(message, 0, now.wall.nanos(), DiscardNewCheck::Enforce)
     }
@@ -70,12 +66,7 @@ impl Store for FileStore {
         self.skip_one(sequence.get(), true, now).map(StreamSequence::new)
     }
 
-    fn skip_many(
-        &mut self,
-        sequence: StreamSequence,
-        count: u64,
-        now: Now,
-    ) -> StoreResult<()> {
+    fn skip_many(&mut self, sequence: StreamSequence, count: u64, now: Now) -> StoreResult<()> {
         self.record_time(now);
         self.skip_range(sequence.get(), count, now)
     }
@@ -526,7 +517,7 @@ impl Store for FileStore {
             return None;
         }
         let timers = if self.failed.is_none() { self.expiry.deadline() } else { None };
-let timers = timers.map(|nanos| now.instant_of(Timestamp::from_nanos(nanos)));
+        let timers = timers.map(|nanos| now.instant_of(Timestamp::from_nanos(nanos)));
         [timers, self.maintenance_deadline()].into_iter().flatten().min()
     }
 

@@ -2,7 +2,6 @@
 
 use jetstream_util::time::Instant;
 
-
 /// The usage data that the cache keeps for one block.
 #[derive(Debug, Default)]
 pub(in crate::file) struct BlockUse {

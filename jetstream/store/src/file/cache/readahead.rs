@@ -3,8 +3,8 @@
 //! A sequential reader needs each record once, and there may be hundreds of readers at different
 //! positions. One window per reader takes little memory and is cheap to reload after an eviction.
 
-use jetstream_util::time::Instant;
 use bytes::Bytes;
+use jetstream_util::time::Instant;
 
 use crate::file::format::record::{NamedHash, RawRecord, RecordKind, RecordRun};
 
@@ -24,7 +24,12 @@ pub(in crate::file) struct Window {
 impl Window {
     /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a
     /// record.
-    pub(in crate::file) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: Instant) -> Window {
+    pub(in crate::file) fn new(
+        block: u32,
+        bytes: Vec<u8>,
+        hash: &NamedHash,
+        now: Instant,
+    ) -> Window {
         let mut records = Vec::new();
         let mut run = RecordRun::default();
         let mut at = 0;

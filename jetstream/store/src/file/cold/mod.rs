@@ -4,7 +4,6 @@
 //! * `index_search` finds the matches of a filter in the index of a block.
 //! * `growing_index` indexes a block that has no summary file yet.
 
-use jetstream_util::time::Instant;
 use crate::error::StoreResult;
 use crate::file::block::Block;
 use crate::file::cache::BlockCache;
@@ -15,6 +14,7 @@ use crate::file::directory::store_files::StoreFiles;
 use crate::file::summary::summaries::Summaries;
 use crate::read_budget::ReadMeter;
 use jetstream_util::meter::Meter;
+use jetstream_util::time::Instant;
 
 pub(super) mod growing_index;
 pub(super) mod index_search;

@@ -1,8 +1,8 @@
 //! The size at which a store closes its last block and starts a new block.
 
+use super::block_list::BlockList;
 use jetstream_util::time::Instant;
 use std::time::Duration;
-use super::block_list::BlockList;
 
 /// A small block that fills up in less time is followed by a larger block.
 const BUSY_FILL_TIME: Duration = Duration::from_secs(1);

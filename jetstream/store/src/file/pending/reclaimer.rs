@@ -12,8 +12,8 @@
 //! * A rewrite frees at least half as many bytes as it writes.
 
 use jetstream_util::time::Instant;
-use std::time::Duration;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::file::block::Block;
 use crate::file::contents::block_list::BlockList;

@@ -5,11 +5,11 @@
 //! durable first: the messages that displaced the block's dead records, and the removal of the
 //! files that pinned the block's tombstones.
 
-use jetstream_util::time::Instant;
 use super::kept_records::KeptRecords;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::pending::reclaimer::Scope;
+use jetstream_util::time::Instant;
 
 /// The maximum number of block bytes that one tick reads before the store is returned to the
 /// stream.

@@ -54,11 +54,7 @@ impl FileStore {
     /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the
     /// next message expires, and whether any proposal is outstanding. `left` is the remaining
     /// budget of messages, and is decremented.
-    fn expire_by_age(
-        &mut self,
-        now: Now,
-        left: &mut usize,
-    ) -> StoreResult<(Option<i64>, bool)> {
+    fn expire_by_age(&mut self, now: Now, left: &mut usize) -> StoreResult<(Option<i64>, bool)> {
         let mut waiting = false;
         if self.config.max_age <= 0 {
             return Ok((None, false));
@@ -244,7 +240,8 @@ impl FileStore {
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
         waiting |= self.expiry.end_age_pass(&mut self.effects, left > 0, now.wall);
 
-        let due = self.expiry.due_ttls(&self.config, &mut self.effects, self.totals.last.seq, now.wall);
+        let due =
+            self.expiry.due_ttls(&self.config, &mut self.effects, self.totals.last.seq, now.wall);
         for (seq, expiry) in due {
             if left == 0 {
                 break;

@@ -11,9 +11,9 @@
 //!   and remove such files when they open a stream.
 
 use jetstream_util::time::Instant;
-use std::time::Duration;
 use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 

@@ -320,11 +320,11 @@ fn a_clock_that_is_set_back_hides_no_message_from_a_search_by_time() {
             }
         }
 
-        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+        assert_eq!(rig.store().sequence_from_time(since.wall), Ok(seq(2)));
         rig.reopen();
-        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+        assert_eq!(rig.store().sequence_from_time(since.wall), Ok(seq(2)));
         rig.lose_index();
-        assert_eq!(rig.store().sequence_from_time(since), Ok(seq(2)));
+        assert_eq!(rig.store().sequence_from_time(since.wall), Ok(seq(2)));
     }
 }
 
@@ -428,7 +428,7 @@ fn replicated_message_bypasses_the_discard_new_check() {
     rig.put("foo", "x");
     let now = rig.time();
     let message = NewMessage { subject: b"foo", payload: b"y", ..NewMessage::default() };
-    rig.store().store_raw_message(message, seq(2), now, DiscardNewCheck::Skip, now).unwrap();
+    rig.store().store_raw_message(message, seq(2), now.wall, DiscardNewCheck::Skip, now).unwrap();
     assert_eq!(rig.shape(), (2, 1, 2));
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::file::directory::store_files::file_is_compressed;
+use jetstream_util::time::{Instant, Now};
 
 /// Which blocks are compressed in their files.
 pub(super) fn compressed(rig: &mut Rig) -> Vec<bool> {
@@ -549,8 +550,12 @@ fn a_block_full_of_tombstones_that_are_still_needed_is_not_compacted_repeatedly(
         block.file().raw_len()
     );
     let store = rig.store();
-    store.reclaimer.look_for_garbage(&store.blocks, &store.block_size, store.now);
-    assert_eq!(rig.store().reclaimer.next_pass(Instant::EARLIEST), None, "it would only be written again");
+    store.reclaimer.look_for_garbage(&store.blocks, &store.block_size, store.now.steady);
+    assert_eq!(
+        rig.store().reclaimer.next_pass(Instant::EARLIEST),
+        None,
+        "it would only be written again"
+    );
     assert_recovers(&mut rig);
 }
 

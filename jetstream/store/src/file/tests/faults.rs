@@ -4,6 +4,7 @@ use super::*;
 use crate::PurgeRequest;
 use crate::error::StoreError;
 use jetstream_disk::Fault;
+use jetstream_util::time::Now;
 
 #[test]
 fn failed_write_blocks_all_later_writes_but_reads_still_work() {

@@ -114,7 +114,7 @@ fn crash_while_freeing_the_last_block_keeps_the_last_sequence_and_revives_no_mes
             |rig| {
                 rig.disk.fill_up();
                 let now = rig.time();
-                rig.store().run_maintenance(now)?;
+                rig.store().run_maintenance(now.steady)?;
                 rig.store().sync().map(drop)
             },
             |rig, context| assert_eq!(rig.shape(), (0, messages + 1, messages), "{context}"),

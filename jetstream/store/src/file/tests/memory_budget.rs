@@ -95,7 +95,7 @@ fn block_loaded_for_a_reader_survives_one_eviction_round() {
 
     for expected in [vec![1], vec![]] {
         let now = rig.time();
-        assert!(rig.store().eviction_rank(now) > Some(0));
+        assert!(rig.store().eviction_rank(now.steady) > Some(0));
         rig.store().release_memory();
         assert_eq!(rig.loaded(), expected);
     }
@@ -130,7 +130,7 @@ fn block_index_directories_are_evicted_only_when_they_exceed_half_of_the_memory_
     for (others, kept) in [(limit - held, held), (2 * limit, 0)] {
         of_others.set(others);
         let now = rig.time();
-        assert!(rig.store().eviction_rank(now).is_some());
+        assert!(rig.store().eviction_rank(now.steady).is_some());
         rig.store().release_memory();
         assert_eq!(directories() - others, kept);
     }
@@ -155,7 +155,7 @@ fn under_memory_pressure_only_the_first_search_loads_the_last_block() {
     let memory = budget(&mut rig);
     let mut of_others = memory.charge(Purpose::Blocks);
     of_others.set(memory.limit());
-    assert!(memory.begin_round(rig.time()));
+    assert!(memory.begin_round(rig.time().steady));
 
     let reads = [10, 100, 30, 199, 120].map(|number| {
         rig.store().release_to(100_000, None);
@@ -180,7 +180,7 @@ fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
     let memory = budget(&mut rig);
     let mut of_others = memory.charge(Purpose::Blocks);
     of_others.set(memory.limit());
-    assert!(memory.begin_round(rig.time()));
+    assert!(memory.begin_round(rig.time().steady));
 
     for _ in 0..5 {
         rig.store().release_to(100_000, None);
@@ -207,7 +207,7 @@ fn reader_of_a_compressed_block_keeps_its_read_window_under_memory_pressure() {
     let memory = budget(&mut rig);
     let mut of_others = memory.charge(Purpose::Blocks);
     of_others.set(memory.limit());
-    assert!(memory.begin_round(rig.time()));
+    assert!(memory.begin_round(rig.time().steady));
 
     assert!(rig.bytes_read_by(|rig| assert_readable(rig, 1)) > 0);
     for number in 2..20 {

@@ -41,7 +41,7 @@ use crate::{NewMessage, RandomSource, Store, StoreEffect};
 use jetstream_api::config::{StorageType, StoreCompression, StreamConfig};
 use jetstream_api::types::{MessageTtl, StreamSequence, StreamState};
 use jetstream_disk::{Disk, JournaledDisk, OpenMode, SimDisk};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now, Timestamp};
 
 /// A deterministic pseudo-random generator for tests.
 #[derive(Debug, Clone)]

@@ -525,7 +525,7 @@ fn store_that_releases_its_memory_behaves_like_its_model() {
                 let memory = rig.store().cache.budget().clone();
                 let mut of_others = memory.charge(crate::memory_budget::Purpose::Blocks);
                 of_others.set(memory.limit());
-                memory.begin_round(rig.time());
+                memory.begin_round(rig.time().steady);
             }
             rig.store().release_to(random.below(3) * random.below(400), None);
             // A check reloads the blocks, so most steps must skip the check.

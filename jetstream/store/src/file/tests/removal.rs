@@ -303,7 +303,7 @@ fn truncate_to_zero_restarts_the_store_at_sequence_one() {
     let now = rig.time();
     rig.store().truncate(seq(0), now).unwrap();
     assert_eq!(rig.shape(), (0, 0, 0));
-    assert_eq!(rig.state().last_time, now);
+    assert_eq!(rig.state().last_time, now.wall);
     assert_eq!(rig.files(".blk"), ["1.blk"]);
     assert_eq!(rig.put("foo", "x"), 1);
     rig.lose_index();

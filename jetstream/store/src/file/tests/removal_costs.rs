@@ -197,7 +197,7 @@ fn a_compressed_block_is_not_read_again_for_each_removal() {
             let memory = rig.store().cache.budget().clone();
             let mut of_others = memory.charge(crate::memory_budget::Purpose::Blocks);
             of_others.set(memory.limit());
-            memory.begin_round(rig.time());
+            memory.begin_round(rig.time().steady);
             drop(of_others);
             rig.store().release_to(600_000, None);
 

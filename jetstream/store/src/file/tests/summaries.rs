@@ -9,6 +9,7 @@ use crate::file::record::NamedHash;
 use crate::file::summary::Summary;
 use crate::file::write::full_disk::NoFiller;
 use jetstream_disk::Fault;
+use jetstream_util::time::Now;
 use jetstream_util::varint::put_uvarint;
 
 const WITH_ID: &str = "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n";

@@ -330,7 +330,7 @@ fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() 
     rig.effects();
     rig.store().set_age_rule(AgeRule::Propose);
     rig.tick_after(1.0);
-    let expired = ExpiredRange::by_ttl(1, rig.time());
+    let expired = ExpiredRange::by_ttl(1, rig.time().wall);
     assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
 

@@ -22,7 +22,6 @@ const MAX_BURIED: u64 = 100_000;
 /// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
 
-
 impl FileStore {
     pub(in crate::file) fn maintenance_deadline(&self) -> Option<Instant> {
         if self.closed || self.failed.is_some() {
@@ -43,7 +42,13 @@ impl FileStore {
         let summary = self
             .maintenance
             .summaries
-            .next_due(&self.blocks, &self.syncs, &self.index, &self.maintenance.compress, self.now.steady)
+            .next_due(
+                &self.blocks,
+                &self.syncs,
+                &self.index,
+                &self.maintenance.compress,
+                self.now.steady,
+            )
             .map(|(due, _)| due);
         [self.cache.deadline(), index, pass, summary, self.next_room_check()]
             .into_iter()
@@ -111,13 +116,9 @@ impl FileStore {
 
         if self.index.is_stale() {
             match self.maintenance.index_deadline {
-                None => {
-                    self.maintenance.index_deadline =
-                        Some(now.saturating_add(INDEX_INTERVAL))
-                }
+                None => self.maintenance.index_deadline = Some(now.saturating_add(INDEX_INTERVAL)),
                 Some(due) if due <= now => {
-                    self.maintenance.index_deadline =
-                        Some(now.saturating_add(INDEX_INTERVAL));
+                    self.maintenance.index_deadline = Some(now.saturating_add(INDEX_INTERVAL));
                     while let Some(index) = self.maintenance.erase.first().copied() {
                         if let Some(position) = self.blocks.position_of_block(index) {
                             self.rewrite_live(position)?;
@@ -126,7 +127,11 @@ impl FileStore {
                     }
                     self.write_index_if_small()?;
                     // The tombstones that were written for the index may make a rewrite worthwhile.
-                    self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
+                    self.reclaimer.look_for_garbage(
+                        &self.blocks,
+                        &self.block_size,
+                        self.now.steady,
+                    );
                 }
                 Some(_) => {}
             }

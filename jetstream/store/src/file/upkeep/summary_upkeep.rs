@@ -1,12 +1,12 @@
 //! When a store loads, writes and removes the summaries of its blocks. The `summaries` module has
 //! the rules and the state.
 
-use jetstream_util::time::Instant;
-use std::time::Duration;
 use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::pending::maintenance_plan::Maintenance;
 use crate::file::summary::summaries::SummaryWriter;
+use jetstream_util::time::Instant;
+use std::time::Duration;
 
 /// The maximum number of blocks that one tick summarises before the store is returned to the
 /// stream.

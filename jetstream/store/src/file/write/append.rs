@@ -4,7 +4,6 @@
 //! writes, at the latest when [`FLUSH_THRESHOLD`] bytes are pending. The `sync` module makes the
 //! records durable.
 
-use std::time::Duration;
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::Block;
@@ -14,6 +13,7 @@ use crate::file::format::files::disk_error;
 use crate::file::format::record::{MAX_RECORD_LEN, NewRecord, RecordKind};
 use jetstream_api::config::StoreCompression;
 use jetstream_disk::is_full;
+use std::time::Duration;
 
 /// The maximum number of deleted sequences that skips may accumulate in a block before a new block
 /// is started.

@@ -6,9 +6,9 @@
 //! durable. The purge unlinks the oldest files first, and never unlinks the only record of the last
 //! durable sequence, so a crash leaves merely a partial purge.
 
-use std::time::Duration;
 use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
 
 use crate::RandomSource;
 use crate::error::{StoreError, StoreResult};
