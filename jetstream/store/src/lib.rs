@@ -4,7 +4,7 @@
 //! ```
 //! use jetstream_api::config::{StorageType, StreamConfig};
 //! use jetstream_store::{NewMessage, Store, memory::MemoryStore};
-//! use jetstream_util::time::Timestamp;
+//! use jetstream_util::time::Now;
 //! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
 //! let config = StreamConfig { name, storage, max_msgs: 1, ..StreamConfig::default() };
 //! let mut store = MemoryStore::new(config)?;

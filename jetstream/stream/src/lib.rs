@@ -11,7 +11,7 @@
 //! let config = validate(&requested, &ConfigContext::default()).unwrap();
 //! let store = Box::new(MemoryStore::new(config.clone()).unwrap());
 //! let now = Now::from_seconds(1_700_000_000);
-//! let mut stream = Stream::new(config, now, store, StreamContext::default());
+//! let mut stream = Stream::new(config, now.wall, store, StreamContext::default());
 //! stream.start(now);
 //!
 //! let (subject, reply) = ("ORDERS".into(), "inbox".into());

@@ -127,7 +127,7 @@ impl Groups {
     }
 
     /// Retries opening the logs that failed for a transient reason, such as a full disk.
-    pub fn reopen_due(&mut self, now: Time, wall: Now, out: &mut dyn Host) {
+    pub fn reopen_due(&mut self, now: Time, clocks: Now, out: &mut dyn Host) {
         for group in self.failed.take_recovered(now).iter().filter_map(|id| self.groups.get(id)) {
             let name = group.transport.name();
             out.log(Level::Info, &format!("RAFT [{name}] reopened its log"));
@@ -135,7 +135,7 @@ impl Groups {
         for id in self.failed.take_due(now) {
             if let Some(unopened) = self.opening.get(&id) {
                 let kept = self.groups.get(&id).and_then(|group| group.log.kept_entries());
-                let opening = OpeningJob::new(id, unopened.options.clone(), wall);
+                let opening = OpeningJob::new(id, unopened.options.clone(), clocks);
                 self.work.push_reopening(opening.with_entries(kept));
             }
         }

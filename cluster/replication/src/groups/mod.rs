@@ -448,7 +448,7 @@ impl Groups {
     }
 
     /// Runs the timers that are due.
-    pub fn tick(&mut self, parameters: &Parameters, now: Time, wall: Now, out: &mut dyn Host) {
+    pub fn tick(&mut self, parameters: &Parameters, now: Time, clocks: Now, out: &mut dyn Host) {
         self.partners.tick(&self.account, parameters, now, out);
         self.senders.stop_silent(now);
         self.send_admitted(now, out);
@@ -479,7 +479,7 @@ impl Groups {
         }
 
         while let Some((at, id)) = self.logs_due.first().copied()
-            && at <= wall.steady
+            && at <= clocks.steady
         {
             self.logs_due.pop_first();
             if let Some(group) = self.groups.get_mut(&id) {
