@@ -12,11 +12,11 @@ use jetstream_consumer::{
 use jetstream_store::lease::StoreRef;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::{NewMessage, Store};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 use std::hint::black_box;
 use std::sync::Arc;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 /// Everything may be delivered.
 const VISIBLE: StreamSequence = StreamSequence::MAX;
 const MESSAGES: usize = 10_000;
@@ -80,7 +80,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
     let new = NewConsumer {
         asleep: false,
         stream_is_replicated: false,
-        created: NOW.to_date_time(),
+        created: NOW.wall.to_date_time(),
         store: ConsumerStore::in_memory(&name, config).expect("a name"),
         name,
         context: Arc::new(context),

@@ -9,7 +9,7 @@ use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_disk::{DiskJob, RealDisk};
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use jetstream_store::{NewMessage, RandomSource, Store};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::error::Error;
 use std::fs::{self, File};
 use std::hint::black_box;
@@ -21,7 +21,7 @@ use std::time::Instant;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+const NOW: Now = Now::from_seconds(1_700_000_000);
 const PAYLOAD: [u8; 128] = [b'x'; 128];
 
 #[derive(Debug)]

@@ -16,7 +16,7 @@
 use crate::{Store, StoreEffect};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::{StreamSequence, StreamState};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::{Instant, Now};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::Arc;
 
@@ -173,9 +173,9 @@ impl StoreSlot {
     }
 
     /// When the store's maintenance is due. Nothing is due before a leased store is back.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub fn next_deadline(&self, now: Now) -> Option<Instant> {
         match self {
-            StoreSlot::Free(store) => store.next_deadline(),
+            StoreSlot::Free(store) => store.next_deadline(now),
             StoreSlot::Leased(_) => None,
         }
     }
@@ -280,7 +280,7 @@ mod tests {
         let config = StreamConfig { name: "S".to_owned(), storage, ..StreamConfig::default() };
         let mut store = MemoryStore::new(config).expect("a store in memory");
         let message = NewMessage { subject: b"a", ..NewMessage::default() };
-        store.store_message(message, Timestamp::from_seconds(1)).expect("stored");
+        store.store_message(message, Now::from_seconds(1)).expect("stored");
         StoreSlot::Free(Box::new(store))
     }
 

@@ -4,7 +4,6 @@ use super::script::{SECOND, error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
 use cluster_replication::settings::Compaction;
 use cluster_replication::settings::Settings;
-use jetstream_util::clock::WallClock;
 use serde_json::json;
 use std::time::Duration;
 
@@ -297,10 +296,7 @@ fn message_timestamps_never_decrease_when_the_clock_is_set_back() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..1);
     let earlier = cluster.now.saturating_sub(Duration::from_secs(30));
-    let step =
-        WallClock::new(cluster.now, Duration::ZERO).look(earlier, Duration::ZERO).expect("a step");
-    (0..3).for_each(|server| cluster.drive_all(server, |shard, _, _| shard.clock_stepped(step)));
-    cluster.now = earlier;
+    cluster.set_clocks(earlier);
     cluster.step_down("S");
     cluster.fill(1..2);
     let time = |cluster: &mut TestCluster, sequence: u64| {
@@ -320,10 +316,12 @@ fn idle_groups_share_their_timers_and_close_their_files() {
         cluster.add_consumer(json!({ "name": format!("c{n}"), "durable_name": format!("c{n}") }));
     }
     cluster.seconds(200);
-    let (mut wake_ups, until) = (0, cluster.now.saturating_add(Duration::from_secs(10)));
+    let (mut wake_ups, until) =
+        (0, cluster.now_of(0).steady.saturating_add(Duration::from_secs(10)));
     let calls = cluster.disk(0).calls();
     while let Some(due) = cluster.member(0).next_deadline().filter(|due| *due < until) {
-        cluster.run_for(due.saturating_since(cluster.now).max(Duration::from_millis(1)));
+        cluster
+            .run_for(due.saturating_since(cluster.now_of(0).steady).max(Duration::from_millis(1)));
         wake_ups += 1;
     }
     // Four checks and one heartbeat per second, and a leader's quorum check every ten seconds.

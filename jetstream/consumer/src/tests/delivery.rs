@@ -8,7 +8,7 @@ fn message_keeps_its_subject_header_and_payload() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_with("orders.1", b"NATS/1.0\r\nA: b\r\n\r\n", "hello");
     fixture.deliver();
-    let nanos = START.nanos();
+    let nanos = START.wall.nanos();
     assert_eq!(
         fixture.take_got(),
         [Got {
@@ -262,9 +262,9 @@ fn replays_at_its_pace(ack_policy: AckPolicy) {
     let mut store = memory(stream(|_| {}));
     for (at, subject) in [(0, "a"), (500, "b"), (500, "c"), (2_000, "d")] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
-        let stored = START.saturating_sub(Duration::from_secs(60));
+        let stored = START.wall.saturating_sub(Duration::from_secs(60));
         let stored = stored.saturating_add(Duration::from_millis(at));
-        store.store_message(message, stored).expect("stored");
+        store.store_message(message, Now::from_wall(stored)).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let config = push(|config| {
@@ -293,9 +293,9 @@ fn replay_at_the_original_pace_also_delays_a_pull_consumer() {
     let mut store = memory(stream(|_| {}));
     for at in [0, 100] {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
-        let stored = START.saturating_sub(Duration::from_secs(1));
+        let stored = START.wall.saturating_sub(Duration::from_secs(1));
         let stored = stored.saturating_add(Duration::from_millis(at));
-        store.store_message(message, stored).expect("stored");
+        store.store_message(message, Now::from_wall(stored)).expect("stored");
         while store.poll_effect().is_some() {}
     }
     let mut fixture =
@@ -377,7 +377,7 @@ fn multi_filter_consumer_of_many_wildcards_gets_each_message_once() {
 fn idle_consumer_is_small_and_has_no_work() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.deliver();
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     assert!(!fixture.consumer.is_ready());
     assert!(size_of::<Consumer>() <= 1_600, "{} bytes", size_of::<Consumer>());
     fixture.publish_many(100);
@@ -536,7 +536,7 @@ fn rate_limited_message_that_is_purged_before_delivery_leaves_no_timer() {
     fixture.pass_on(None);
     fixture.turn(|consumer, turn| super::purged(consumer, turn, None));
     fixture.advance_millis(60_000);
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    assert_eq!(fixture.consumer.next_deadline(fixture.now), None);
     assert!(fixture.take_got().is_empty());
 }
 

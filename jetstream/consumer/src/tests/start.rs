@@ -77,7 +77,7 @@ fn start_time_finds_the_first_message_at_or_after_it() {
         let by_time = |config: &mut ConsumerConfig| {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             let time = START.saturating_add(Duration::from_secs(seconds));
-            config.opt_start_time = Some(time.to_date_time());
+            config.opt_start_time = Some(time.wall.to_date_time());
             config.filter_subject = filter.to_owned();
         };
         assert_eq!(started(filled(), by_time), (position, delivered), "{seconds} {filter}");
@@ -141,14 +141,14 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
         store.store_message(message, START).expect("stored");
     }
     while store.poll_effect().is_some() {}
-    let past = START.saturating_sub(Duration::from_secs(90));
+    let past = START.wall.saturating_sub(Duration::from_secs(90));
     let future = START.saturating_add(Duration::from_secs(60));
     for (filters, time, pending, position) in [
         (&["foo"][..], past, 2, 0),
         (&["foo", "bar", "baz"], past, 4, 0),
         (&["bar", "baz"], past, 2, 1),
         (&["foo", "biz"], past, 4, 0),
-        (&["foo", "biz"], future, 0, 7),
+        (&["foo", "biz"], future.wall, 0, 7),
     ] {
         let config = checked(
             pull(|config| {
@@ -183,7 +183,7 @@ fn opt_start_time_skips_only_the_earlier_messages_of_each_filter_subject() {
 
     let by_time = |config: &mut ConsumerConfig| {
         config.deliver_policy = DeliverPolicy::ByStartTime;
-        config.opt_start_time = Some(at(1).to_date_time());
+        config.opt_start_time = Some(at(1).wall.to_date_time());
         config.filter_subjects = vec!["a".to_owned(), "b".to_owned()].into();
     };
     assert_eq!(started(store, by_time), (1, vec![2, 3, 4]));

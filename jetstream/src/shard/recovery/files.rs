@@ -22,7 +22,7 @@ use jetstream_store::keys::Secrets;
 use jetstream_store::limits::{Limits, raises_age};
 use jetstream_store::memory::MemoryStore;
 use jetstream_util::parallel::{ParallelFor, on_half};
-use jetstream_util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Now};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -183,7 +183,7 @@ impl Files {
         account: &str,
         config: &StreamConfig,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         self.create_store(account, config, created, true, now)
     }
@@ -196,7 +196,7 @@ impl Files {
         stored: &StreamMeta,
         wanted: &StreamConfig,
         is_replica: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
         if is_replica {
@@ -221,7 +221,7 @@ impl Files {
         account: &str,
         config: &StreamConfig,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         let mut store = self.for_replica().open_store(account, config, created, now)?;
         store.update_config(config.clone(), now)?;
@@ -238,7 +238,7 @@ impl Files {
         config: &StreamConfig,
         created: DateTime,
         are_parents_durable: bool,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<Box<dyn Store>> {
         if config.storage == StorageType::Memory {
             return Ok(Box::new(self.memory_store(config.clone())?));
@@ -262,7 +262,7 @@ impl Files {
         config: &StreamConfig,
         dir: PathBuf,
         created: DateTime,
-        now: Timestamp,
+        now: Now,
     ) -> StoreResult<FileStore> {
         FileStore::open(self.options(account, dir, created), config.clone(), now)
     }

@@ -7,7 +7,7 @@ use super::record::Record;
 use crate::error::{StoreError, StoreResult};
 use crate::{ListedMessages, PurgeRequest, StoreEffect};
 use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
-use jetstream_util::time::Timestamp;
+use jetstream_util::time::Now;
 
 impl MemoryStore {
     /// Removes all messages. The next message gets the sequence `first`, or the sequence after the
@@ -106,11 +106,7 @@ impl MemoryStore {
     }
 
     /// Implements [`Store::truncate`](crate::Store::truncate).
-    pub(super) fn truncate_to(
-        &mut self,
-        sequence: StreamSequence,
-        now: Timestamp,
-    ) -> StoreResult<()> {
+    pub(super) fn truncate_to(&mut self, sequence: StreamSequence, now: Now) -> StoreResult<()> {
         self.check_open()?;
         let sequence = sequence.get();
         if sequence == 0 {
@@ -118,7 +114,7 @@ impl MemoryStore {
             self.clear_messages();
             self.first = 0;
             self.last = 0;
-            self.last_time = now;
+            self.last_time = now.wall;
             self.report_many(messages, bytes);
             return Ok(());
         }

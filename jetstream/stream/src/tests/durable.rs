@@ -45,7 +45,7 @@ fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
     let mut staging = FileStaging(disk.clone());
     let context =
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };
-    let mut stream = Stream::new(config, START, Box::new(store), context);
+    let mut stream = Stream::new(config, START.wall, Box::new(store), context);
     stream.start(START);
     stream.finish_batch(|hash| staging.open(hash).map(Some), START)?;
     let removed = remove_dir_if_exists(disk, Path::new(BATCHES));

@@ -14,6 +14,7 @@ use crate::file::directory::store_files::StoreFiles;
 use crate::file::summary::summaries::Summaries;
 use crate::read_budget::ReadMeter;
 use jetstream_util::meter::Meter;
+use jetstream_util::time::Instant;
 
 pub(super) mod growing_index;
 pub(super) mod index_search;
@@ -36,7 +37,7 @@ pub(super) struct ColdReader<'a> {
     /// The stream has a per-subject limit, as a key-value bucket does.
     pub(super) is_bucket: bool,
     pub(super) is_log: bool,
-    pub(super) now: i64,
+    pub(super) now: Instant,
 }
 
 impl ColdReader<'_> {

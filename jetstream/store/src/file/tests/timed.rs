@@ -11,8 +11,8 @@ fn messages_expire_by_age_at_the_reported_deadline() {
     rig.put_many("foo", 10);
     rig.wait(5.0);
     rig.put_many("foo", 10);
-    let due = rig.store().next_deadline().unwrap();
-    assert!(due.nanos() <= rig.now + 10 * SECOND);
+    let due = rig.deadline().unwrap();
+    assert!(due <= rig.now + 10 * SECOND);
     rig.tick_after(4.0);
     assert_eq!(rig.shape(), (20, 1, 20));
     rig.tick_after(1.5);
@@ -330,7 +330,7 @@ fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() 
     rig.effects();
     rig.store().set_age_rule(AgeRule::Propose);
     rig.tick_after(1.0);
-    let expired = ExpiredRange::by_ttl(1, rig.time());
+    let expired = ExpiredRange::by_ttl(1, rig.time().wall);
     assert!(rig.effects().contains(&StoreEffect::ProposeExpiry(expired)));
 }
 
