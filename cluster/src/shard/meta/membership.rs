@@ -361,7 +361,9 @@ pub(crate) fn expects_servers(cx: &LeaderContext<'_>) -> bool {
             && !is_usable(replica.peer, cx)
             && cx.facts.nodes.get(replica.peer).is_none_or(has_returned)
     };
-    cx.now.wall.saturating_since(since) < contact_lasts || raft.replicas().iter().any(is_arriving)
+    // A range, so that a wall clock that is set back does not prolong the wait.
+    let is_new_leader = (since..since.saturating_add(contact_lasts)).contains(&cx.now.wall);
+    is_new_leader || raft.replicas().iter().any(is_arriving)
 }
 
 /// Makes this server broadcast its statistics now, instead of when the statistics timer next
