@@ -58,7 +58,6 @@ pub(crate) struct StreamRouter {
 
 impl StreamRouter {
     pub(crate) fn new(random: &mut Random) -> StreamRouter {
-        random.append_name(8, &mut String::new()); // TEMPORARY
         StreamRouter {
             inbox: Inbox::new("$JSC.R.".to_owned(), random),
             delayed: DelayedReplies::default(),
