@@ -79,7 +79,9 @@ impl StreamEntry {
 
         for _ in 0..MAX_CONSUMERS_PER_TURN {
             let Some(consumer) = self.consumers.first() else {
-                return if self.drain_effects(cx) { Progress::Done(()) } else { Progress::More };
+                // The remaining effects include changes of the stream's usage.
+                self.pump_stream(cx);
+                return if self.is_cut_short { Progress::More } else { Progress::Done(()) };
             };
             if let Some(entry) = self.consumers.get_mut(consumer) {
                 entry.consumer.delete_with_stream(cx.now);
@@ -87,13 +89,6 @@ impl StreamEntry {
             self.drop_consumer(consumer, cx);
         }
         Progress::More
-    }
-
-    /// Carries out a bounded number of a suspended stream's remaining effects, including changes of
-    /// its usage. Returns whether all effects are done.
-    fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        self.pump_stream(cx);
-        !self.is_cut_short
     }
 
     /// Moves a bounded number of the stream's consumers into `closing`. Returns whether the stream
@@ -111,7 +106,11 @@ impl StreamEntry {
                 closing.assets.push(Mutex::new(StoppedAsset::Consumer(Box::new(entry.consumer))));
             }
         }
-        self.consumers.is_empty() && self.drain_effects(cx)
+        if !self.consumers.is_empty() {
+            return false;
+        }
+        self.pump_stream(cx);
+        !self.is_cut_short
     }
 
     /// Keeps the unloaded consumers until the stream is unloaded too, or the server stops.

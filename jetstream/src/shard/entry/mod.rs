@@ -172,7 +172,7 @@ impl StreamEntry {
         shown.stream_info(&self.stream, self.consumers.public_count(), self.cluster.as_deref(), cx)
     }
 
-        /// The stream's info, as a cluster's lists and monitoring show it.
+    /// The stream's info, as a cluster's lists and monitoring show it.
     pub fn listed_stream(&self, cx: &ShardContext<'_>) -> StreamInfo<StreamSourceInfo> {
         self.stream_info(InfoOptions::REPORTED, cx)
     }

@@ -17,7 +17,7 @@ use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
-use crate::shard::{ConsumerId, ShardContext, StreamEntry};
+use crate::shard::{ConsumerId, ShardContext, StreamEntry, StreamId};
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_store::file::DEFAULT_CACHE_EXPIRE;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
@@ -45,6 +45,11 @@ pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
     let idle_at = cx.now.steady.saturating_add(DEFAULT_CACHE_EXPIRE);
     let deadline = entry.stream.next_deadline(cx.now).map(|deadline| deadline.max(idle_at));
     cx.schedule.arm(Asset::Stream(entry.id), deadline);
+}
+
+/// Arms the timer that gives the held gets of a stream their next turn.
+fn arm_retry(stream: StreamId, cx: &mut ShardContext<'_>) {
+    cx.schedule.arm(Asset::HeldGets(stream), Some(cx.now.steady.saturating_add(RETRY_INTERVAL)));
 }
 
 impl StreamEntry {
@@ -182,7 +187,7 @@ impl StreamEntry {
         get.detach();
         self.unfinished_gets += 1;
         self.held_gets.push_back(get);
-        self.arm_held_gets(cx);
+        arm_retry(self.id, cx);
     }
 
     /// Gives a turn to the gets that have waited longest for their receivers.
@@ -193,13 +198,8 @@ impl StreamEntry {
         if self.held_gets.is_empty() {
             self.held_gets.shrink_to_fit();
         } else {
-            self.arm_held_gets(cx);
+            arm_retry(self.id, cx);
         }
-    }
-
-    fn arm_held_gets(&self, cx: &mut ShardContext<'_>) {
-        cx.schedule
-            .arm(Asset::HeldGets(self.id), Some(cx.now.steady.saturating_add(RETRY_INTERVAL)));
     }
 
     /// Resumes an unfinished reply.
