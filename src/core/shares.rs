@@ -12,6 +12,8 @@
 //! Invariant: permissions, monitoring and peers that do not announce `mqtt_shares` see only the
 //! [plain name](plain_name).
 
+use nats_base::identity::name_hash;
+
 const SEPARATOR: &str = "/$share/";
 /// The length of a [`ShareId`].
 pub const ID_BYTES: usize = 16;
@@ -47,6 +49,32 @@ impl<'a> ShareName<'a> {
         let path = if self.is_stored { b"1" } else { b"0" };
         [self.name, SEPARATOR.as_bytes(), self.id, path].concat()
     }
+
+    /// Returns the name of the member's shadow in an account that exports a stream to `importer`.
+    /// The shadow has another id, because the shares of two accounts are different shares.
+    pub(crate) fn imported_by(&self, importer: &str) -> Vec<u8> {
+        ShareName { id: &digest(&[importer.as_bytes(), self.id]), ..*self }.encode()
+    }
+}
+
+/// Returns the value with which a stored message says that a member of a share has got the live
+/// copy on a subscription to `subject`.
+///
+/// A NATS client can subscribe with any id. So the value also depends on the plain name and the
+/// subject, which permissions have checked.
+pub fn live_mark(plain_name: &[u8], id: &ShareId, subject: &[u8]) -> ShareId {
+    digest(&[plain_name, id, subject])
+}
+
+/// Hashes a list of byte strings to letters and digits.
+fn digest(parts: &[&[u8]]) -> ShareId {
+    let mut text: String = parts.iter().map(|it| format!("{}\n", it.escape_ascii())).collect();
+    let mut id = [0; ID_BYTES];
+    for half in id.chunks_mut(ID_BYTES / 2) {
+        half.copy_from_slice(name_hash(&text, ID_BYTES / 2).as_bytes());
+        text.push('+');
+    }
+    id
 }
 
 /// Returns the name of a queue group without the extension of a share. A NATS client can choose a

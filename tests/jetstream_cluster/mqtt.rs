@@ -295,3 +295,36 @@ fn each_share_gets_each_message_once_whatever_the_servers_and_the_qos_of_its_mem
         shares.iter_mut().flatten().for_each(Device::expect_nothing);
     }
 }
+
+#[test]
+#[ignore = "long"]
+fn an_importing_account_on_another_server_takes_no_stored_message_from_a_share() {
+    const JOBS: usize = 40;
+    let accounts = r#"no_auth_user: a, system_account: SYS, accounts {
+        A { jetstream: enabled, exports: [{ stream: jobs }], users: [{ user: a, password: p }] }
+        B { jetstream: enabled, imports: [{ stream: { account: A, subject: jobs } }],
+            users: [{ user: b, password: p }] }
+        SYS { users: [{ user: sys, password: p }] } }"#;
+    let extra = "mqtt { listen: \"127.0.0.1:-1\", ack_wait: 1h, js_api_timeout: 30s }".to_owned();
+    let cluster = Cluster::start_with(Layout { accounts: accounts.into(), extra, ..Layout::of(3) });
+    let mut publisher = connect(&cluster, 0, &Hello::clean("publisher"));
+    let mut worker = [connect(&cluster, 0, &Hello::clean("worker"))];
+    assert_eq!(worker[0].subscribe(&[("$share/app/jobs", 1)]), [1]);
+
+    let mut client = cluster[1].client(r#""user":"b","pass":"p""#);
+    client.send("SUB jobs app 1\r\n");
+    let mut device = connect(&cluster, 2, &Hello::clean("importer").user("b", "p"));
+    assert_eq!(device.subscribe(&[("$share/app/jobs", 0)]), [0]);
+    let mut has_interest = [false; 2];
+    eventually("the interest of the importers", || {
+        publisher.publish("jobs", 0, false, "probe");
+        has_interest[0] |= !client.sync().is_empty();
+        has_interest[1] |= !device.drain().is_empty();
+        if has_interest == [true; 2] { Ok(()) } else { Err("none".to_owned()) }
+    });
+    publisher.expect_nothing();
+    worker[0].drain();
+
+    (0..JOBS).for_each(|job| publisher.publish("jobs", 1, false, &job.to_string()));
+    take_jobs(&mut worker, 0..JOBS);
+}

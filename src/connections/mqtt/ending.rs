@@ -62,7 +62,7 @@ impl Connection {
                 forbidden.push(config.durable_name);
                 continue;
             }
-            let filter = Arc::new(Filter::new(begins_with_wildcard(subject), None));
+            let filter = Arc::new(Filter::new(begins_with_wildcard(subject), Box::default()));
             let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
             let identifier = options.identifier.unwrap_or(0);
             filter.set(qos, options.no_local, options.retain_as_published, identifier);

@@ -7,7 +7,7 @@
 //! Nmqtt-Mapped:<subject> CR LF        there too, if a mapping has led to that subject
 //! Nmqtt-Domain:<domain> CR LF         there too, if the session is stored in a JetStream domain
 //! <properties of MQTT 5> CR LF
-//! Nmqtt-Live:<id><id>... CR LF        in the stored copy: the shares that have got the live copy
+//! Nmqtt-Live:<mark><mark>... CR LF    in the stored copy: the shares that have got the live copy
 //! Nmqtt-Imported: 1 CR LF             in the stored copy of a request from another account
 //! CR LF
 //! ```
@@ -253,18 +253,15 @@ pub(super) fn room_for_shares(spare_bytes: usize) -> usize {
 
 /// Appends the header line that names the shares that have got the live copy, if there are any.
 pub(super) fn put_live_shares(out: &mut Vec<u8>, shares: &[ShareId]) {
-    // A NATS client can choose any id.
-    let valid = shares.iter().filter(|id| id.iter().all(u8::is_ascii_alphanumeric));
-    let ids: Vec<u8> = valid.flatten().copied().collect();
-    if !ids.is_empty() {
-        put(out, LIVE_SHARES, &ids);
+    if !shares.is_empty() {
+        put(out, LIVE_SHARES, shares.as_flattened());
     }
 }
 
-/// Returns whether a member of the share has got the live copy of this stored message.
-pub(super) fn was_live_for(header: &[u8], share: &ShareId) -> bool {
+/// Returns whether a member of the share with this mark has got the live copy of a stored message.
+pub(super) fn was_live_for(header: &[u8], mark: &ShareId) -> bool {
     !is_plain(header)
-        && headers::get(header, LIVE_SHARES).is_some_and(|ids| ids.as_chunks().0.contains(share))
+        && headers::get(header, LIVE_SHARES).is_some_and(|ids| ids.as_chunks().0.contains(mark))
 }
 
 /// Builds the header of a PUBREL that waits for its PUBCOMP. `domain` is the session's domain, or

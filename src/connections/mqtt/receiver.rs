@@ -99,15 +99,15 @@ pub(crate) struct Filter {
     /// Messages with QoS 1 and 2 come from consumers. This remains so if the QoS is lowered to 0,
     /// so that no message is lost or repeated between the two paths.
     is_stored: AtomicBool,
-    /// Identifies a shared subscription.
-    share: Option<ShareId>,
+    /// The live marks of a shared subscription: one for each of its subjects.
+    marks: Box<[ShareId]>,
 }
 
 impl Filter {
     /// Creates the options of a new subscription. `reserved` is set if the filter begins with a
     /// wildcard.
-    pub(crate) fn new(reserved: bool, share: Option<ShareId>) -> Filter {
-        Filter { reserved, share, ..Filter::default() }
+    pub(crate) fn new(reserved: bool, marks: Box<[ShareId]>) -> Filter {
+        Filter { reserved, marks, ..Filter::default() }
     }
 
     /// Makes the live subscription skip messages with QoS 1 and 2, which consumers deliver.
@@ -148,7 +148,14 @@ impl Filter {
     fn excludes(&self, session: &Session, subject: &[u8], header: &[u8]) -> bool {
         (self.reserved && subject.first() == Some(&b'$'))
             || (self.has(NO_LOCAL) && message::is_published_by(header, session.hash.as_bytes()))
-            || self.share.as_ref().is_some_and(|share| message::was_live_for(header, share))
+    }
+
+    /// Returns whether a member of this share has got the live copy of a stored message. The marks
+    /// in a copy that may come from another account's stream refer to that account's shares.
+    fn was_live(&self, account: &Account, header: &[u8]) -> bool {
+        self.marks.iter().any(|mark| message::was_live_for(header, mark))
+            && parser::headers::get(header, b"Nats-Stream-Source").is_none()
+            && !imports_stored_copies(account)
     }
 
     fn has(&self, option: u8) -> bool {
@@ -434,9 +441,13 @@ pub(super) fn notify(session: &Session, event: Event) {
 /// Returns whether it is certain that the account's sessions never receive a stored copy of another
 /// account's message, either from a stream source or through a stream import.
 fn stores_only_own_messages(account: &Account) -> bool {
+    account.stream_facts.mqtt_has_no_sources() && !imports_stored_copies(account)
+}
+
+/// Whether the account imports the copies that another account stores for its sessions.
+fn imports_stored_copies(account: &Account) -> bool {
     let imports_copies = |import: &Arc<StreamImport>| subjects_overlap(&import.to, b"$MQTT.msgs.>");
-    account.stream_facts.mqtt_has_no_sources()
-        && !account.stream_imports().iter().any(imports_copies)
+    account.stream_imports().iter().any(imports_copies)
 }
 
 /// Delivers a live message with QoS 0.
@@ -683,7 +694,8 @@ impl ConsumerDelivery<'_> {
         let may_expire = qos != QoS::ExactlyOnce || info.deliveries == 1;
         let is_denied = client.traits().holds_denied()
             && !client.passes_filter(subject, group.unwrap_or_default());
-        let is_excluded = filter.excludes(session, subject, header);
+        let is_excluded =
+            filter.excludes(session, subject, header) || filter.was_live(account, header);
         if is_denied && group.is_some() && !is_excluded {
             // Another member of the group may be allowed to receive the message.
             return false;

@@ -30,7 +30,7 @@ use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
 use jetstream_api::intervention::Intervention;
-use nats_core::shares::ShareName;
+use nats_core::shares::{ShareName, live_mark};
 use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
@@ -157,8 +157,14 @@ impl ParsedFilter {
     }
 
     fn new_filter(&self) -> Arc<Filter> {
-        let share = self.group.as_deref().map(|group| share_id(group, &self.subject));
-        Arc::new(Filter::new(begins_with_wildcard(&self.subject), share))
+        let mut marks = Vec::new();
+        if let Some(group) = &self.group {
+            let id = share_id(group, &self.subject);
+            for (_, subject) in self.parts(true) {
+                marks.push(live_mark(group.as_bytes(), &id, subject.as_bytes()));
+            }
+        }
+        Arc::new(Filter::new(begins_with_wildcard(&self.subject), marks.into()))
     }
 }
 

@@ -8,6 +8,7 @@
 
 use super::Account;
 use super::import_export::ServiceExport;
+use crate::shares::ShareName;
 use crate::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use ::sublist::subject::{is_subset_match, is_valid_subject, subject_has_wildcard};
@@ -269,7 +270,9 @@ pub fn shadows<'a>(
             parent: subscription.clone(),
         };
         let to = Destination::Shadow(Box::new(shadow));
-        let (queue, sid) = (subscription.queue(), subscription.sid());
+        let share = subscription.queue().and_then(ShareName::parse);
+        let renamed = share.map(|share| share.imported_by(&account.name));
+        let (queue, sid) = (renamed.as_deref().or(subscription.queue()), subscription.sid());
         let shadow = Arc::new(Subscription::new(&there, queue, sid, to));
         Some((&import.exporter, shadow))
     })

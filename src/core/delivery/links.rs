@@ -85,6 +85,11 @@ pub(super) fn add_link<'m>(
 ) {
     let Some(link) = subscription.link() else { return };
     let shadow = shadow_of(subscription);
+    // The leafnode knows a share by its name in the importing account.
+    let queue = match (queue, shadow) {
+        (Some(_), Some(shadow)) => shadow.parent.queue(),
+        _ => queue,
+    };
     let import = |shadow: Option<&Shadow>| shadow.map(|shadow| Arc::as_ptr(&shadow.import));
     let is_same = |target: &&mut LinkTarget<'m>| {
         Arc::ptr_eq(target.link, link) && import(target.shadow) == import(shadow)

@@ -7,13 +7,15 @@
 //! A message with QoS 1 or 2 also reaches the share's consumer. Invariant: if a member gets the
 //! live copy, the stored copy names the share ([`LiveShares`]), and no member gets the stored copy.
 //! If the stored copy cannot name the share, the members with a consumer take precedence.
+//!
+//! Invariant: the stored copy never names a share because of a delivery in another account.
 
-use super::links::{LinkTargets, add_link};
+use super::links::{LinkTargets, add_link, shadow_of};
 use super::queues::QueueLookups;
 use super::{Fanout, Kind, Message, Origin, Share};
 use crate::account::Account;
 use crate::peers::mqtt::published;
-use crate::shares::{ShareId, ShareName, plain_name};
+use crate::shares::{ShareId, ShareName, live_mark, plain_name};
 use crate::subscription::Subscription;
 use ::sublist::Subscription as _;
 use eventloop::Stager;
@@ -26,6 +28,7 @@ type Group = ::sublist::QueueGroup<Arc<Subscription>>;
 /// The shares of which a member has got the live copy of a message that is about to be stored.
 #[derive(Default)]
 pub struct LiveShares {
+    /// The [`live_mark`] of each share.
     ids: Vec<ShareId>,
     /// The number of shares that the stored copy can name.
     room: usize,
@@ -91,17 +94,34 @@ fn divide<'m>(groups: &[&'m Group]) -> SmallVec<[Competitors<'m>; 2]> {
     all
 }
 
-/// Returns whether it is certain that the member takes the live copy of a message with QoS 1. A
-/// member of an ordinary group behind a link may be an MQTT client of version 0.4, which waits for
-/// the stored copy.
-fn takes_live_copy(member: &Subscription) -> bool {
+/// Returns whether it is certain that the member takes the live copy of a message with QoS 1, and
+/// belongs to `account`.
+///
+/// A member of an ordinary group behind a link may be an MQTT client of version 0.4, which waits
+/// for the stored copy. It may also be a subscriber of an account that imports a stream. Such a
+/// subscriber's share has [an id of its own](ShareName::imported_by).
+fn takes_live_copy(account: &Account, member: &Subscription) -> bool {
+    if shadow_of(member).is_some() {
+        return false;
+    }
     match (member.queue().and_then(ShareName::parse), member.link()) {
         (Some(share), _) => !share.is_stored,
         (None, None) => true,
         (None, Some(link)) => {
-            link.kind == Kind::Router && link.knows_shares && member.origin().is_empty()
+            link.kind == Kind::Router
+                && link.knows_shares
+                && member.origin().is_empty()
+                && account.definition().stream_exports.is_empty()
         }
     }
+}
+
+/// Returns the [`live_mark`] for a message that `member` has got. A member of an ordinary group
+/// stands in for the first member of `share`.
+fn mark_of(member: &Subscription, share: &Group) -> Option<ShareId> {
+    let is_of_share = member.queue().and_then(ShareName::parse).is_some();
+    let subject = if is_of_share { member.subject() } else { share.members().first()?.subject() };
+    Some(live_mark(plain_name(share.name()), id_of(share)?, subject))
 }
 
 impl Fanout {
@@ -151,8 +171,8 @@ impl Fanout {
 
             any = true;
             add_link(links, member, member.queue(), origin);
-            if may_record && takes_live_copy(member) {
-                self.live_shares.ids.extend(id);
+            if may_record && id.is_some() && takes_live_copy(account, member) {
+                self.live_shares.ids.extend(mark_of(member, groups[0]));
             }
         }
         any

@@ -120,6 +120,86 @@ fn a_nats_queue_group_shares_the_messages_of_the_share_with_its_name_and_subject
 }
 
 #[test]
+fn a_member_that_has_lowered_its_qos_gets_the_backlog_after_a_reconnect() {
+    let server = start("max_ack_pending: 2, ack_wait: 1h", "");
+    let mut device = member(&server, "m", "$share/app/jobs", 1);
+    publish_jobs(&server, "jobs", 1);
+    let _unacknowledged = [device.message(), device.message()];
+    assert_eq!(device.subscribe(&[("$share/app/jobs", 0)]), [0]);
+    device.leave();
+    take_jobs(&mut [Device::connect(&server, &Hello::v5("m", &NEVER_EXPIRES))], 0..JOBS);
+}
+
+#[test]
+fn the_id_of_a_share_with_another_name_or_subject_takes_no_message_from_the_share() {
+    for (subject, name) in [("jobs", "audit"), ("*", "app")] {
+        let server = start("", "");
+        let mut worker = [member(&server, "worker", "$share/app/jobs", 1)];
+        let mut forger = crate::client(&server, "");
+        let names = crate::api(&mut forger, "CONSUMER.NAMES.$MQTT_msgs", "");
+        let id = &names["consumers"][0].as_str().expect("a consumer")["share_".len()..];
+        forger.send(format!("SUB {subject} {name}/$share/{id}0 77\r\n"));
+        forger.sync();
+        publish_jobs(&server, "jobs", 1);
+        take_jobs(&mut worker, 0..JOBS);
+    }
+}
+
+/// The account of clients without a login exports `jobs` to the account of the user `b`.
+const EXPORT: &str = r#"no_auth_user: a, accounts {
+    A { jetstream: enabled, exports: [{ stream: jobs }], users: [{ user: a, password: p }] }
+    B { jetstream: enabled, imports: [{ stream: { account: A, subject: jobs } }],
+        users: [{ user: b, password: p }] } }"#;
+
+#[test]
+fn an_importing_account_takes_no_stored_message_from_a_share() {
+    let hub = hub("", &format!("{HUB}\n{EXPORT}"));
+    // One leafnode exports the subject itself, and the other belongs to the importing account.
+    let exporting = EXPORT.replace("jetstream: enabled,", "");
+    let exporting = Server::start(&format!(
+        "server_name: exporting\n{exporting}\n\
+         leafnodes {{ remotes: [{{ url: \"nats://a:p@{}\", account: A }}] }}",
+        hub.1
+    ));
+    let importing = edge(&hub, "b:p@", "js_domain: hub", "");
+    let mut worker = [member(&hub.0, "worker", "$share/app/jobs", 1)];
+    let mut wire = crate::client(&hub.0, "");
+    let names = crate::api(&mut wire, "CONSUMER.NAMES.$MQTT_msgs", "");
+    let id = &names["consumers"][0].as_str().expect("a consumer")["share_".len()..][..16];
+
+    let share = format!("app/$share/{id}0");
+    for queue in ["app", &share] {
+        for server in [&hub.0, &exporting, &importing] {
+            let mut importer = server.client(r#""user":"b","pass":"p""#);
+            // The hub may prefer its own member of `app`, so a second group shows the interest.
+            importer.send(format!("SUB jobs {queue} 1\r\nSUB jobs probe{} 2\r\n", queue.len()));
+            wait_until("the importer's interest", || {
+                wire.send("PUB jobs 1\r\n0\r\n");
+                nats_jobs(&mut importer).pop()
+            });
+            wire.sync();
+            worker[0].drain();
+
+            publish_jobs(&hub.0, "jobs", 1);
+            take_jobs(&mut worker, 0..JOBS);
+            wait_for_acks(&hub.0);
+        }
+    }
+}
+
+#[test]
+fn a_share_of_the_exporter_takes_no_message_from_an_importer_of_its_stored_copies() {
+    let accounts = EXPORT.replace(": jobs", r#": "$MQTT.msgs.>""#);
+    let server = start("", &accounts);
+    let mut importer = [Device::connect(&server, &Hello::v5("importer", &[]).user("b", "p"))];
+    assert_eq!(importer[0].subscribe(&[("$share/app/jobs", 1)]), [1]);
+    let mut exporter = [member(&server, "exporter", "$share/app/jobs", 0)];
+    publish_jobs(&server, "jobs", 1);
+    take_jobs(&mut exporter, 0..JOBS);
+    take_jobs(&mut importer, 0..JOBS);
+}
+
+#[test]
 fn permissions_and_monitoring_see_the_plain_name_of_a_share() {
     let users = r#"http: "127.0.0.1:-1", no_auth_user: all
         authorization { users: [{ user: all, password: p }, { user: some, password: p,
