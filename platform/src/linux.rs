@@ -67,7 +67,7 @@ pub fn sync_tree(dir: &Path) -> io::Result<()> {
 }
 
 /// Whether [`sync_tree`] can use `syncfs`. On FUSE, that call reports success without syncing
-/// anything, and before Linux 5.8 it reports no write errors (syncfs(2)).
+/// anything, and before Linux 5.17 it drops the errors of the file system's own sync.
 pub fn has_bulk_sync(dir: &Path) -> bool {
     // `nix` lacks this constant on musl.
     const XFS: FsType = FsType(0x5846_5342);
@@ -78,7 +78,7 @@ pub fn has_bulk_sync(dir: &Path) -> bool {
 
 fn reports_write_errors(release: &str) -> bool {
     let mut numbers = release.split(|it: char| !it.is_ascii_digit()).map(|it| it.parse().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()) >= Some((5_u32, 8))
+    numbers.next().flatten().zip(numbers.next().flatten()) >= Some((5_u32, 17))
 }
 
 /// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot
@@ -149,12 +149,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syncfs_is_trusted_only_on_listed_file_systems_and_from_linux_5_8() {
+    fn syncfs_is_trusted_only_on_listed_file_systems_and_from_linux_5_17() {
         assert!(!has_bulk_sync(Path::new("/proc")));
-        for release in ["5.8.0", "5.10.0-28-amd64", "6.1", "10.0-rc1"] {
+        for release in ["5.17.0", "5.19.0-28-amd64", "6.1", "10.0-rc1"] {
             assert!(reports_write_errors(release), "{release}");
         }
-        for release in ["5.7.19", "4.18.0-553.el8_10.x86_64", "6", ""] {
+        for release in ["5.16.20", "5.8.0", "4.18.0-553.el8_10.x86_64", "6", ""] {
             assert!(!reports_write_errors(release), "{release}");
         }
     }
