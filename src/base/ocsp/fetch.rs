@@ -72,7 +72,7 @@ impl Fetcher {
             return Err("no available ocsp servers".to_owned());
         }
 
-        let encoded = BASE64.encode(request);
+        let encoded = query_escaped(request);
         let ask = |request: Request<'_>, length: usize| {
             let begun = Instant::now();
             let Response { status, body, .. } = self.ask(&request)?;

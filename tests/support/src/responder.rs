@@ -169,6 +169,7 @@ fn whole(bytes: &[u8]) -> Option<(&'static str, Vec<u8>)> {
     let target = head.split(' ').nth(1).expect("a target");
     if head.starts_with("GET ") {
         let encoded = target.trim_start_matches('/');
+        assert!(!encoded.contains(['+', '/', '=']), "not URL-encoded: {encoded}");
         let encoded = encoded.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
         return Some(("GET", BASE64.decode(encoded.as_bytes()).expect("base64")));
     }
