@@ -77,7 +77,10 @@ impl RequestError {
         match self {
             RequestError::Refused { status, code, .. } => {
                 let codes = ["RequestTimeout", "BadDigest", "Throttling", "IDPCommunicationError"];
-                matches!(status, 408 | 409 | 429 | 500 | 502..) || codes.contains(&code.as_str())
+                // The token service may accept the next attempt, which reads the token file again.
+                let of_token = ["InvalidIdentityToken", "ExpiredTokenException"];
+                matches!(status, 408 | 409 | 429 | 500 | 502..)
+                    || codes.iter().chain(&of_token).any(|it| it == code)
             }
             RequestError::Timeout | RequestError::Connection(_) => true,
             RequestError::Credentials(_, error) => error.is_transient(),

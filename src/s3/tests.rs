@@ -202,6 +202,44 @@ fn a_web_identity_is_exchanged_for_keys_once() {
 }
 
 #[test]
+fn a_web_identity_precedes_the_default_profile_and_a_refused_token_is_read_again() {
+    for code in ["InvalidIdentityToken", "ExpiredTokenException"] {
+        let dir = tempfile::tempdir().unwrap();
+        let [token, keys] = ["token", "keys"].map(|it| dir.path().join(it).display().to_string());
+        std::fs::write(&token, "old").unwrap();
+        std::fs::write(&keys, "[default]\naws_access_key_id=id\naws_secret_access_key=s").unwrap();
+        let path = token.clone();
+        let mock = Mock::start(move |request| {
+            if request.ends_with("WebIdentityToken=old") {
+                std::fs::write(&path, "new").unwrap();
+                return error("400 A", code);
+            }
+            ok("<R><AccessKeyId>id</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+                <SessionToken>web</SessionToken></R>")
+        });
+        let set = [
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", &*token),
+            ("AWS_ROLE_ARN", "arn:r"),
+            ("AWS_SHARED_CREDENTIALS_FILE", &*keys),
+            ("AWS_PROFILE", "default"),
+        ];
+        for (set, expected) in [(&set[..3], Some("web")), (&set[..], None)] {
+            mock.open(set).unwrap().put("k", b"").unwrap();
+            assert_eq!(parameter(mock.take().last().unwrap(), "X-Amz-Security-Token"), expected);
+        }
+    }
+}
+
+#[test]
+fn half_of_a_key_pair_selects_no_other_identity() {
+    let agent = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1");
+    for (set, missing) in [(KEYS[0], KEYS[1]), (KEYS[1], KEYS[0])] {
+        let error = Provider::new(&variables(&[set, agent])).err().unwrap();
+        assert_eq!(error.to_string(), format!("{} needs {}", set.0, missing.0));
+    }
+}
+
+#[test]
 fn container_credentials_are_renewed_early_and_kept_while_the_agent_fails() {
     let failure = error("500 A", "");
     let mut replies = vec![

@@ -39,6 +39,17 @@ pub(crate) struct Provider {
 impl Provider {
     /// Chooses the first source that is configured. Sends no request.
     pub(crate) fn new(variable: Variables<'_>) -> Result<Provider, SetupError> {
+        // Half of a key pair must not select the identity of a later source.
+        match (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
+            (Some(_), None) => {
+                return Err(SetupError::Variable("AWS_ACCESS_KEY_ID needs AWS_SECRET_ACCESS_KEY"));
+            }
+            (None, Some(_)) => {
+                return Err(SetupError::Variable("AWS_SECRET_ACCESS_KEY needs AWS_ACCESS_KEY_ID"));
+            }
+            _ => {}
+        }
+
         let source = if let Some(keys) = from_fields(|name| variable(&name.to_uppercase())) {
             Source::Environment(keys)
         } else if let Some(profile) = Profile::find(variable)? {
