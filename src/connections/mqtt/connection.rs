@@ -634,12 +634,17 @@ impl Connection {
 
     fn outcome(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         match outcome {
-            Outcome::Connected { present, restored, ending, retained, ids } => {
+            Outcome::Connected { present, restored, ending, has_releases, retained, ids } => {
                 self.connected(io, present);
                 // Send CONNACK first: other threads write to the client as soon as it has
                 // subscriptions.
                 io.hand_over_now();
                 self.resume_ids(io, ids, &restored);
+                // A PUBREL may be due although no subscription has QoS 2 any more.
+                if has_releases {
+                    self.has_consumers = true;
+                    self.subscribe_releases();
+                }
                 self.restore_ending(io, ending);
                 self.restore(io, restored, retained);
                 io.resume();

@@ -66,9 +66,7 @@ impl Connection {
             let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
             let identifier = options.identifier.unwrap_or(0);
             filter.set(qos, options.no_local, options.retain_as_published, identifier);
-            let consumers = vec![Consumer::of(&config)];
-            self.subscribe_releases(&filter, &consumers);
-            self.subscribe_consumers(&filter, consumers, None);
+            self.subscribe_consumers(&filter, vec![Consumer::of(&config)], None);
         }
         if !forbidden.is_empty() {
             self.check_ending(forbidden);

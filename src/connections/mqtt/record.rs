@@ -16,7 +16,7 @@ use nats_base::format::is_default;
 use parser::compat::json_write;
 use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The name prefix of the consumers of shared subscriptions.
 pub(super) const SHARED_CONSUMER_PREFIX: &str = "share_";
@@ -135,6 +135,10 @@ pub struct Mqtt5 {
     /// [`Record::subs`], a Go server would treat them as plain subscriptions.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub shared: BTreeMap<String, u8>,
+    /// The keys of the shared subscriptions whose QoS was lowered to 0, and that still get their
+    /// messages from the share's consumers.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub lowered: BTreeSet<String>,
 }
 
 impl Mqtt5 {
@@ -146,6 +150,11 @@ impl Mqtt5 {
     /// Whether the session has expired at `now`, in milliseconds since the epoch.
     pub fn is_expired(&self, now: u64) -> bool {
         self.deadline().is_some_and(|at| at <= now)
+    }
+
+    /// Whether the shared subscription with this key gets messages from the share's consumers.
+    pub(super) fn has_consumers(&self, key: &str) -> bool {
+        self.shared.get(key).is_some_and(|qos| *qos > 0 || self.lowered.contains(key))
     }
 
     /// Group, filter and QoS (0 or 1) of each shared subscription.
@@ -313,8 +322,9 @@ impl Record {
         record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
         record.subs.retain(|filter, _| !is_internal(filter));
         record.retained.limit_to(&record.subs);
-        let Mqtt5 { shared, options, .. } = &mut record.mqtt5;
+        let Mqtt5 { shared, options, lowered, .. } = &mut record.mqtt5;
         shared.retain(|key, _| key.split_once(' ').is_some_and(|(_, it)| !is_internal(it)));
+        lowered.retain(|key| shared.get(key) == Some(&0));
         options.retain(|key, _| record.subs.contains_key(key) || shared.contains_key(key));
 
         for (sid, stored) in std::mem::take(&mut record.cons) {
@@ -351,7 +361,8 @@ impl Record {
         if self.filter_bytes() > MAX_FILTER_BYTES {
             return Err(RecordError::FiltersTooLarge);
         }
-        let with_consumers = self.mqtt5.shared.values().filter(|qos| **qos > 0).count();
+        let with_consumers =
+            self.mqtt5.shared.keys().filter(|key| self.mqtt5.has_consumers(key)).count();
         if self.own_consumers().count() > MAX_LOADED_CONSUMERS || with_consumers > MAX_CONSUMERS {
             return Err(RecordError::TooManyConsumers);
         }

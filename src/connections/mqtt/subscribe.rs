@@ -468,7 +468,9 @@ impl Connection {
                 continue;
             }
             self.note_lowered(&requested.filter, &granted.consumers);
-            self.subscribe_releases(&requested.filter, &granted.consumers);
+            if requested.filter.qos() == QoS::ExactlyOnce && !granted.consumers.is_empty() {
+                self.subscribe_releases();
+            }
             requested.consumers = granted.consumers;
             requested.snapshot = granted.snapshot;
         }
@@ -648,10 +650,9 @@ impl Connection {
         }
     }
 
-    /// Subscribes to the stored PUBREL packets if a filter has QoS 2. The filter's retained
-    /// messages also need stored PUBREL packets.
-    pub(super) fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
-        if self.has_releases || consumers.is_empty() || filter.qos() != QoS::ExactlyOnce {
+    /// Subscribes to the stored PUBREL packets. The session must have a consumer for them.
+    pub(super) fn subscribe_releases(&mut self) {
+        if self.has_releases {
             return;
         }
         let Some(session) = self.session.clone() else { return };
@@ -766,7 +767,6 @@ impl Connection {
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
                     self.note_lowered(&filter, &consumers);
-                    self.subscribe_releases(&filter, &consumers);
                     let ParsedFilter { subject, group } = parsed;
                     let snapshot = retained.snapshots.get(&subject).copied();
                     if snapshot.is_none() || group.is_some() || consumers.is_empty() {

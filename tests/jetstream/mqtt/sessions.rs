@@ -298,6 +298,35 @@ fn a_delivery_that_has_begun_is_completed_after_an_unsubscribe_and_a_reconnect()
 }
 
 #[test]
+fn a_pubrel_is_resent_although_no_subscription_has_qos_2_any_more() {
+    for is_lowered in [false, true] {
+        let server = start("ack_wait: 1h", "http: \"127.0.0.1:-1\"");
+        let mut device = Device::connect(&server, &Hello::new("device"));
+        device.subscribe(&[("t", 2)]);
+        Device::connect(&server, &Hello::clean("publisher")).publish("t", 2, false, "m");
+        let id = device.message().id.to_be_bytes();
+        device.send([0x50, 2, id[0], id[1]]);
+        assert_eq!(device.expect(0x62), id);
+        if is_lowered {
+            device.subscribe(&[("t", 0)]);
+        } else {
+            device.unsubscribe(&["t"]);
+        }
+        device.leave();
+        server.wait_for_monitor("/jsz", |jsz| jsz["consumers"] == 1);
+
+        let mut device = Device::connect(&server, &Hello::new("device"));
+        assert_eq!(device.expect(0x62), id);
+        device.send([0x70, 2, id[0], id[1]]);
+        server.wait_for_monitor("/jsz?streams=1&accounts=1", |jsz| {
+            let mut streams =
+                jsz["account_details"][0]["stream_detail"].as_array().into_iter().flatten();
+            streams.any(|it| it["name"] == "$MQTT_out" && it["state"]["messages"] == 0)
+        });
+    }
+}
+
+#[test]
 fn a_begun_delivery_is_not_resent_to_a_user_who_may_not_subscribe_to_it() {
     let users = r#"http: "127.0.0.1:-1", authorization { users: [{ user: all, password: p },
         { user: some, password: p, permissions: { subscribe: { deny: t } } }] }"#;

@@ -8,7 +8,7 @@ use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
 use super::groups::GroupNames;
 use super::retained::RetainedMessages;
-use super::retirement::Retirement;
+use super::retirement::{Presence, Retirement};
 use super::{
     ApiResponse, Begun, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Hosting,
     IdHash, Job, Outcome, RequestedFilter, RestoredSubscription, Session, Subscribe,
@@ -107,7 +107,9 @@ pub(super) fn parts(filter: &str) -> Vec<(String, String)> {
 
 /// The consumers of the shared subscriptions in a record.
 pub(super) fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
-    let stored = record.mqtt5.shared_subscriptions().filter(|(_, _, qos)| *qos > 0);
+    let stored = record.mqtt5.shared_subscriptions().filter(|(group, filter, _)| {
+        record.mqtt5.has_consumers(&subscription_key(Some(group), filter))
+    });
     stored.flat_map(|(group, filter, _)| settings.shared(group, filter)).collect()
 }
 
@@ -401,6 +403,7 @@ impl Flow {
                     self.unsubscribe(&filters.clone(), &Begun::new(), session, context)
                 }
                 Task::Retire(names) => self.retire(&names.clone(), session, context),
+                Task::RetireOverdue => self.retire(&[], session, context),
                 Task::End { .. } | Task::Expire => self.end(session, context),
                 Task::Rest { expiry } => self.rest(*expiry, session, context),
                 Task::Yield { server, resumes } => {
@@ -558,12 +561,14 @@ impl Flow {
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
                 session.retained = None;
-                let Record { retained, ending, .. } = self.record.take().unwrap_or_default();
+                let Record { retained, ending, pubrel, .. } =
+                    self.record.take().unwrap_or_default();
+                let has_releases = pubrel.is_some();
                 let present = self.present;
                 let ids = std::mem::take(&mut self.ids);
                 context.notify(
                     connection,
-                    Outcome::Connected { present, restored, ending, retained, ids },
+                    Outcome::Connected { present, restored, ending, has_releases, retained, ids },
                 );
                 FlowStep::Done
             }
@@ -669,8 +674,10 @@ impl Flow {
         };
 
         let shared = record.mqtt5.shared_subscriptions().map(|(group, filter, qos)| {
-            let consumers = if qos > 0 { settings.shared(group, filter) } else { Vec::new() };
-            let options = record.mqtt5.options.get(&subscription_key(Some(group), filter));
+            let key = subscription_key(Some(group), filter);
+            let has_consumers = record.mqtt5.has_consumers(&key);
+            let consumers = if has_consumers { settings.shared(group, filter) } else { Vec::new() };
+            let options = record.mqtt5.options.get(&key);
             RestoredSubscription {
                 filter: filter.to_owned(),
                 group: Some(group.to_owned()),
@@ -864,7 +871,7 @@ impl Flow {
 
             if let Some(group) = &wanted.group {
                 if wanted.qos > 0 {
-                    let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
+                    let is_counted = record.mqtt5.has_consumers(&key);
                     let configs = self.groups.rename(settings.shared(group, &wanted.filter));
                     // Ignore the reduced `max_ack_pending` that the budget may return, because all
                     // members of the group must request the same configuration.
@@ -993,6 +1000,11 @@ impl Flow {
                 } else {
                     record.mqtt5.options.insert(key.clone(), wanted.options);
                 }
+                if wanted.qos == 0 && record.mqtt5.has_consumers(&key) {
+                    record.mqtt5.lowered.insert(key.clone());
+                } else {
+                    record.mqtt5.lowered.remove(&key);
+                }
                 let all = if wanted.group.is_some() {
                     &mut record.mqtt5.shared
                 } else {
@@ -1107,6 +1119,7 @@ impl Flow {
             for filter in filters {
                 let qos = record.subs.remove(filter).or_else(|| record.mqtt5.shared.remove(filter));
                 self.found.push(qos.is_some());
+                record.mqtt5.lowered.remove(filter);
                 let options = record.mqtt5.options.remove(filter).unwrap_or_default();
                 record.retained.snapshots.remove(filter);
                 for (sid, _) in parts(filter) {
@@ -1147,8 +1160,12 @@ impl Flow {
         let may_continue = self.failure.is_none() && !self.has_moved(context);
         match (self.stage, &mut self.record) {
             (JobPhase::Loaded, Some(record)) if may_continue => {
-                let is_offline = session.connection.is_none();
-                for (at, request) in self.retirement.begin(record, forced, is_offline) {
+                let presence = match (session.connection, &self.job.work) {
+                    (Some(_), _) => Presence::Connected,
+                    (None, Task::RetireOverdue) => Presence::Overdue,
+                    (None, _) => Presence::Offline,
+                };
+                for (at, request) in self.retirement.begin(record, forced, presence) {
                     self.ask(context, Purpose::Progress(at), request);
                 }
                 self.stage = JobPhase::Prepared;

@@ -237,6 +237,8 @@ pub enum Outcome {
         restored: Vec<RestoredSubscription>,
         /// The consumers of its ended subscriptions.
         ending: Vec<EndingConsumer>,
+        /// The session has a consumer for PUBREL packets.
+        has_releases: bool,
         /// The retained messages that the client has not acknowledged.
         retained: PendingRetained,
         /// The packet ids that its client may hold.
@@ -407,6 +409,9 @@ enum Task {
     /// Serve a [`Work::Retire`]. Without a connection, also delete the idle consumers of
     /// subscriptions with QoS 0.
     Retire(Vec<String>),
+    /// Like [`Task::Retire`], for a client that has been offline for a sweep's interval: also
+    /// delete the consumers that are collecting messages.
+    RetireOverdue,
     /// Store [`Session::retained`].
     SaveRetained,
     /// Serve a [`Work::AckFloors`].

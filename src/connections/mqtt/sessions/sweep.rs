@@ -8,6 +8,7 @@
 use super::context::Purpose;
 use super::flow::shared_consumers;
 use super::retained::expires_at;
+use super::retirement::has_candidates;
 use super::unowned::{ConsumerSweep, Owners};
 use super::walk::Walk;
 use super::{ApiResponse, Effect, Failure, Hosting, IdHash, Job, Sessions, Task, TimerEvent};
@@ -55,6 +56,8 @@ struct Findings {
     owners: Owners,
     /// The value that replaces [`Sweeps::absences`] when this pass ends.
     origins: BTreeMap<IdHash, u8>,
+    /// The value that replaces [`Sweeps::retiring`] when this pass ends.
+    retiring: BTreeSet<u64>,
 }
 
 /// The state of an account's sweeps.
@@ -73,6 +76,9 @@ pub(super) struct Sweeps {
     absences: BTreeMap<IdHash, u8>,
     /// The [`ConsumerSweep::suspects`] that the previous sweep found.
     suspects: BTreeSet<String>,
+    /// The sequences of the records in which the previous sweep found an offline client with
+    /// consumers to retire. A CONNECT gives a record a new sequence.
+    retiring: BTreeSet<u64>,
 }
 
 impl Sessions {
@@ -210,7 +216,8 @@ impl Sessions {
 
     fn end_pass(&mut self) {
         match self.sweeps.passes.pop_front() {
-            Some(Pass::Records(walk, Findings { is_first, mut owners, origins })) => {
+            Some(Pass::Records(walk, Findings { is_first, mut owners, origins, retiring })) => {
+                self.sweeps.retiring = retiring;
                 owners.has_failed = walk.has_failed();
                 // If the walk has failed, reset the counts of unreachable servers, because this
                 // server may be the one that is cut off.
@@ -291,6 +298,11 @@ impl Sessions {
             tasks.push(Task::Restore { since: DateTime::parse(&message.time).ok() });
         }
         if self.is_unattended(hash, &record, findings) {
+            if !record.clean && has_candidates(&record) {
+                findings.retiring.insert(message.seq);
+                let is_overdue = self.sweeps.retiring.contains(&message.seq);
+                tasks.push(if is_overdue { Task::RetireOverdue } else { Task::Retire(Vec::new()) });
+            }
             if let Some(at) = record.mqtt5.deadline() {
                 // Cap the expiry time, because a client can write any time into a record.
                 let latest = self.context.now.saturating_add(u64::from(u32::MAX) * 1000);

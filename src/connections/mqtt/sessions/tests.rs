@@ -32,6 +32,8 @@ struct Streams {
     older: BTreeMap<u64, String>,
     /// The consumers have a subscriber.
     is_bound: bool,
+    /// The number of messages that each consumer has not delivered.
+    pending: u64,
 }
 
 fn refusal(code: u16) -> Value {
@@ -171,6 +173,7 @@ impl Streams {
             ["CONSUMER", "INFO", _, name] => match self.consumers.get(name) {
                 Some(config) => json!({
                     "config": config, "push_bound": self.is_bound, "ack_floor": {"stream_seq": 7},
+                    "num_pending": self.pending, "num_ack_pending": 1,
                 }),
                 None => refusal(10014),
             },
@@ -1122,6 +1125,61 @@ fn a_shared_subscription_expires_only_without_members() {
     world.streams.consumers.clear();
     world.connect(3, "sub", false);
     assert_eq!(world.streams.consumers.len(), 1, "a resumed session creates it again");
+}
+
+#[test]
+fn the_kept_consumers_of_an_offline_client_collect_messages_only_until_the_second_sweep() {
+    for (is_lowered, is_killed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut world = World::new();
+        world.connect(1, "sub", false);
+        world.subscribe(1, "sub", &[("t", 1)]);
+        if is_lowered {
+            world.subscribe(1, "sub", &[("t", 0)]);
+        } else {
+            let name = world.streams.consumers.keys().next().unwrap();
+            let begun = Begun::from([(crate::mqtt::subscribe::hash(name), 8)]);
+            world.command(1, "sub", Work::Unsubscribe(vec!["t".to_owned()], begun));
+        }
+        if is_killed {
+            world.replace_server(settings());
+        } else {
+            world.leave(1, "sub", Leave { may_retire: true, ..Leave::default() });
+        }
+        world.sweep(3);
+        assert_eq!(world.streams.consumers.len(), 1, "a consumer that collects nothing stays");
+
+        world.streams.pending = 50;
+        world.connect(2, "sub", false);
+        world.sweep(3);
+        world.leave(2, "sub", Leave { may_retire: true, ..Leave::default() });
+        world.sweep(1);
+        assert_eq!(world.streams.consumers.len(), 1);
+        world.sweep(1);
+        assert_eq!(world.streams.consumers.len(), 0);
+    }
+}
+
+#[test]
+fn a_lowered_member_that_stays_offline_does_not_keep_the_consumer_of_its_share() {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    for qos in [1, 0] {
+        let filters = vec![RequestedFilter {
+            filter: "foo".to_owned(),
+            qos,
+            options: StoredOptions::default(),
+            retained: false,
+            group: Some("group".to_owned()),
+        }];
+        let subscribe = Subscribe { filters, recorded: true, receive_maximum: 1 };
+        world.command(1, "sub", Work::Subscribe(subscribe));
+    }
+    world.leave(1, "sub", Leave::default());
+    for (sweeps, expires) in [(1, false), (2, true)] {
+        world.sweep(sweeps);
+        let config = world.streams.consumers.values().next().unwrap();
+        assert_eq!(config["inactive_threshold"].as_i64().unwrap_or(0) > 0, expires);
+    }
 }
 
 #[test]
