@@ -30,7 +30,7 @@ use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
 use jetstream_api::intervention::Intervention;
-use nats_core::shares::ShareName;
+use nats_core::shares::{ShareName, live_mark};
 use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
@@ -157,8 +157,14 @@ impl ParsedFilter {
     }
 
     fn new_filter(&self) -> Arc<Filter> {
-        let share = self.group.as_deref().map(|group| share_id(group, &self.subject));
-        Arc::new(Filter::new(begins_with_wildcard(&self.subject), share))
+        let mut marks = Vec::new();
+        if let Some(group) = &self.group {
+            let id = share_id(group, &self.subject);
+            for (_, subject) in self.parts(true) {
+                marks.push(live_mark(group.as_bytes(), &id, subject.as_bytes()));
+            }
+        }
+        Arc::new(Filter::new(begins_with_wildcard(&self.subject), marks.into()))
     }
 }
 
@@ -462,7 +468,9 @@ impl Connection {
                 continue;
             }
             self.note_lowered(&requested.filter, &granted.consumers);
-            self.subscribe_releases(&requested.filter, &granted.consumers);
+            if requested.filter.qos() == QoS::ExactlyOnce && !granted.consumers.is_empty() {
+                self.subscribe_releases();
+            }
             requested.consumers = granted.consumers;
             requested.snapshot = granted.snapshot;
         }
@@ -642,10 +650,9 @@ impl Connection {
         }
     }
 
-    /// Subscribes to the stored PUBREL packets if a filter has QoS 2. The filter's retained
-    /// messages also need stored PUBREL packets.
-    pub(super) fn subscribe_releases(&mut self, filter: &Filter, consumers: &[Consumer]) {
-        if self.has_releases || consumers.is_empty() || filter.qos() != QoS::ExactlyOnce {
+    /// Subscribes to the stored PUBREL packets. The session must have a consumer for them.
+    pub(super) fn subscribe_releases(&mut self) {
+        if self.has_releases {
             return;
         }
         let Some(session) = self.session.clone() else { return };
@@ -760,7 +767,6 @@ impl Connection {
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
                     self.note_lowered(&filter, &consumers);
-                    self.subscribe_releases(&filter, &consumers);
                     let ParsedFilter { subject, group } = parsed;
                     let snapshot = retained.snapshots.get(&subject).copied();
                     if snapshot.is_none() || group.is_some() || consumers.is_empty() {
