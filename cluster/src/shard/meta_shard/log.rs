@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    pub(super) fn returning_server_applies_all_asset_changes_made_during_its_outage() {
+    fn returning_server_applies_all_asset_changes_made_during_its_outage() {
         for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.fill(0..5);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    pub(super) fn the_cluster_keeps_working_after_losing_its_meta_leader() {
+    fn the_cluster_keeps_working_after_losing_its_meta_leader() {
         let mut cluster = TestCluster::new(3);
         let leader = cluster.meta_leader().expect("a leader");
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    pub(super) fn an_operation_that_follows_a_peer_removal_in_the_same_entry_is_applied() {
+    fn an_operation_that_follows_a_peer_removal_in_the_same_entry_is_applied() {
         use crate::entries::{consumer, stream};
         use cluster_raft::types::{Entry, EntryKind};
         let mut cluster = TestCluster::with_stream(json!({}));
