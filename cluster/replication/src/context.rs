@@ -22,9 +22,9 @@ use jetstream_util::time::{Now, Time};
 pub struct LocalContext<'a> {
     /// What the shard knows about its cluster.
     pub facts: &'a ClusterFacts,
-    /// The wall-clock time.
+    /// The time on both clocks.
     pub now: Now,
-    /// The monotonic time.
+    /// The shard's uptime, on which RAFT and the cluster's timers run.
     pub time: Time,
     /// The streams and consumers of this shard.
     pub engine: &'a mut Shard,
@@ -73,9 +73,9 @@ pub(crate) fn send_response(reply: &[u8], json: &[u8], facts: &ClusterFacts, out
 pub struct ReplicationContext<'a> {
     /// What the shard knows about its cluster.
     pub facts: &'a ClusterFacts,
-    /// The wall-clock time.
+    /// The time on both clocks.
     pub now: Now,
-    /// The monotonic time.
+    /// The shard's uptime, on which RAFT and the cluster's timers run.
     pub time: Time,
     /// The streams and consumers of this shard.
     pub engine: &'a mut Shard,

@@ -3,8 +3,8 @@
 //! The stream's leader acknowledges and drops a message that no consumer wants. The server of that
 //! leader, or of its successor, may learn of a consumer later than the quorum that created the
 //! consumer. The consumer's leader therefore asks the stream's leader for a fence in the stream's
-//! log (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
-//! asked for a fence, so the race remains if a Go server leads the stream.
+//! log (`cluster/replication/src/stream/fence.rs`), and replies when the fence is committed. A Go
+//! server cannot be asked for a fence, so the race remains if a Go server leads the stream.
 //!
 //! After an update that narrows the consumer's filters, the stream's leader answers only after it
 //! has also removed the messages that no consumer wants any more. The wait for these removals has a
