@@ -64,6 +64,7 @@ impl OwedCredit {
     }
 
     /// Grants credit to the publishers of large messages, as far as their streams keep up.
+    #[inline]
     pub fn grant(&mut self, cx: &mut LocalContext<'_>) {
         let backlog = |id| {
             let stream = cx.engine.stream(id);

@@ -77,11 +77,13 @@ impl Groups {
     }
 
     /// Returns whether a log waits for [`Groups::resume_refills`].
+    #[inline]
     pub fn awaits_budget(&self) -> bool {
         !self.awaiting_budget.is_empty()
     }
 
     /// Queues the logs that have been granted their part of the budget.
+    #[inline]
     pub fn resume_refills(&mut self) {
         while let Some((ticket, id)) = self.awaiting_budget.front().copied()
             && !self.budget.is_waiting(ticket)

@@ -221,6 +221,7 @@ impl LogSenders {
 
     /// Returns when [`LogSenders::take_admitted`] may next have an outcome, or `None` if no outcome
     /// is queued.
+    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.queues.is_empty()).then_some(self.poll_at)
     }

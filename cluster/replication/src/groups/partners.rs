@@ -156,6 +156,7 @@ impl Partners {
     }
 
     /// Returns when [`Partners::tick`] must be called next, or `None` if there are no partners.
+    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.partners.is_empty()).then_some(self.check_due)
     }

@@ -360,6 +360,7 @@ impl CatchupSenders {
     }
 
     /// When the first pause ends.
+    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         let pauses =
             self.senders.values().filter(|it| it.phase.is_paused()).map(|it| it.spent_until);

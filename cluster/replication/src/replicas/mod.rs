@@ -415,6 +415,7 @@ impl Replicas {
 
     /// Returns whether a stalled replica is ready to continue, and assignment changes are waiting
     /// for that replica's store.
+    #[inline]
     pub fn delays_changes(&self, cx: &ReplicationContext<'_>) -> bool {
         let mut stalled = self.work.stalled.iter().filter_map(|id| self.stream(*id));
         stalled.any(|it| {
@@ -426,6 +427,9 @@ impl Replicas {
     pub fn resume_stalled(&mut self, cx: &mut ReplicationContext<'_>) {
         self.work.write_back.advance(&mut cx.local());
         let granted = self.work.write_back.granted();
+        if granted.is_empty() && self.work.stalled.is_empty() {
+            return;
+        }
         let stalled = self.work.stalled.iter().copied();
         let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume(id, cx));
@@ -434,6 +438,7 @@ impl Replicas {
 
     /// Resumes the records that were interrupted by the end of a turn, until the current turn is
     /// over.
+    #[inline]
     pub fn resume_cut(&mut self, cx: &mut ReplicationContext<'_>) {
         while !self.work.cut.is_empty()
             && !cx.out.is_turn_over()
@@ -587,6 +592,7 @@ impl Replicas {
     }
 
     /// Returns when [`Replicas::end_pauses`] must be called next, if at all.
+    #[inline]
     pub fn pause_deadline(&self) -> Option<Time> {
         self.senders.deadline()
     }

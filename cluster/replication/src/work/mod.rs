@@ -89,6 +89,7 @@ impl Worklists {
     }
 
     /// Returns whether a replica waits for the write budget.
+    #[inline]
     pub fn awaits_budget(&self) -> bool {
         self.write_back.has_requests()
     }
@@ -115,6 +116,7 @@ impl Worklists {
     }
 
     /// Returns when `Replicas::check` or `Replicas::propose_changes` must be called next.
+    #[inline]
     pub fn deadline(&self) -> Time {
         let wakeups = self.wakeups.has_work().then_some(Time::ZERO);
         let others = [

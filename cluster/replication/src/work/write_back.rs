@@ -40,8 +40,10 @@ pub(crate) struct WriteBack {
 
 impl WriteBack {
     /// Returns whether any replica had to wait and has not continued yet.
+    #[inline]
     pub(super) fn has_requests(&self) -> bool {
-        !self.requested.is_empty() || self.syncing.keys().any(|it| self.has_full_share(*it))
+        !self.requested.is_empty()
+            || (!self.syncing.is_empty() && self.syncing.keys().any(|it| self.has_full_share(*it)))
     }
 
     /// Returns whether a replica must still wait.
