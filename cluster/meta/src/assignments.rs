@@ -102,6 +102,24 @@ impl Assignments {
         Assignments { accounts: BTreeMap::new(), recovering: Some(BTreeMap::new()) }
     }
 
+    /// Panics unless each assignment is filed under its own names.
+    pub fn check_invariants(&self) {
+        for (account, streams) in &self.accounts {
+            assert!(!streams.is_empty(), "the account {account} is kept without streams");
+            for (name, Stream { assignment, consumers }) in streams.iter() {
+                let key = (account.as_str(), name.as_str());
+                assert_eq!((assignment.account(), assignment.name()), key, "a stream's key");
+                for (name, consumer) in consumers {
+                    assert_eq!((consumer.account(), consumer.stream.as_str()), key, "{name}");
+                    assert_eq!(&consumer.name, name, "a consumer's key");
+                }
+            }
+        }
+        for (account, name) in self.recovering.iter().flat_map(BTreeMap::keys) {
+            assert!(self.stream(account, name).is_none(), "{name} exists, but counts as removed");
+        }
+    }
+
     /// Whether log replay is in progress.
     pub fn is_recovering(&self) -> bool {
         self.recovering.is_some()

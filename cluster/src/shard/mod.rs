@@ -293,6 +293,7 @@ impl ServerShard {
     }
 
     /// Takes the commands for other shards, with the numbers of the receiving shards.
+    #[inline]
     pub fn take_commands(&mut self) -> Vec<(usize, ShardCommand)> {
         match &mut self.role {
             Role::Alone => Vec::new(),
@@ -332,11 +333,14 @@ impl ServerShard {
         }
     }
 
-    /// Like [`Shard::debug_check`], but also checks the invariants of the shard's replicas.
+    /// Like [`Shard::debug_check`], but also checks the invariants of the cluster's parts.
     pub fn debug_check(&self) {
         self.engine.debug_check_with(|| {
             if let Some(shard) = self.role.streams() {
-                shard.assets.replicas().check_invariants(&self.engine);
+                shard.check_invariants(&self.engine);
+            }
+            if let Some(shard) = self.role.meta() {
+                shard.check_invariants();
             }
         });
     }

@@ -110,6 +110,19 @@ impl Groups {
         }
     }
 
+    /// Panics unless the queues agree with the groups.
+    pub fn check_invariants(&self) {
+        for (id, group) in &self.groups {
+            let is_scheduled = self.due.contains(&(group.deadline, *id));
+            assert!(is_scheduled || group.deadline == Time::MAX, "{id:?} has no timer");
+            let is_log_scheduled = |at| self.logs_due.contains(&(at, *id));
+            assert!(group.log_deadline.is_none_or(is_log_scheduled), "{id:?} has no log timer");
+        }
+        for id in &self.ready {
+            assert!(self.groups.contains_key(id), "{id:?} has committed entries, but is gone");
+        }
+    }
+
     /// Returns the flow control windows, which log catch-ups share with store catch-ups.
     pub fn windows(&self) -> &PeerWindows {
         self.senders.windows()
@@ -283,6 +296,7 @@ impl Groups {
     }
 
     /// Frees the caches of the open logs, once in each round of the memory budget.
+    #[inline]
     pub fn release_memory(&mut self, memory: &MemoryBudget) {
         let round = memory.rounds();
         if std::mem::replace(&mut self.memory_round, round) == round {
@@ -359,8 +373,15 @@ impl Groups {
     }
 
     /// Takes the next event for a group's owner, if any.
+    #[inline]
     pub fn take_event(&mut self) -> Option<(GroupId, GroupEvent)> {
         self.events.pop_front()
+    }
+
+    /// Returns whether [`Groups::ready`] has any group. This is much cheaper than that search.
+    #[inline]
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// Returns the groups with entries to apply, in id order, starting at `first` and wrapping
@@ -370,6 +391,7 @@ impl Groups {
     }
 
     /// Returns whether [`Groups::take_event`] has an event.
+    #[inline]
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
     }
@@ -437,12 +459,14 @@ impl Groups {
     }
 
     /// Returns when [`Groups::tick`] must be called next, if at all.
+    #[inline]
     pub fn deadline(&self) -> Option<Time> {
         let due = self.due.first().map(|(at, _)| *at);
         [due, self.partners.deadline(), self.senders.deadline()].into_iter().flatten().min()
     }
 
     /// Returns the earliest time at which a log needs a job even without new writes or reads.
+    #[inline]
     pub fn log_deadline(&self) -> Option<Instant> {
         self.logs_due.first().map(|(at, _)| *at)
     }

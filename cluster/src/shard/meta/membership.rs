@@ -361,8 +361,7 @@ pub(crate) fn expects_servers(cx: &LeaderContext<'_>) -> bool {
             && !is_usable(replica.peer, cx)
             && cx.facts.nodes.get(replica.peer).is_none_or(has_returned)
     };
-    // A range, so that a wall clock that is set back does not prolong the wait.
-    let is_new_leader = (since..since.saturating_add(contact_lasts)).contains(&cx.now.wall);
+    let is_new_leader = cx.now.steady.saturating_since(since.steady) < contact_lasts;
     is_new_leader || raft.replicas().iter().any(is_arriving)
 }
 

@@ -12,7 +12,7 @@ use cluster_replication::facts::ClusterFacts;
 use cluster_replication::groups::Groups;
 use cluster_replication::start_time::StartTime;
 use jetstream::shard::GroupId;
-use jetstream_util::time::{Now, Time, Timestamp};
+use jetstream_util::time::{Now, Time};
 use std::collections::VecDeque;
 
 /// A server that has seen no meta leader for this long starts from its last snapshot.
@@ -36,7 +36,7 @@ pub(crate) struct Meta {
     /// Whether a forwarded proposal was applied to `proposed` out of order.
     is_proposed_stale: bool,
     /// The term in which this server leads, and since when.
-    leads: Option<(Term, Timestamp)>,
+    leads: Option<(Term, Now)>,
     leader: Option<PeerId>,
     /// When the log was opened.
     opened: Option<Time>,
@@ -55,6 +55,12 @@ impl Meta {
     /// Creates the state before the log of the group `id` is replayed.
     pub(crate) fn new(id: GroupId) -> Meta {
         Meta { id, ..Meta::default() }
+    }
+
+    /// Panics unless the record of the proposals in flight is consistent.
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.in_flight.iter().is_sorted_by(|a, b| a < b), "{:?}", self.in_flight);
+        assert!(self.in_flight.is_empty() || self.proposed.is_some(), "proposals without a plan");
     }
 
     pub(crate) fn id(&self) -> GroupId {
@@ -88,7 +94,7 @@ impl Meta {
     }
 
     /// Returns when this server became the meta leader, or `None` if it does not lead.
-    pub(crate) fn leader_since(&self) -> Option<Timestamp> {
+    pub(crate) fn leader_since(&self) -> Option<Now> {
         self.leads.map(|(_, since)| since)
     }
 
@@ -141,7 +147,7 @@ impl Meta {
     }
 
     pub(crate) fn start_leading(&mut self, term: Term, own: PeerId, now: Now) {
-        self.leads = Some((term, now.wall));
+        self.leads = Some((term, now));
         self.leader = Some(own);
     }
 

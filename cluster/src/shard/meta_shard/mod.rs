@@ -146,6 +146,15 @@ impl MetaServices {
 }
 
 impl MetaShard {
+    /// Panics if a part is inconsistent.
+    pub(crate) fn check_invariants(&self) {
+        let MetaServices { facts, meta, groups, .. } = &self.services;
+        assert!(groups.awake().all(|id| id == meta.id()), "the meta shard runs another group");
+        groups.check_invariants();
+        meta.check_invariants();
+        facts.assignments.check_invariants();
+    }
+
     pub(crate) fn new(facts: ClusterFacts, groups: Groups, mut random: Random) -> MetaShard {
         MetaShard {
             router: Router::new(&facts.settings, &mut random),

@@ -341,7 +341,11 @@ impl MetaShardView<'_> {
             group_report(self.meta.id(), system, meta::NAME, self.groups, self.facts, self.time)?;
         // The recovery of the assignments needs a leader, so the group has had one if that has ended.
         let ever_had_leader = report.ever_had_leader || !self.facts.assignments.is_recovering();
-        Some(GroupReport { leader_since: self.meta.leader_since(), ever_had_leader, ..report })
+        Some(GroupReport {
+            leader_since: self.meta.leader_since().map(|it| it.wall),
+            ever_had_leader,
+            ..report
+        })
     }
 }
 

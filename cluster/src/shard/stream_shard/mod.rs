@@ -96,6 +96,14 @@ impl StreamShard {
         }
     }
 
+    /// Panics if a part is inconsistent.
+    pub(crate) fn check_invariants(&self, engine: &Shard) {
+        let groups = &self.services.groups;
+        assert!(groups.cluster_id().is_none(), "only the meta group carries the cluster id");
+        groups.check_invariants();
+        self.assets.replicas().check_invariants(engine);
+    }
+
     pub(crate) fn view<'a>(&'a self, engine: &'a Shard, now: Now) -> ClusterView<'a> {
         let StreamServices { facts, groups, .. } = &self.services;
         ClusterView { engine, time: facts.uptime(now), facts, groups, assets: &self.assets }
@@ -420,5 +428,8 @@ fn on_event(
 
 /// Returns the first group from `first` on whose replica can apply a committed entry.
 fn next_ready(first: GroupId, assets: &Assets, groups: &Groups, engine: &Shard) -> Option<GroupId> {
+    if !groups.has_ready() {
+        return None;
+    }
     groups.ready(first).find(|id| assets.replicas().can_apply(*id, engine))
 }
