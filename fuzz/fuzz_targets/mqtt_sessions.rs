@@ -71,6 +71,7 @@ fn leave(u: &mut Unstructured<'_>) -> Result<Work> {
         has_consumers: u.arbitrary()?,
         has_staged: u.arbitrary()?,
         has_disconnected: u.arbitrary()?,
+        may_retire: u.arbitrary()?,
         will: None,
         retained: bool::arbitrary(u)?.then(Progress::default),
     }))
