@@ -231,12 +231,11 @@ fn a_web_identity_precedes_the_default_profile_and_a_refused_token_is_read_again
 }
 
 #[test]
-fn half_of_a_key_pair_selects_no_other_identity() {
+fn a_key_without_its_secret_selects_no_other_identity() {
     let agent = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1");
-    for (set, missing) in [(KEYS[0], KEYS[1]), (KEYS[1], KEYS[0])] {
-        let error = Provider::new(&variables(&[set, agent])).err().unwrap();
-        assert_eq!(error.to_string(), format!("{} needs {}", set.0, missing.0));
-    }
+    let error = Provider::new(&variables(&[KEYS[0], agent])).err().unwrap();
+    assert_eq!(error.to_string(), "AWS_ACCESS_KEY_ID needs AWS_SECRET_ACCESS_KEY");
+    assert!(Provider::new(&variables(&[KEYS[1], agent])).is_ok(), "a secret alone is ignored");
 }
 
 #[test]

@@ -39,15 +39,10 @@ pub(crate) struct Provider {
 impl Provider {
     /// Chooses the first source that is configured. Sends no request.
     pub(crate) fn new(variable: Variables<'_>) -> Result<Provider, SetupError> {
-        // Half of a key pair must not select the identity of a later source.
-        match (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
-            (Some(_), None) => {
-                return Err(SetupError::Variable("AWS_ACCESS_KEY_ID needs AWS_SECRET_ACCESS_KEY"));
-            }
-            (None, Some(_)) => {
-                return Err(SetupError::Variable("AWS_SECRET_ACCESS_KEY needs AWS_ACCESS_KEY_ID"));
-            }
-            _ => {}
+        // A key without its secret must not select the identity of a later source. As in the AWS
+        // tools, emptying the key is enough to switch this source off.
+        if variable("AWS_ACCESS_KEY_ID").is_some() && variable("AWS_SECRET_ACCESS_KEY").is_none() {
+            return Err(SetupError::Variable("AWS_ACCESS_KEY_ID needs AWS_SECRET_ACCESS_KEY"));
         }
 
         let source = if let Some(keys) = from_fields(|name| variable(&name.to_uppercase())) {
