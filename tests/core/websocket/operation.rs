@@ -71,7 +71,7 @@ fn connect_events_have_the_client_type_websocket() {
 
 #[test]
 fn the_websocket_block_has_its_own_ping_interval() {
-    let server = start("ping_interval: \"20ms\"", "ping_interval: \"10m\"\nping_max: 100");
+    let server = start("ping_interval: \"1s\"", "ping_interval: \"10m\"\nping_max: 1");
     let mut client = Client::connect(&server, "");
     client.send(crate::websocket::connect_line(""));
     let mut pings = 0;
