@@ -120,7 +120,7 @@ fn leader_with_a_full_disk_steps_down_and_catches_up_once_space_is_freed() {
         let acks = cluster.send_all(&[("s.a", &id, &large)]);
         stored += acks.iter().filter(|ack| error_code(ack) == 0).count();
         // Each round takes a second, and the others wait for an election timeout of up to 9 s.
-        assert!(n < 12 || !acks.is_empty(), "the others go on\n{}", cluster.log());
+        assert!(n < 10 || !acks.is_empty(), "the others go on\n{}", cluster.log());
     }
     assert_ne!(cluster.leader_of("S"), full, "{}", cluster.log());
     let id = cluster.member(full).engine().hosted("A", "S").expect("it keeps its replica");
