@@ -45,11 +45,13 @@ pub enum SideFile {
     LostSubjects,
     /// The sequences between which a replica differs from its peers.
     Suspect,
+    /// The folder of a stream's objects in remote storage, and its unfinished erasures.
+    Remote,
 }
 
 impl SideFile {
     /// Every kind of side file.
-    pub const ALL: [SideFile; 10] = [
+    pub const ALL: [SideFile; 11] = [
         SideFile::Lost,
         SideFile::Kept,
         SideFile::Reserved,
@@ -60,6 +62,7 @@ impl SideFile {
         SideFile::RemovedIds,
         SideFile::LostSubjects,
         SideFile::Suspect,
+        SideFile::Remote,
     ];
 
     /// The name of the file.
@@ -75,6 +78,7 @@ impl SideFile {
             SideFile::RemovedIds => "ids.db",
             SideFile::LostSubjects => "lost-subjects.db",
             SideFile::Suspect => "suspect.db",
+            SideFile::Remote => "remote.db",
         }
     }
 
@@ -139,7 +143,8 @@ impl SideFile {
             | SideFile::Epochs
             | SideFile::RemovedIds
             | SideFile::LostSubjects
-            | SideFile::Suspect => false,
+            | SideFile::Suspect
+            | SideFile::Remote => false,
             SideFile::LastLog => first.is_ascii_alphanumeric(),
         }
     }
