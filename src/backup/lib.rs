@@ -53,6 +53,7 @@ pub use point::{Point, PointError};
 
 use clap::Parser;
 use jetstream_util::time::Timestamp;
+use nats_s3::process_variable as variable;
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -77,11 +78,6 @@ pub fn run(arguments: impl Iterator<Item = OsString>, start_server: StartServer)
 fn now() -> Timestamp {
     let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     Timestamp::from_nanos(0).saturating_add(elapsed)
-}
-
-/// The value of an environment variable that is set and not empty.
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn random<const N: usize>() -> error::Result<[u8; N]> {

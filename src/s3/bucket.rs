@@ -11,6 +11,7 @@ use nats_base::config::options::tls::TlsOptions;
 use nats_base::http::client::{Client, Request, Response};
 use nats_base::http::proxy::Proxies;
 use rusty_s3::{Credentials, S3Action};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 use url::Url;
 
@@ -34,6 +35,7 @@ pub struct Bucket {
     credentials: Provider,
     clients: Clients,
     timeout: Duration,
+    retries: bool,
 }
 
 /// What a deletion has done.
@@ -78,7 +80,13 @@ impl Bucket {
             public: Client::new(tls.clone(), proxies),
             direct: Client::new(tls, Proxies::default()),
         };
-        Ok(Bucket { address, credentials, clients, timeout })
+        Ok(Bucket { address, credentials, clients, timeout, retries: true })
+    }
+
+    /// Makes a failed request fail at once, for a caller that repeats its work itself.
+    #[must_use]
+    pub fn without_retries(self) -> Bucket {
+        Bucket { retries: false, ..self }
     }
 
     /// The bucket's name.
@@ -109,6 +117,36 @@ impl Bucket {
     /// The request has failed, or the object has more than `max_bytes`.
     pub fn get(&self, key: &str, max_bytes: usize) -> Result<Option<Vec<u8>>, RequestError> {
         Ok(self.read(key, &[("Accept-Encoding", "identity")], max_bytes)?.map(|it| it.body))
+    }
+
+    /// Reads a range that is not empty. The result is shorter if the object ends earlier, and `None`
+    /// only if the object is known not to exist.
+    ///
+    /// # Errors
+    /// The request has failed, or the service has answered with another range.
+    pub fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, RequestError> {
+        let wanted = format!("bytes={}-{}", range.start, range.end - 1);
+        let headers = &[("Accept-Encoding", "identity"), ("Range", wanted.as_str())];
+        let len = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+        // The limit also applies to the body of an error.
+        let response = match self.read(key, headers, len.max(MAX_DOCUMENT_BYTES)) {
+            Err(RequestError::Refused { status: 416, .. }) => return Ok(Some(Vec::new())),
+            response => response?,
+        };
+        let Some(response) = response else { return Ok(None) };
+
+        // A caller takes a short result for a short object, so the reply must say that it is one.
+        let stated = response.header("Content-Range").and_then(content_range);
+        let got = range.start..range.start + response.body.len() as u64;
+        match stated {
+            Some((sent, total)) if sent == got && sent.end == range.end.min(total) => {
+                Ok(Some(response.body))
+            }
+            None if response.status == 200 && got == range && range.start == 0 => {
+                Ok(Some(response.body))
+            }
+            _ => Err(RequestError::Unusable("the reply is not the requested range".into())),
+        }
     }
 
     /// Whether an object exists that is not empty. Reads its first byte, because the reply to a
@@ -280,7 +318,7 @@ impl Bucket {
             // Without random numbers, the pauses are only less varied.
             let random = getrandom::u32().unwrap_or(0) as u16;
             match retries.pause(began.elapsed(), requested.unwrap_or_default(), random) {
-                Some(pause) if error.is_transient() => std::thread::sleep(pause),
+                Some(pause) if self.retries && error.is_transient() => std::thread::sleep(pause),
                 _ => return Err(error),
             }
         }
@@ -292,6 +330,13 @@ fn unless_missing(sent: Result<Response, RequestError>) -> Result<Option<Respons
         Err(RequestError::Refused { status: 404, code, .. }) if code == "NoSuchKey" => Ok(None),
         sent => sent.map(Some),
     }
+}
+
+/// Reads `bytes FIRST-LAST/LENGTH` (RFC 9110, 14.4), as a range and the object's length.
+fn content_range(header: &str) -> Option<(Range<u64>, u64)> {
+    let (range, total) = header.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    Some((first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?, total.parse().ok()?))
 }
 
 fn sorted(mut names: Vec<String>) -> Vec<String> {

@@ -20,7 +20,7 @@ const INVALID: SetupError = SetupError::Variable(
 pub(crate) fn bucket(name: &str, variable: Variables<'_>) -> Result<rusty_s3::Bucket, SetupError> {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || matches!(it, '-' | '_' | '.');
     if matches!(name, "" | "." | "..") || !name.chars().all(is_plain) {
-        return Err(SetupError::BucketName);
+        return Err(SetupError::Location);
     }
 
     let custom = custom("S3", variable);

@@ -13,9 +13,9 @@ const CLOCK_MESSAGES: [&str; 3] =
 /// The settings are unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The bucket's name has a character that no service allows.
-    #[error("the name of the bucket is invalid")]
-    BucketName,
+    /// The bucket's name has a character that no service allows, or the prefix is invalid.
+    #[error("write a bucket like s3://BUCKET/PREFIX")]
+    Location,
     /// A variable has an invalid value. The text says what is expected.
     #[error("{0}")]
     Variable(&'static str),

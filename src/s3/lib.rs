@@ -12,6 +12,7 @@ mod credentials;
 mod endpoint;
 mod error;
 mod listing;
+mod location;
 mod retry;
 mod xml;
 
@@ -20,6 +21,12 @@ mod tests;
 
 pub use bucket::{Bucket, Deletion};
 pub use error::{RequestError, SetupError};
+pub use location::Location;
 
 /// Returns the value of an environment variable, or `None` if the variable is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The [`Variables`] of this process.
+pub fn process_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}

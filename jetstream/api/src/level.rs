@@ -3,6 +3,7 @@
 use crate::config::{PersistMode, StreamConfig};
 use crate::headers;
 use crate::metadata::Metadata;
+use crate::remote::{self, REMOTE_LEVEL};
 
 /// The level this server offers.
 pub const API_LEVEL: u32 = 5;
@@ -27,9 +28,9 @@ pub fn exceeds_level(header: &[u8]) -> bool {
 /// Returns whether this server supports an asset with this metadata. Returns `false` if the
 /// required level cannot be parsed.
 pub fn supports(metadata: &Metadata) -> bool {
-    metadata
-        .get(REQUIRED_LEVEL)
-        .is_none_or(|level| level.is_empty() || is_supported(level.as_bytes()))
+    metadata.get(REQUIRED_LEVEL).is_none_or(|level| {
+        level.is_empty() || is_supported(level.as_bytes()) || level.parse() == Ok(REMOTE_LEVEL)
+    })
 }
 
 fn is_supported(level: &[u8]) -> bool {
@@ -39,7 +40,9 @@ fn is_supported(level: &[u8]) -> bool {
 
 /// Returns the level that a stream with this requested configuration needs.
 pub fn required_by_stream(config: &StreamConfig) -> u32 {
-    if config.allow_batched {
+    if remote::is_requested(config) {
+        REMOTE_LEVEL
+    } else if config.allow_batched {
         4
     } else if config.allow_msg_counter
         || config.allow_atomic

@@ -43,6 +43,7 @@ pub mod overlaps;
 pub mod policy;
 pub mod problem;
 pub mod rate_limit;
+pub mod remote;
 pub mod requests;
 pub mod reserved;
 pub mod responses;

@@ -295,6 +295,10 @@ pub struct StreamInfo<S: Serialize> {
     /// this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
+    /// The blocks of this server's replica that are in remote storage. The Go server does not have
+    /// this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote: Option<crate::remote::RemoteInfo>,
     /// When this info was collected.
     pub ts: Timestamp,
     /// Whether this request has created the stream.

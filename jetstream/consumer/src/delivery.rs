@@ -536,6 +536,10 @@ impl Consumer {
     }
 
     pub(super) fn lookup_failed(&mut self, error: &StoreError, store: &StoreRef<'_>) -> Stall {
+        if let StoreError::Remote(error) = error {
+            self.reading = Reading::awaiting(error);
+            return Stall::Unreadable;
+        }
         if store.lost().is_some() {
             // The store has lost messages, so wait until they have been repaired from another
             // replica.

@@ -14,6 +14,7 @@ use jetstream_api::requests::RedeliverRequest;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
+use jetstream_store::message::MessageMetadata;
 use jetstream_util::time::Timestamp;
 use serde::Serialize;
 
@@ -107,17 +108,23 @@ impl Redelivery {
         ascending.sort_by_key(|(requested, _)| requested.sequence);
 
         let state = store.fast_state();
+        let last_remote = store.remote().map_or(0, |remote| remote.last_seq);
         let stored = state.first_seq.max(1.into())..=state.last_seq;
         for (requested, original) in ascending {
             if !stored.contains(&requested.sequence) {
                 continue;
             }
-            match load_known(store, requested.sequence) {
-                Ok(message) => {
-                    *original = message.map(|it| Original {
-                        subject: it.subject().to_vec(),
-                        time: it.timestamp(),
-                    });
+            let sequence = requested.sequence;
+            // The summary of a remote block has all that is needed.
+            let metadata = if sequence.get() <= last_remote {
+                store.next_metadata(sequence).map(|it| it.filter(|it| it.sequence == sequence))
+            } else {
+                load_known(store, sequence).map(|it| it.map(MessageMetadata::from))
+            };
+            match metadata {
+                Ok(metadata) => {
+                    *original = metadata
+                        .map(|it| Original { subject: it.subject.to_vec(), time: it.timestamp });
                 }
                 Err(error) => return LookedUp(Err(error)),
             }

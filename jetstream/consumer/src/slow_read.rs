@@ -6,7 +6,7 @@ use super::delivery::load_known;
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use jetstream_api::types::StreamSequence;
-use jetstream_store::error::StoreResult;
+use jetstream_store::error::{RemoteError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreRef;
 use jetstream_store::message::StoredMessage;
@@ -23,6 +23,9 @@ pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
 const MAX_COST_OF_SHORT_READ: usize = 2;
 /// How long a consumer waits after it could not read its stream.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a consumer looks for a message that is being downloaded, or cannot be downloaded now.
+const DOWNLOAD_INTERVAL: Duration = Duration::from_millis(5);
+const OUTAGE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How a consumer makes its next lookup.
 #[derive(Debug, Default)]
@@ -37,9 +40,13 @@ pub(super) enum Reading {
     Prepared,
     /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
     Failed,
+    /// The next message is in remote storage. The next tick sets the time of the next attempt,
+    /// after this pause.
+    Remote(Duration),
     /// Nothing is delivered before the retry at this time.
     RetryAt(Instant),
-    /// The receiver is backed up. Nothing is delivered before the next check at this time.
+    /// The receiver is backed up, or a download is under way. Nothing is delivered before the next
+    /// check at this time.
     BackedUpUntil(Instant),
 }
 
@@ -70,10 +77,19 @@ impl SlowRead {
 }
 
 impl Reading {
+    /// The state after a lookup has needed remote storage. That storage reports its own failures.
+    pub(super) fn awaiting(error: &RemoteError) -> Reading {
+        Reading::Remote(if *error == RemoteError::Fetching {
+            DOWNLOAD_INTERVAL
+        } else {
+            OUTAGE_INTERVAL
+        })
+    }
+
     /// When [`Consumer::retry_reading`] is due, if reading has stopped.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
-            Reading::Failed => Some(Instant::EARLIEST),
+            Reading::Failed | Reading::Remote(_) => Some(Instant::EARLIEST),
             Reading::RetryAt(at) | Reading::BackedUpUntil(at) => Some(*at),
             Reading::Quick | Reading::Wanted(_) | Reading::Prepared => None,
         }
@@ -147,6 +163,10 @@ impl Consumer {
     pub(super) fn retry_reading(&mut self, turn: &mut Turn<'_>) {
         if matches!(self.reading, Reading::Failed) {
             self.reading = Reading::RetryAt(turn.now.steady.saturating_add(RETRY_INTERVAL));
+            return;
+        }
+        if let Reading::Remote(pause) = self.reading {
+            self.reading = Reading::BackedUpUntil(turn.now.steady.saturating_add(pause));
             return;
         }
         self.readiness.wake();

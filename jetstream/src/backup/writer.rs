@@ -127,6 +127,10 @@ impl BackupWriter {
                     self.next = NextPart::Message;
                 }
                 Ok(None) => self.entries.finish(),
+                Err(error) if error.is_fetching() => {
+                    self.next = NextPart::Message;
+                    return Err(io::ErrorKind::WouldBlock.into());
+                }
                 Err(error) => {
                     let after = self.written;
                     let text = format!("couldn't load next message after seq {after}: {error}");

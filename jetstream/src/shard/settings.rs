@@ -5,7 +5,9 @@ use jetstream_api::consumer::subjects::AckFormat;
 use jetstream_api::guarantees::Guarantees;
 use jetstream_api::policy::Policies;
 use jetstream_api::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_remote::RemoteStorage;
 use jetstream_store::age::ExpiryLimit;
+use jetstream_store::file::RemoteAccess;
 use jetstream_store::file::encryption::EncryptionConfig;
 use jetstream_store::keys::Keys;
 use jetstream_store::memory_budget::MemoryBudget;
@@ -69,6 +71,8 @@ pub struct Settings {
     pub memory_budget: MemoryBudget,
     /// The limit for the expiry of all streams' messages. Clones of the settings share it.
     pub expiry_limit: ExpiryLimit,
+    /// Where streams keep their old blocks. Clones of the settings share it.
+    pub remote: Option<Arc<RemoteStorage>>,
     /// The operator's policies. Clones of the settings share them, and a reload replaces them.
     pub policies: Arc<RwLock<Policies>>,
     /// Bounds on batches.
@@ -113,6 +117,7 @@ impl Settings {
             working_memory: DEFAULT_MIN_BYTES..=u64::MAX,
             memory_budget: MemoryBudget::default(),
             expiry_limit: ExpiryLimit::default(),
+            remote: None,
             policies: Arc::default(),
             batches: BatchLimits::default(),
             tar_backups: false,
@@ -145,6 +150,11 @@ impl Settings {
         } else {
             config.with_previous_key(&keys.previous)
         })
+    }
+
+    /// The remote storage for a stream of `account`. See [`RemoteAccess::is_offline`].
+    pub(crate) fn remote_access(&self, account: &str, is_offline: bool) -> Option<RemoteAccess> {
+        Some(RemoteAccess { storage: self.remote.clone()?, account: account.into(), is_offline })
     }
 
     /// The queue limits of a stream's leader: the operator's settings, or else the defaults.

@@ -1,6 +1,7 @@
 //! The errors of a store, with the texts that clients receive.
 
 use jetstream_api::error::{MAX_MESSAGES_PER_SUBJECT, MESSAGE_NOT_FOUND, STORE_EOF};
+pub use jetstream_remote::RemoteError;
 
 /// An error of a message store or consumer store.
 ///
@@ -127,6 +128,10 @@ pub enum StoreError {
     /// cause. Unlike a failed write, a failed read does not make the stored state uncertain.
     #[error("{0}")]
     ReadFailed(String),
+    /// A block is in remote storage, and not in the cache. The replica itself is sound, and the
+    /// same read succeeds once the download has.
+    #[error("{0}")]
+    Remote(RemoteError),
     /// The operating system refuses access; the text names the file.
     #[error("{0}")]
     PermissionDenied(String),
@@ -154,6 +159,7 @@ impl StoreError {
             StoreError::NoSpace(text)
             | StoreError::Exhausted(text)
             | StoreError::ReadFailed(text) => StoreError::Io(text),
+            StoreError::Remote(error) => StoreError::Io(error.to_string()),
             lasting => lasting,
         }
     }
@@ -161,10 +167,17 @@ impl StoreError {
     /// Whether the error is transient: a lack of disk space, descriptors or memory, or a failed
     /// read. The same call may succeed soon.
     pub fn is_passing(&self) -> bool {
-        matches!(
-            self,
-            StoreError::NoSpace(_) | StoreError::Exhausted(_) | StoreError::ReadFailed(_)
-        )
+        matches!(self, StoreError::NoSpace(_) | StoreError::Exhausted(_)) || self.is_failed_read()
+    }
+
+    /// Whether a block could not be read from the disk or from remote storage.
+    pub fn is_failed_read(&self) -> bool {
+        matches!(self, StoreError::ReadFailed(_) | StoreError::Remote(_))
+    }
+
+    /// Whether the read should be repeated in a moment, because its download is under way.
+    pub fn is_fetching(&self) -> bool {
+        matches!(self, StoreError::Remote(RemoteError::Fetching))
     }
 }
 

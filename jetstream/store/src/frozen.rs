@@ -13,7 +13,8 @@ pub trait FrozenMessages: Send {
     /// The next message; `None` after the last.
     ///
     /// # Errors
-    /// A message cannot be read; the caller should stop.
+    /// A message cannot be read. The caller should stop, or may repeat the call after a
+    /// [`StoreError::Remote`](crate::error::StoreError::Remote).
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>>;
 
     /// Reports the sequences of the messages that

@@ -15,6 +15,7 @@
 
 use crate::{Store, StoreEffect};
 use jetstream_api::config::StreamConfig;
+use jetstream_api::remote::RemoteInfo;
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_util::time::{Instant, Now};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -53,6 +54,7 @@ pub struct LeasedStore {
     durable: StreamSequence,
     lost: Option<(StreamSequence, StreamSequence)>,
     unreadable: Option<StreamSequence>,
+    remote: Option<RemoteInfo>,
     lease: Arc<StoreLease>,
 }
 
@@ -81,6 +83,7 @@ impl StoreSlot {
             durable: self.durable_sequence(),
             lost: self.lost(),
             unreadable: self.unreadable(),
+            remote: self.remote(),
             lease: lease.clone(),
         };
         let StoreSlot::Free(store) = std::mem::replace(self, StoreSlot::Leased(lent.into())) else {
@@ -169,6 +172,14 @@ impl StoreSlot {
         match self {
             StoreSlot::Free(store) => store.unreadable(),
             StoreSlot::Leased(lent) => lent.unreadable,
+        }
+    }
+
+    /// Like [`Store::remote`], but also available during a lease.
+    pub fn remote(&self) -> Option<RemoteInfo> {
+        match self {
+            StoreSlot::Free(store) => store.remote(),
+            StoreSlot::Leased(lent) => lent.remote.clone(),
         }
     }
 

@@ -63,7 +63,7 @@ pub mod timewheel;
 use crate::age::{AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
-use crate::error::{StoreError, StoreResult};
+use crate::error::{RemoteError, StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::frozen::FrozenStore;
 use crate::id_digest::IdDigest;
@@ -73,6 +73,7 @@ use crate::schedules::ScheduleEvent;
 use crate::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use bytes::Bytes;
 use jetstream_api::config::StreamConfig;
+use jetstream_api::remote::RemoteInfo;
 use jetstream_api::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
 use jetstream_disk::DiskJob;
 use jetstream_util::clock::ClockStep;
@@ -604,6 +605,12 @@ pub trait Store: Send {
         }
     }
 
+    /// The sequence of [`Store::load_last`]. It needs no download from remote storage, so a publish
+    /// can ask for it.
+    fn last_sequence(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StreamSequence>> {
+        Ok(self.load_last(filter)?.map(|last| last.sequence()))
+    }
+
     /// The subject of the message at `sequence`.
     fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>>;
 
@@ -700,6 +707,17 @@ pub trait Store: Send {
     /// Returns the first sequence of the block with the latest read error. Returns `None` again
     /// once [`Store::scrub`] has read the block or the block has no messages.
     fn unreadable(&self) -> Option<StreamSequence>;
+
+    /// The blocks in remote storage, if the stream has a setting for that or has such blocks.
+    fn remote(&self) -> Option<RemoteInfo> {
+        None
+    }
+
+    /// Why the first message at or after `start` cannot be read now, if the reason is remote
+    /// storage. Requests the message's download.
+    fn remote_obstacle(&mut self, _start: StreamSequence) -> Option<RemoteError> {
+        None
+    }
 
     /// Marks a message as lost if `state` has the message and this replica has removed it.
     fn mark_missing(&mut self, state: &ReplicatedState);

@@ -394,7 +394,7 @@ impl Stream {
     /// Like [`Stream::store_failed`], for a step of the startup. Such a step is never retried, so a
     /// failed read is permanent too.
     pub fn start_failed(&mut self, mut error: StoreError) {
-        if matches!(error, StoreError::ReadFailed(_)) {
+        if error.is_failed_read() {
             self.failure = Default::default();
             error = error.into_lasting();
         }

@@ -444,7 +444,7 @@ pub fn last_sequence_of(
     store: &mut dyn Store,
     filter: &SubjectFilter,
 ) -> StoreResult<StreamSequence> {
-    Ok(store.load_last(filter)?.map_or(StreamSequence::ZERO, |last| last.sequence()))
+    Ok(store.last_sequence(filter)?.unwrap_or_default())
 }
 
 /// Whether a subject has a last message that is not a schedule.

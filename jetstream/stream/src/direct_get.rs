@@ -69,6 +69,15 @@ enum ReadResult {
     Message(StoredMessage),
     /// The header of the status message that ends the reply.
     End(Vec<u8>),
+    /// The message is being downloaded. The reply stays in its phase.
+    Fetching,
+}
+
+impl DirectRead {
+    /// Whether the read must be repeated in a moment, because it waits for remote storage.
+    pub fn is_fetching(&self) -> bool {
+        matches!(self.0, ReadResult::Fetching)
+    }
 }
 
 #[derive(Debug)]
@@ -170,7 +179,11 @@ impl DirectGet {
     /// Reads the data that the next step needs. The read changes nothing, so it can be repeated on
     /// another thread.
     pub fn read(&self, store: &mut dyn Store) -> DirectRead {
-        DirectRead(self.try_read(store).unwrap_or_else(|error| ReadResult::End(failure(&error))))
+        DirectRead(match self.try_read(store) {
+            Ok(read) => read,
+            Err(error) if error.is_fetching() => ReadResult::Fetching,
+            Err(error) => ReadResult::End(failure(&error)),
+        })
     }
 
     fn try_read(&self, store: &mut dyn Store) -> StoreResult<ReadResult> {
@@ -313,7 +326,7 @@ impl DirectGet {
             self.newest = self.newest.max(message.sequence());
         }
         match (reading.0, std::mem::replace(&mut self.phase, GetPhase::Done)) {
-            (ReadResult::NextPhase(phase), _) => {
+            (ReadResult::NextPhase(phase), _) | (ReadResult::Fetching, phase) => {
                 self.phase = phase;
                 None
             }

@@ -258,7 +258,7 @@ impl Stream {
             match self.purge_store(request.clone()) {
                 // After a read error, defer the purge. A deferred purge is retried until it
                 // succeeds.
-                Err(StoreError::ReadFailed(_)) => {}
+                Err(error) if error.is_failed_read() => {}
                 purged => return purged.map(drop),
             }
         }

@@ -13,7 +13,7 @@ use jetstream_api::headers;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::StoreReceipt;
-use jetstream_store::error::StoreResult;
+use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_util::random::Random;
 use parser::compat::quote::quote;
@@ -119,8 +119,12 @@ impl Stream {
         };
         // A lost predecessor must not block the message that replaces it.
         let last =
-            self.store.with(|store| store.load_last_unless_lost(&SubjectFilter::new(subject)));
-        let last = last.map(|last| last.map(|last| last.sequence()).unwrap_or_default());
+            self.store.with(|store| match store.last_sequence(&SubjectFilter::new(subject)) {
+                Err(StoreError::CorruptMessage { .. }) if store.lost().is_none() => {
+                    Ok(Default::default())
+                }
+                last => last.map(Option::unwrap_or_default),
+            });
         if let Err(error) = &last {
             self.outbox.warn(format!("Stream {label} cannot republish: {error}"));
         }

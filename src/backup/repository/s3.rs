@@ -3,7 +3,7 @@
 use super::{MAX_OBJECT_BYTES, Storage};
 use crate::error::{Error, Result};
 use crate::variable;
-use nats_s3::{Bucket, Deletion, RequestError, SetupError};
+use nats_s3::{Bucket, Deletion, Location, RequestError};
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -19,18 +19,8 @@ pub(super) struct S3 {
 impl S3 {
     /// Opens `BUCKET/PREFIX` with the settings of the environment.
     pub(super) fn open(location: &str, timeout: Duration) -> Result<S3> {
-        let malformed = || Error::Refused("write a bucket like s3://BUCKET/PREFIX".into());
-        let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
-        if prefix.split('/').any(|it| it == "." || it == "..") {
-            return Err(malformed());
-        }
-        let prefix =
-            prefix.split('/').filter(|it| !it.is_empty()).flat_map(|it| [it, "/"]).collect();
-
-        let bucket = Bucket::open(name, &variable, timeout).map_err(|error| match error {
-            SetupError::BucketName => malformed(),
-            error => Error::refused(error),
-        })?;
+        let Location { bucket, prefix } = Location::parse(location).map_err(Error::refused)?;
+        let bucket = Bucket::open(bucket, &variable, timeout).map_err(Error::refused)?;
         Ok(S3 { bucket, prefix, timeout, has_kept_version: Cell::new(false) })
     }
 

@@ -49,7 +49,7 @@ const IN_BLOCKS: &str = "\
     max_buffered_msgs max_buffered_size max_bytes max_bytes_required max_concurrent_io \
     max_conn max_connections max_consumers max_disk max_file max_file_store max_ha_assets \
     max_inflight max_inflight_per_stream max_inflight_total max_leafnodes max_leafs max_mem \
-    max_cache_memory max_catchup_rate max_working_memory \
+    max_cache_memory max_catchup_rate max_per_account max_working_memory remote_storage \
     max_mem_store max_memory max_memory_store max_messages max_msgs max_outstanding_catchup \
     max_pay max_payload max_pending max_request_batch max_responses max_store \
     max_stream_bytes max_streams max_subs max_subscriptions mem mem_max_stream_bytes memory \

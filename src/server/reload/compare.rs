@@ -410,6 +410,9 @@ fn compare_jetstream(
         fixed("JetStreamMaxWorkingMemory", &old_memory, &new_memory)?;
         let [old_cache, new_cache] = [was, is].map(|it| it.max_cache_memory.unwrap_or(0));
         fixed("JetStreamMaxCacheMemory", &old_cache, &new_cache)?;
+        if was.remote_storage != is.remote_storage {
+            return Err("config reload not supported for jetstream remote_storage".to_owned());
+        }
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

@@ -18,6 +18,7 @@ mod interests;
 mod match_budget;
 pub mod recovery;
 mod relocation;
+pub mod remote;
 mod requester;
 mod routing;
 pub mod settings;
@@ -360,6 +361,7 @@ impl Handle {
         let mut running = self.running.lock();
         *running -= 1;
         if *running == 0 {
+            self.settings.remote.iter().for_each(|remote| remote.stop());
             *self.lock.lock() = None;
             self.end.notify_all();
         }

@@ -88,7 +88,11 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
 
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
     let has_flag = |name: &str| options.feature_flags.get(name).copied().unwrap_or(false);
+    let log = server.log.clone();
+    let warn = move |text: &str| log_warn!(log, "{text}");
+    let remote = o.remote_storage.as_ref().map(|it| super::remote::open(it, &store_dir, warn));
     Ok(Settings {
+        remote: remote.transpose()?,
         store_dir,
         max_memory,
         max_store,
@@ -303,6 +307,9 @@ pub fn check(options: &Options) -> Result<(), StartError> {
     DefaultStore::of(options).iter().try_for_each(DefaultStore::check)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
     check_marked_accounts(options, &dir)?;
+    if let Some(remote) = &options.jetstream.remote_storage {
+        super::remote::open(remote, &dir, |_| {})?;
+    }
     // The missing directories would be created in their closest existing ancestor.
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     if !existing.is_dir() {

@@ -207,6 +207,7 @@ pub(super) fn start(
     if ignores_case {
         disk = Arc::new(jetstream_disk::ExactNamesDisk::new(disk, store_dir.clone()));
     }
+    let disk = Arc::new(jetstream_remote::DeletionDisk::new(disk, store_dir.clone()));
     let disk: SharedDisk = Arc::new(JournaledDisk::new(disk, store_dir.clone()));
     let logs = StoredLogs {
         disk: disk.clone(),
@@ -284,6 +285,10 @@ pub(super) fn start(
         first.drive(|_, _, out| recovered.iter().for_each(|(level, text)| out.log(*level, text)));
     }
     recover(server, &mut workers).map_err(StartError)?;
+
+    if let Some(remote) = &handle.settings.remote {
+        remote.start().map_err(|error| StartError(format!("remote_storage: {error}")))?;
+    }
 
     let mut shards = Vec::new();
     for (worker, inbox) in workers.into_iter().zip(inboxes) {

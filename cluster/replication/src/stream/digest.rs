@@ -36,6 +36,11 @@ pub(crate) struct Digest {
 
 impl Digest {
     fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Now) -> Digest {
+        // Comparing remote blocks would download all of them in every pass.
+        if let Some(remote) = store.remote().filter(|remote| first.get() <= remote.last_seq) {
+            return Digest { hash: None, first, last: remote.last_seq.into(), bytes: 0 };
+        }
+
         let max_age = store.config().max_age;
         let mut is_sure = max_age <= 0 || now.wall.nanos().saturating_sub(max_age) < since;
         let mut hasher = Xxh64::new(0);

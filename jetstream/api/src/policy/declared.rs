@@ -55,6 +55,7 @@ impl DeclaredStream {
 pub fn differences(mut declared: StreamConfig, stored: &StreamConfig) -> Vec<String> {
     level::copy_required(&stored.metadata, &mut declared.metadata);
     keep_omitted(&stored.metadata, &mut declared.metadata, STREAM_POLICY_KEYS);
+    crate::remote::keep_setting(stored, &mut declared);
     if declared == *stored {
         return Vec::new();
     }

@@ -77,7 +77,8 @@ impl StreamSums {
                 StorageType::Memory => &mut sum.reserved_memory,
                 StorageType::File => &mut sum.reserved_storage,
             };
-            *reserved = reserved.saturating_add(positive(config.max_bytes));
+            *reserved =
+                reserved.saturating_add(positive(jetstream_api::remote::reserved_bytes(config)));
         }
         sums
     }
@@ -146,6 +147,9 @@ impl Accounts {
         let changes_tiers = !account.limits.keys().eq(limits.keys());
         account.usage.set_limits(&limits, |tier| account.counters.tier(tier, self.shard.count));
         account.counters.memory.set_limit(usage::combined_limit(&limits), &settings.working_memory);
+        if let Some(remote) = &settings.remote {
+            remote.set_file_limit(name, usage::file_limit(&limits));
+        }
         account.limits = limits;
         account.enabled = enabled;
         account.owns_cluster_traffic = spec.owns_cluster_traffic;

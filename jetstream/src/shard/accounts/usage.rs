@@ -348,6 +348,13 @@ pub fn combined_limit(tiers: &Tiers) -> Option<u64> {
     limits.try_fold(0_u64, |sum, limit| Some(sum.saturating_add(u64::try_from(limit).ok()?)))
 }
 
+/// The bytes that an account may store in files, in all its tiers together; `None` if any of these
+/// limits is not set.
+pub fn file_limit(tiers: &Tiers) -> Option<u64> {
+    let mut limits = tiers.values().map(|limits| limits.max_storage);
+    limits.try_fold(0_u64, |sum, limit| Some(sum.saturating_add(u64::try_from(limit).ok()?)))
+}
+
 /// The limit of a tier for all replicas together; negative if there is none.
 fn total_limit(tier: &str, limits: &AccountLimits, storage: StorageType, replicas: i64) -> i64 {
     let limit = storage_limit(limits, storage);
@@ -498,7 +505,8 @@ impl StreamResources {
 /// the account has tiers, and all replicas otherwise.
 pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
     // A stream without a limit still needs at least one byte.
-    let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };
+    let reserved = jetstream_api::remote::reserved_bytes(config);
+    let bytes = if reserved < 0 { 1 } else { reserved };
     if tiered { bytes } else { bytes.saturating_mul(config.num_replicas.max(1)) }
 }
 

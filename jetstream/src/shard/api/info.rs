@@ -84,6 +84,7 @@ impl InfoOptions {
             sources: stream.sources_info(cx.now),
             alternates,
             disk_bytes: stream.disk_bytes(),
+            remote: stream.remote(),
             ts: cx.now.wall,
             did_create: self.did_create,
         }

@@ -24,7 +24,7 @@ use jetstream_api::responses::{
 };
 use jetstream_api::stream::get_request::GetRequest;
 use jetstream_api::types::{StreamSequence, StreamState};
-use jetstream_store::error::StoreResult;
+use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::LARGE;
 use jetstream_store::message::StoredMessage;
@@ -106,6 +106,12 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let now = cx.now;
         let planner = cx.catalog.planner(request.account);
         let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
+        if jetstream_api::remote::recalls(old, &config)
+            && let Err(error) = entry.check_recall(cx)
+        {
+            cx.catalog.assignments().assign(request.account, old);
+            return Err(error);
+        }
         entry.stream.expect_limits(&config);
         let update = StreamUpdate::new(&entry.stream, config, false);
         let update = move |store: &mut dyn Store| update.store_or_refuse(store, now);
@@ -168,21 +174,20 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             };
         }
 
-        let no_headers = get.no_headers;
         let find =
             |store: &mut dyn Store| quickly(store, &mut { ALLOWANCE }, |it| find_message(&get, it));
         if let Some(found) = entry.stream.store().with(find) {
             arm_after_reads(entry, cx);
-            return get_response(entry, request, found, no_headers);
+            return get_response(entry, request, get, found, cx);
         }
         let short = move |store: &mut dyn Store| (briefly(store, |it| find_message(&get, it)), get);
         request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
             if let Some(found) = tried {
-                return get_response(entry, request, found, no_headers);
+                return get_response(entry, request, get, found, cx);
             }
-            let long = move |store: &mut dyn Store| find_message(&get, store);
-            request.on_store(entry, Cost::Grows, long, cx, move |entry, request, found, _| {
-                get_response(entry, request, found, no_headers)
+            let long = move |store: &mut dyn Store| (find_message(&get, store), get);
+            request.on_store(entry, Cost::Grows, long, cx, |entry, request, (found, get), cx| {
+                get_response(entry, request, get, found, cx)
             })
         })
     }
@@ -270,15 +275,31 @@ fn removal_response(
 
 /// The response to a message get. Only an error is counted and audited.
 fn get_response(
-    entry: &StreamEntry,
+    entry: &mut StreamEntry,
     request: &Request<'_>,
+    get: GetRequest,
     found: StoreResult<Option<StoredMessage>>,
-    no_headers: bool,
+    cx: &mut ShardContext<'_>,
 ) -> HandlerResult {
+    if found.as_ref().is_err_and(StoreError::is_fetching) {
+        return get_later(entry, request, get, cx);
+    }
     let found = found.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     let found = found.ok_or(ErrorKind::NoMessageFound)?;
-    let message = Some(message_json(&found, no_headers));
+    let message = Some(message_json(&found, get.no_headers));
     read_response(entry, request, found.sequence(), MessageGet { message })
+}
+
+/// Repeats a get whose download is under way.
+fn get_later(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    get: GetRequest,
+    cx: &mut ShardContext<'_>,
+) -> HandlerResult {
+    entry.await_download(request, cx, |entry, request, cx| {
+        StreamApi { entry, request, cx }.get_message(get)
+    })
 }
 
 /// Gets a message and up to `count` following messages. A job reads and encodes the messages. The
@@ -296,16 +317,30 @@ fn get_batch(
     };
     request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
         if let Some(batch) = tried {
-            return batch_response(entry, request, batch?);
+            return batch_or_later(entry, request, get, batch, cx);
         }
         let long = move |store: &mut dyn Store| {
             let first = find_message(&get, store);
-            read_batch(store, &get, first, count)
+            (read_batch(store, &get, first, count), get)
         };
-        request.on_store(entry, Cost::Grows, long, cx, |entry, request, batch, _| {
-            batch_response(entry, request, batch?)
+        request.on_store(entry, Cost::Grows, long, cx, |entry, request, (batch, get), cx| {
+            batch_or_later(entry, request, get, batch, cx)
         })
     })
+}
+
+fn batch_or_later(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    get: GetRequest,
+    batch: StoreResult<Option<MessageBatch>>,
+    cx: &mut ShardContext<'_>,
+) -> HandlerResult {
+    match batch {
+        Err(error) if error.is_fetching() => get_later(entry, request, get, cx),
+        Err(error) => Err(ErrorKind::StreamGeneral.with(error)),
+        Ok(batch) => batch_response(entry, request, batch.ok_or(ErrorKind::NoMessageFound)?),
+    }
 }
 
 fn read_batch(
@@ -313,15 +348,14 @@ fn read_batch(
     get: &GetRequest,
     first: StoreResult<Option<StoredMessage>>,
     count: usize,
-) -> ApiResult<MessageBatch> {
-    let first = first.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
-    let first = first.ok_or(ErrorKind::NoMessageFound)?;
+) -> StoreResult<Option<MessageBatch>> {
+    let Some(first) = first? else { return Ok(None) };
     let FollowingMessages { messages, through } = read_following(get, store, &first, count);
-    Ok(MessageBatch {
+    Ok(Some(MessageBatch {
         message: message_json(&first, get.no_headers),
         following: messages.iter().map(|it| message_json(it, get.no_headers)).collect(),
         through: through.get(),
-    })
+    }))
 }
 
 fn message_json(message: &StoredMessage, no_headers: bool) -> StoredMessageJson {

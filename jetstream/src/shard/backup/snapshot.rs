@@ -55,6 +55,8 @@ const MAX_PER_ACCOUNT: usize = 16;
 const INTEREST_WAIT: Duration = Duration::from_secs(2);
 /// How long a snapshot waits for an acknowledgement while all slots are taken.
 const ACK_WAIT: Duration = Duration::from_secs(5);
+/// How often a snapshot looks for a block that is being downloaded.
+const DOWNLOAD_WAIT: Duration = Duration::from_millis(10);
 /// The number of bytes that one job reads. The bytes are sent when the job ends.
 const TURN_BYTES: usize = 1 << 20;
 
@@ -107,6 +109,8 @@ enum SnapshotPhase {
     Interest,
     /// A free slot for the next chunk.
     Sending,
+    /// The download of the next block from remote storage.
+    Download,
     /// The snapshot has ended, and waits for nothing.
     Ended,
 }
@@ -174,6 +178,8 @@ pub(crate) struct Snapshot {
     name: String,
     /// The unread rest of the archive, unless a job is reading it.
     archive: Option<Box<dyn Read + Send>>,
+    /// The start of the next chunk, whose rest waits for a download.
+    begun: Vec<u8>,
     state: StreamState,
     /// Bytes that the stream held.
     bytes: u64,
@@ -198,7 +204,7 @@ impl Snapshot {
         self.queued = false;
         match self.phase {
             SnapshotPhase::Start => self.announce(cx),
-            SnapshotPhase::Interest | SnapshotPhase::Ended => {}
+            SnapshotPhase::Interest | SnapshotPhase::Download | SnapshotPhase::Ended => {}
             SnapshotPhase::Sending => self.read_chunks(cx),
         }
     }
@@ -247,13 +253,20 @@ impl Snapshot {
         let id = self.id;
         let bytes = self.chunk_bytes;
         let wanted = self.free_slots.min((TURN_BYTES / bytes).max(1));
-        let read = move || (read_archive(&mut archive, wanted, bytes), archive);
-        cx.jobs.spawn(JobClass::ArchiveRead, "", read, move |shard, (chunks, rest), now, out| {
-            shard.context(now, out).with_snapshot(id, |snapshot, cx| {
-                snapshot.archive = Some(rest);
-                snapshot.send_chunks(chunks, cx);
-            });
-        });
+        let mut begun = std::mem::take(&mut self.begun);
+        let read = move || (read_archive(&mut archive, &mut begun, wanted, bytes), archive, begun);
+        cx.jobs.spawn(
+            JobClass::ArchiveRead,
+            "",
+            read,
+            move |shard, (chunks, rest, begun), now, out| {
+                shard.context(now, out).with_snapshot(id, |snapshot, cx| {
+                    snapshot.archive = Some(rest);
+                    snapshot.begun = begun;
+                    snapshot.send_chunks(chunks, cx);
+                });
+            },
+        );
     }
 
     /// Sends the chunks that were read.
@@ -278,6 +291,10 @@ impl Snapshot {
             cx.out.send_for(&self.account, from, importer, message);
         }
 
+        if error.as_ref().is_some_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            self.phase = SnapshotPhase::Download;
+            return self.wait(DOWNLOAD_WAIT, cx);
+        }
         if error.is_some() || is_last {
             // If reading the archive has found corruption, the store's maintenance is now due.
             cx.schedule.arm(Asset::Stream(self.stream), Some(cx.now.steady));
@@ -302,7 +319,7 @@ impl Snapshot {
     pub(crate) fn interest_changed(&mut self, active: bool, cx: &mut ShardContext<'_>) {
         match self.phase {
             SnapshotPhase::Interest if active => self.start_sending(cx),
-            SnapshotPhase::Sending if !active => {
+            SnapshotPhase::Sending | SnapshotPhase::Download if !active => {
                 let subject = self.deliver_subject.as_bytes();
                 if !cx.out.has_interest(&self.account, subject) {
                     self.end(End::NoInterest, cx);
@@ -319,7 +336,7 @@ impl Snapshot {
         }
         match self.phase {
             SnapshotPhase::Start | SnapshotPhase::Ended => {}
-            SnapshotPhase::Interest => self.start_sending(cx),
+            SnapshotPhase::Interest | SnapshotPhase::Download => self.start_sending(cx),
             SnapshotPhase::Sending if self.free_slots == 0 => {
                 self.end(End::NoFlowResponse, cx);
             }
@@ -679,6 +696,7 @@ fn add_snapshot(
         account: request.account.to_owned(),
         name: name.to_owned(),
         archive: Some(taken.archive),
+        begun: Vec::new(),
         bytes: taken.state.bytes,
         state: taken.state.clone(),
         deliver_subject: requested.deliver_subject,
@@ -701,15 +719,22 @@ fn add_snapshot(
 /// Chunks of an archive, and the error that ended the reading, if any.
 type Chunks = (Vec<Vec<u8>>, Option<io::Error>);
 
-/// Reads up to `wanted` chunks. Only the archive's last chunk is shorter than `bytes`.
-fn read_archive(archive: &mut impl Read, wanted: usize, bytes: usize) -> Chunks {
+/// Reads up to `wanted` chunks. Only the archive's last chunk is shorter than `bytes`. `begun` has
+/// the start of a chunk that an error has interrupted.
+fn read_archive(
+    archive: &mut impl Read,
+    begun: &mut Vec<u8>,
+    wanted: usize,
+    bytes: usize,
+) -> Chunks {
     let mut chunks: Vec<Vec<u8>> = Vec::new();
     while chunks.len() < wanted && chunks.last().is_none_or(|last| last.len() == bytes) {
-        let mut chunk = Vec::with_capacity(bytes);
-        if let Err(error) = archive.take(bytes as u64).read_to_end(&mut chunk) {
+        let missing = bytes - begun.len();
+        begun.reserve_exact(missing);
+        if let Err(error) = archive.take(missing as u64).read_to_end(begun) {
             return (chunks, Some(error));
         }
-        chunks.push(chunk);
+        chunks.push(std::mem::take(begun));
     }
     (chunks, None)
 }
@@ -721,7 +746,8 @@ mod tests {
     #[test]
     fn only_the_last_chunk_of_an_archive_is_short() {
         for (length, expected) in [(3, &[3][..]), (4, &[4, 0]), (9, &[4, 4, 1]), (20, &[4, 4, 4])] {
-            let (chunks, error) = read_archive(&mut io::repeat(0).take(length), 3, 4);
+            let (chunks, error) =
+                read_archive(&mut io::repeat(0).take(length), &mut Vec::new(), 3, 4);
             assert_eq!(chunks.iter().map(Vec::len).collect::<Vec<_>>(), expected);
             assert!(error.is_none());
         }

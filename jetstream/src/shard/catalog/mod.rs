@@ -50,6 +50,7 @@ pub(crate) struct Catalog {
     pub get_names: get_names::GetNames,
     /// The longest duplicate window of a stream in nanoseconds; 0 for any.
     max_duplicate_window: i64,
+    has_remote_storage: bool,
     policies: Arc<RwLock<Policies>>,
     accounts: Mutex<BTreeMap<String, accounts::KnownAccount>>,
     assignments: Mutex<Assignments>,
@@ -134,6 +135,7 @@ impl Catalog {
             }),
             usage,
             max_duplicate_window: settings.max_duplicate_window,
+            has_remote_storage: settings.remote.is_some(),
             policies: settings.policies.clone(),
             accounts: Mutex::default(),
             batch_count: Arc::default(),
@@ -256,8 +258,9 @@ impl AccountCounters {
 impl Assignment {
     /// Adds the stream's reservation to the server's total, or with a negative `sign` subtracts it.
     fn reserve(&self, usage: &ServerUsage, sign: i64) {
-        if self.config.max_bytes > 0 && !self.is_offline {
-            usage.reserved.add(self.config.storage, self.config.max_bytes.saturating_mul(sign));
+        let bytes = jetstream_api::remote::reserved_bytes(&self.config);
+        if bytes > 0 && !self.is_offline {
+            usage.reserved.add(self.config.storage, bytes.saturating_mul(sign));
         }
     }
 }

@@ -15,6 +15,7 @@ use jetstream_api::consumer::config::extensions;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::level;
 use jetstream_api::policy::{Policies, STREAM_POLICY_KEYS, keep_omitted};
+use jetstream_api::remote::{self, reserved_bytes};
 use jetstream_api::responses::AccountLimits;
 use jetstream_api::responses::Tiers;
 use jetstream_api::stream::config::{
@@ -153,7 +154,7 @@ impl Planner<'_> {
         if !matches!(existing, ExistingStream::Running(_)) {
             let replicas = requested.num_replicas;
             requested.num_replicas = replicas.max(1);
-            self.check_limits(scope, &requested, requested.max_bytes.max(0), true)?;
+            self.check_limits(scope, &requested, reserved_bytes(&requested).max(0), true)?;
             requested.num_replicas = replicas;
         }
 
@@ -167,6 +168,7 @@ impl Planner<'_> {
             ExistingStream::Running(stored) => {
                 level::copy_required(&stored.metadata, &mut config.metadata);
                 keep_omitted(&stored.metadata, &mut config.metadata, STREAM_POLICY_KEYS);
+                remote::keep_setting(stored, &mut config);
                 config.former_subjects.clone_from(&stored.former_subjects);
                 if *stored != config {
                     return Err(ErrorKind::StreamNameExist.into());
@@ -176,8 +178,9 @@ impl Planner<'_> {
         }
 
         // Check again: the defaults may have added or removed a limit.
-        self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
+        self.check_limits(scope, &config, reserved_bytes(&config).max(0), true)?;
         self.check_subjects(scope, &config)?;
+        self.check_remote_storage(scope, &config)?;
         self.policies.complete_stream(self.account, &mut config);
         Ok(PlannedStream::New(config))
     }
@@ -192,10 +195,20 @@ impl Planner<'_> {
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<StreamConfig, ApiError> {
-        let requested = with_level(requested);
+        let mut requested = requested.clone();
+        remote::keep_setting(old, &mut requested);
+        let requested = with_level(&requested);
         let mut config = self.with_context(scope, &requested, pedantic, |context| {
             check_update(old, &requested, context)
         })?;
+        if remote::age(old).is_none() {
+            self.check_remote_storage(scope, &config)?;
+        }
+        // An assignment keeps its mark until all replicas have recalled their blocks. On a single
+        // server, the store keeps the mark in its own files.
+        if remote::is_marked(old) && matches!(scope, Scope::Cluster(_)) {
+            remote::set_mark(&mut config, true);
+        }
         if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
             // A stream taken over from a cluster keeps its replica count until an update changes
             // it.
@@ -204,8 +217,8 @@ impl Planner<'_> {
 
         // If a request is handled a second time, its bytes were already reserved the first time.
         let streams = VisibleStreams { scope, account: self.account };
-        let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
-        let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
+        let reserved = reserved_bytes(streams.config(&old.name).unwrap_or(old));
+        let added = reserved_bytes(&config).max(0).saturating_sub(reserved.max(0)).max(0);
         // If its number of replicas changes, a stream may count as new in its tier.
         let is_new = config.num_replicas > old.num_replicas
             || (self.is_tiered() && config.num_replicas < old.num_replicas);
@@ -245,7 +258,7 @@ impl Planner<'_> {
     ) -> Result<StreamConfig, ApiError> {
         let scope = Scope::Server(assignments);
         let config = plan_restored(requested.clone(), |it| self.validate(scope, it, false))?;
-        self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
+        self.check_limits(scope, &config, reserved_bytes(&config).max(0), true)?;
         Ok(config)
     }
 
@@ -290,7 +303,7 @@ impl Planner<'_> {
             let reserved = self.reserved_by_others(Scope::Server(&assignments), config);
             room = room.min(limit.saturating_sub(reserved));
         }
-        u64::try_from(room.saturating_sub(config.max_bytes.max(0))).unwrap_or(0)
+        u64::try_from(room.saturating_sub(reserved_bytes(config).max(0))).unwrap_or(0)
     }
 
     /// Calls `f` with the context that a configuration is validated against.
@@ -312,6 +325,21 @@ impl Planner<'_> {
             subjects: streams.config(&requested.name).map_or(0, |config| config.subjects.len()),
             streams: &streams,
         })
+    }
+
+    /// Refuses a stream that asks a single server for remote storage which the server lacks.
+    fn check_remote_storage(
+        &self,
+        scope: Scope<'_>,
+        config: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let is_missing = matches!(scope, Scope::Server(_)) && !self.catalog.has_remote_storage;
+        if is_missing && remote::is_requested(config) {
+            let text =
+                format!("metadata {} needs remote_storage on the server", remote::REMOTE_AFTER);
+            return Err(ErrorKind::StreamInvalidConfig.with(text));
+        }
+        Ok(())
     }
 
     fn is_tiered(&self) -> bool {
@@ -341,7 +369,7 @@ impl Planner<'_> {
     /// The bytes that the account's other streams reserve in the same storage and tier.
     fn reserved_by_others(&self, scope: Scope<'_>, config: &StreamConfig) -> i64 {
         self.others_in_tier(scope, config)
-            .filter(|other| other.storage == config.storage && other.max_bytes > 0)
+            .filter(|other| other.storage == config.storage && reserved_bytes(other) > 0)
             .map(|other| usage::account_reservation(other, self.is_tiered()))
             .fold(0, i64::saturating_add)
     }

@@ -11,6 +11,7 @@ mod effects;
 pub(crate) mod kept;
 mod notifications;
 mod readers;
+mod remote;
 pub(crate) mod retention;
 pub(crate) mod slow_read;
 pub(super) mod source_consumers;
@@ -84,6 +85,8 @@ pub struct StreamEntry {
     unfinished_gets: usize,
     /// The unfinished gets whose receivers are backed up.
     held_gets: VecDeque<DirectGet>,
+    /// Requests of the API that wait for a download from remote storage.
+    held_requests: VecDeque<remote::HeldRequest>,
     /// The bytes that the stream has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
@@ -122,6 +125,7 @@ impl StreamEntry {
             is_cut_short: false,
             unfinished_gets: 0,
             held_gets: VecDeque::new(),
+            held_requests: VecDeque::new(),
             used_bytes: 0,
             consumer_directory: None,
             cluster: None,

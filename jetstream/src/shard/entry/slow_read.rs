@@ -36,7 +36,7 @@ pub(crate) const MAX_UNFINISHED: usize = 4_096;
 const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
 /// How often the gets that wait for their receivers are retried, and how many are retried at once.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-const MAX_RETRIED: usize = 256;
+pub(super) const MAX_RETRIED: usize = 256;
 
 /// Arms the timer that frees the data that quick reads have cached. This is needed because no write
 /// or job arms that timer in a stream that is only read. Reads do not pass the current time to the
@@ -48,7 +48,7 @@ pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
 }
 
 /// Arms the timer that gives the held gets of a stream their next turn.
-fn arm_retry(stream: StreamId, cx: &mut ShardContext<'_>) {
+pub(super) fn arm_retry(stream: StreamId, cx: &mut ShardContext<'_>) {
     cx.schedule.arm(Asset::HeldGets(stream), Some(cx.now.steady.saturating_add(RETRY_INTERVAL)));
 }
 
@@ -188,6 +188,15 @@ impl StreamEntry {
         get.receiver_to_await().is_some_and(|reply| cx.out.is_backed_up(&self.account, reply))
     }
 
+    /// Holds a get whose download is under way, or refuses it if too many gets wait.
+    fn hold_for_download(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
+        if self.unfinished_gets < MAX_UNFINISHED {
+            return self.hold_get(get, cx);
+        }
+        get.refuse();
+        self.send_direct(get, Reader::Queued, cx);
+    }
+
     fn hold_get(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
         get.detach();
         self.unfinished_gets += 1;
@@ -195,8 +204,9 @@ impl StreamEntry {
         arm_retry(self.id, cx);
     }
 
-    /// Gives a turn to the gets that have waited longest for their receivers.
+    /// Gives a turn to the gets that have waited longest for their receivers or their downloads.
     pub(crate) fn retry_gets(&mut self, cx: &mut ShardContext<'_>) {
+        self.retry_requests(cx);
         for get in self.held_gets.drain(..self.held_gets.len().min(MAX_RETRIED)) {
             cx.ready.push(RunnableTask::DirectGet(self.id, Box::new(get)));
         }
@@ -228,6 +238,7 @@ impl StreamEntry {
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
             let StoreState::Free(mut store) = self.store_state() else { break };
             match quickly(store.get(), &mut allowance, |store| get.read(store)) {
+                Some(reading) if reading.is_fetching() => return self.hold_for_download(get, cx),
                 Some(reading) => sent += self.send_reading(&mut get, reading, cx),
                 None if is_deferred => return self.spawn_get(get, Cost::Waits, borrower, cx),
                 None => break,
@@ -275,6 +286,10 @@ impl StreamEntry {
             let Some(reading) = reading else {
                 return entry.spawn_get(get, Cost::Grows, borrower, cx);
             };
+            if reading.is_fetching() {
+                entry.readers.end_lease(borrower, &mut entry.queue);
+                return entry.hold_for_download(get, cx);
+            }
             entry.send_reading(&mut get, reading, cx);
             if get.has_listed() {
                 return entry.send_direct(get, borrower, cx);

@@ -271,6 +271,7 @@ impl Files {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
         options.memory = self.settings.memory_budget.clone();
+        options.remote = self.settings.remote_access(account, false);
         options.age_rule = self.age_rule;
         options.expiry_limit = self.settings.expiry_limit.clone();
         options.parallel_for =

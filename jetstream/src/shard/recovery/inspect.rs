@@ -110,6 +110,7 @@ impl StreamFiles {
         let mut options = FileStoreOptions::new(disk, &self.dir, meta.created, random);
         options.encryption = self.files.settings().encryption(&self.account);
         options.memory = MemoryBudget::new(CACHE_BYTES);
+        options.remote = self.files.settings().remote_access(&self.account, true);
         let timeless = StreamConfig {
             max_age: 0,
             allow_msg_ttl: false,

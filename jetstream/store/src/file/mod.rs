@@ -30,6 +30,7 @@
 //! | [`LostMessages`], `LostSubjects`, [`PendingErasures`], [`OverdueLimits`] | the consequences of disk errors |
 //! | `Expiry`, [`SourceFile`], `EpochFile` | timers, source positions and epochs |
 //! | `IdFiles` | the ids of removed messages |
+//! | `RemoteBlocks` | which blocks are in remote storage, and their transfers |
 //! | `LengthFile` | the saved sums of the lengths that no checksum covers |
 //!
 //! Other types borrow only the parts that one task needs: `ColdReader` reads blocks without loading
@@ -130,6 +131,8 @@ pub use self::directory::length_file::LENGTHS_FILE;
 pub use self::format::files::{MAX_BLOCK_SIZE, disk_error};
 pub use self::format::{archive, compression, encryption, index_db, record};
 pub use self::open::audit;
+pub use self::pending::remote_blocks::RemoteAccess;
+pub use self::upkeep::remote::ROOM_AFTER_RECALL;
 pub use self::write::meta::block_size_for;
 
 /// How long a loaded block stays in memory after its last use.
@@ -189,6 +192,8 @@ pub struct FileStoreOptions {
     pub age_rule: AgeRule,
     /// The server's limit for expiry.
     pub expiry_limit: ExpiryLimit,
+    /// Where old blocks go, if the stream asks for that.
+    pub remote: Option<RemoteAccess>,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -219,6 +224,7 @@ impl FileStoreOptions {
             synced_through: None,
             age_rule: AgeRule::Remove,
             expiry_limit: ExpiryLimit::default(),
+            remote: None,
             memory: MemoryBudget::default(),
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,
@@ -282,6 +288,7 @@ pub struct FileStore {
     reclaimer: Reclaimer,
     expiry: Expiry,
     snapshots: SnapshotFlag,
+    remote_access: Option<RemoteAccess>,
 }
 
 impl fmt::Debug for FileStore {
@@ -358,11 +365,13 @@ impl FileStore {
         self.now.wall.nanos().saturating_sub(self.config.duplicate_window)
     }
 
-    /// Whether a block's file may have message ids within the duplicate window.
+    /// Whether a block's file may have message ids within the duplicate window. The ids of a remote
+    /// block have left the window for good.
     fn may_have_recent_ids(&self, block: &Block) -> bool {
         !self.is_log
             && self.config.duplicate_window > 0
             && !block.is_without_ids()
+            && !block.file().is_remote()
             && block.last().timestamp > self.ids_since()
     }
 
@@ -419,6 +428,7 @@ impl FileStore {
             && self.failed.is_none()
         {
             assert!(!self.maintenance.summaries.has(last.index()), "the last block has a summary");
+            assert!(!last.file().is_remote(), "the last block is remote");
         }
         self.block_size.check_invariants();
         self.erasures.check_invariants();

@@ -674,6 +674,11 @@ impl Stream {
         self.store.lost()
     }
 
+    /// See [`Store::remote`].
+    pub fn remote(&self) -> Option<jetstream_api::remote::RemoteInfo> {
+        self.store.remote()
+    }
+
     /// See [`Store::unreadable`].
     pub fn unreadable(&self) -> Option<StreamSequence> {
         self.store.unreadable()

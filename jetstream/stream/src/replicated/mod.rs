@@ -363,7 +363,7 @@ impl Stream {
         self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))
             && self.write_error().is_none()
             // After a failed read, the store may not have enforced its limits yet.
-            && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
+            && !self.trouble().is_some_and(StoreError::is_failed_read)
             && !self.has_rollup()
             && self.lost().is_none()
     }

@@ -1,6 +1,7 @@
 //! `jetstream`.
 
 use super::limits::StorageLimit;
+use super::remote_storage::RemoteStorageOptions;
 use super::{Options, defaults};
 use crate::config::lang::{Kind, Table, Value};
 use crate::config::literal::path;
@@ -58,6 +59,8 @@ pub struct JetStreamOptions {
     /// `max_cache_memory`: the server's budget for caches in bytes. The Go server does not have
     /// this option.
     pub max_cache_memory: Option<u64>,
+    /// `remote_storage`. The Go server does not have this option.
+    pub remote_storage: Option<RemoteStorageOptions>,
     /// `max_buffered_size` in bytes; zero takes the default of 128 MiB.
     pub max_buffered_size: i64,
     /// `max_buffered_msgs`; zero takes the default of 100,000.
@@ -326,6 +329,10 @@ impl Loader<'_> {
                     } else {
                         jetstream.max_working_memory = bytes;
                     }
+                }
+                "remote_storage" => {
+                    self.extension(key, value);
+                    jetstream.remote_storage = Some(self.remote_storage(value)?);
                 }
                 "max_buffered_size" => {
                     jetstream.max_buffered_size = self.storage_size(&name, value)?

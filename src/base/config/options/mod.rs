@@ -22,6 +22,7 @@ pub mod oidc;
 pub mod operator;
 pub(super) mod policies;
 pub mod proxies;
+pub mod remote_storage;
 pub mod tls;
 pub mod websocket;
 

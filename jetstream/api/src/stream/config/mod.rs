@@ -192,6 +192,7 @@ fn check_texts(config: &StreamConfig) -> CheckResult {
     }
     crate::guarantees::Guarantees::problem(config)
         .or_else(|| super::start_over::problem(config))
+        .or_else(|| crate::remote::problem(config))
         .map_or(Ok(()), |text| Err(invalid(format_args!("{text}"))))
 }
 

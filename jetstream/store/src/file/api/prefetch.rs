@@ -39,6 +39,7 @@ impl FileStore {
                     && let Some(seq) = self.last_of_subject(subject)?
                     && let Some(position) = self.blocks.position_of(seq)
                     && !self.blocks[position].has_tail_from(seq)
+                    && !self.is_remote(position)
                     && !self.cold().can_read_cold(position, seq)
                 {
                     self.load_block(position)?;
@@ -85,7 +86,7 @@ impl FileStore {
     /// Prepares a removal by a limit. Admitting the new message may need the block too.
     fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
-        if self.blocks[position].file().is_packed() {
+        if self.blocks[position].file().is_packed() || self.is_remote(position) {
             self.unpack_for_removal(position, seq)?;
         } else if !self.cold().removes_cold(position, seq) {
             self.load_block(position)?;
@@ -98,7 +99,7 @@ impl FileStore {
     /// subject.
     fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.blocks.position_of(seq) else { return Ok(()) };
-        if self.blocks[position].file().is_packed() {
+        if self.blocks[position].file().is_packed() || self.is_remote(position) {
             self.unpack_for_removal(position, seq)?;
         } else if self.blocks[position].cached().table().is_some()
             || !self.cold().removes_cold(position, seq)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::age::{AgeRule, ExpiredRange};
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::epochs::EpochRecord;
-use crate::error::{StoreError, StoreResult};
+use crate::error::{RemoteError, StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::format::files::disk_error;
 use crate::file::open::recovery::checked_config;
@@ -27,6 +27,7 @@ use crate::{
     StoreEffect, StoreReceipt,
 };
 use jetstream_api::config::StreamConfig;
+use jetstream_api::remote::RemoteInfo;
 use jetstream_api::types::{SimpleState, StreamSequence, StreamState};
 use jetstream_disk::{DiskJob, hide_dir};
 use jetstream_util::clock::ClockStep;
@@ -78,6 +79,9 @@ impl Store for FileStore {
         // Enforce the limits first, because overdue limits block the removals that free space on a
         // full disk.
         let enforced = self.enforce_overdue_limits();
+        if self.failed.can_retry() {
+            self.relieve_full_disk();
+        }
         match self.write_again() {
             Ok(()) => enforced,
             Err(error) if self.failed.can_retry() => Err(error),
@@ -234,10 +238,23 @@ impl Store for FileStore {
         self.last_message(filter)
     }
 
+    fn last_sequence(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StreamSequence>> {
+        if self.maintenance.remote.is_some()
+            && let Some((seq, position)) = self.find_last(filter)?
+            && self.is_remote(position)
+        {
+            return Ok(Some(seq.into()));
+        }
+        Ok(self.last_message(filter)?.map(|last| last.sequence()))
+    }
+
     fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
         self.check_open()?;
         let seq = sequence.get();
         let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
+        if self.is_remote(position) {
+            self.load_outlines(position)?;
+        }
         if let Some(outline) = self.blocks[position].listed(seq) {
             return Ok(Some(Bytes::copy_from_slice(outline.subject)));
         }
@@ -346,6 +363,12 @@ impl Store for FileStore {
         sequence: StreamSequence,
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
+        if self.maintenance.remote.is_some() {
+            self.removable()?;
+            if let Some(is_removed) = self.erase_later(sequence.get())? {
+                return Ok(is_removed);
+            }
+        }
         self.erase_message(sequence.get(), random)
     }
 
@@ -384,6 +407,19 @@ impl Store for FileStore {
     fn unreadable(&self) -> Option<StreamSequence> {
         let block = self.blocks.get(self.blocks.position_of_block(self.unreadable?)?)?;
         (!block.is_empty()).then_some(StreamSequence::new(block.first().seq))
+    }
+
+    fn remote(&self) -> Option<RemoteInfo> {
+        self.remote_info()
+    }
+
+    fn remote_obstacle(&mut self, start: StreamSequence) -> Option<RemoteError> {
+        self.maintenance.remote.as_ref()?;
+        let (seq, position) = self.find_next(&SubjectFilter::All, start.get()).ok()??;
+        match self.is_remote(position).then(|| self.read_message(seq, position))? {
+            Err(StoreError::Remote(error)) => Some(error),
+            _ => None,
+        }
     }
 
     fn mark_missing(&mut self, state: &ReplicatedState) {
@@ -490,6 +526,7 @@ impl Store for FileStore {
             return Err(error);
         }
         self.sources.update(&old, &self.config);
+        self.adopt_remote_setting();
         if crate::accepts_loss(&old, &self.config) {
             self.lost_subjects.forget(&SubjectFilter::All, u64::MAX);
         }
@@ -603,7 +640,12 @@ impl Store for FileStore {
     fn poll_effect(&mut self) -> Option<StoreEffect> {
         self.effects.pop_front().or_else(|| {
             let blocks = if self.closed { 0 } else { self.blocks.len() };
-            let bytes = self.surcharge.update(blocks, self.block_size.get(), self.totals.bytes)?;
+            let stored = (!self.closed).then_some(self.totals.bytes);
+            let of_remote = || self.maintenance.remote.as_mut()?.usage_change(stored);
+            let bytes = self
+                .surcharge
+                .update(blocks, self.block_size.get(), self.totals.bytes)
+                .or_else(of_remote)?;
             Some(StoreEffect::Usage { bytes })
         })
     }
@@ -614,6 +656,10 @@ impl Store for FileStore {
     }
 
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot> {
+        if self.remote_info().is_some_and(|remote| remote.is_marked) {
+            let text = "a backup in the form of servers before 2.15 cannot have remote blocks";
+            return Err(StoreError::Other(text.to_owned()));
+        }
         let snapshot = self.take_snapshot(&request)?;
         self.lost.check_repaired().map(|()| snapshot)
     }
@@ -681,5 +727,9 @@ impl FileStore {
             block.close();
         }
         self.cache.count(&self.blocks);
+        if let Some(remote) = &mut self.maintenance.remote {
+            remote.uploads.clear();
+            remote.folder = None;
+        }
     }
 }

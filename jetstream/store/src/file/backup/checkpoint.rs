@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::error::{StoreError, StoreResult};
+use crate::error::{RemoteError, StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::directory::store_files::kept_path;
 use crate::file::format::encryption::AssetKey;
@@ -19,12 +20,14 @@ use crate::file::format::length_sums::LengthSums;
 use crate::file::format::record::{NamedHash, RawRecord, RecordKind, stored_len};
 use crate::file::format::scan::{ScanItem, scan_verified};
 use crate::file::read::lookup::message_of;
+use crate::file::read::remote::BLOCKS_AHEAD;
 use crate::file::summary::suspect_blocks::SuspectBlocks;
 use crate::filter::SubjectFilter;
 use crate::frozen::{FrozenMessages, FrozenStore};
 use crate::message::StoredMessage;
 use crate::seqset::SequenceSet;
 use jetstream_disk::SharedDisk;
+use jetstream_remote::{Folder, FolderPin, RemoteDisk};
 
 /// The state of a block when the view was created.
 struct FrozenBlock {
@@ -49,6 +52,41 @@ struct FrozenBlocks {
     /// The messages of the block that is being read.
     messages: VecDeque<StoredMessage>,
     suspects: SuspectBlocks,
+    /// The view of a store with remote blocks, and the pin that keeps their objects.
+    remote: Option<(Arc<RemoteDisk>, Option<FolderPin>)>,
+}
+
+impl FrozenBlocks {
+    /// Fails unless the next block can be read now. Also requests the blocks that follow.
+    fn request_next(&self) -> StoreResult<()> {
+        let (Some((disk, _)), Some(next)) = (&self.remote, self.blocks.front()) else {
+            return Ok(());
+        };
+        let requested = disk.request_block(&next.path);
+        for later in self.blocks.iter().skip(1).take(BLOCKS_AHEAD) {
+            disk.read_block_ahead(&later.path);
+        }
+        requested.map_err(|error| crate::file::disk_error("read", &next.path, &error))
+    }
+
+    /// Reads the live messages of the next block. After a [`StoreError::Remote`], the call can be
+    /// repeated.
+    fn read_next(&self, block: &FrozenBlock) -> StoreResult<VecDeque<StoredMessage>> {
+        self.request_next()?;
+        let read = read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash);
+        if let Some((disk, _)) = &self.remote
+            && let (Ok(_), Ok(Some(stub))) = (&read, disk.stub(&block.path))
+        {
+            disk.pass(stub.name());
+        }
+        match read.and_then(|content| block.sums.restored(content, &block.hash)) {
+            Ok(content) => block.messages(&content.data, self.are_kept),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {
+                Ok(VecDeque::new())
+            }
+            Err(error) => Err(crate::file::disk_error("read", &block.path, &error)),
+        }
+    }
 }
 
 impl FrozenMessages for FrozenBlocks {
@@ -57,22 +95,23 @@ impl FrozenMessages for FrozenBlocks {
             if let Some(message) = self.messages.pop_front() {
                 return Ok(Some(message));
             }
-            let Some(block) = self.blocks.pop_front() else { return Ok(None) };
+            let Some(block) = self.blocks.front() else { return Ok(None) };
             if block.last <= self.after {
+                self.blocks.pop_front();
                 continue;
             }
-            let read = read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash);
-            let found = match read.and_then(|content| block.sums.restored(content, &block.hash)) {
-                Ok(content) => block.messages(&content.data, self.are_kept),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {
-                    Ok(VecDeque::new())
-                }
-                Err(error) => Err(crate::file::disk_error("read", &block.path, &error)),
-            };
+            let found = self.read_next(block);
+            if let Err(
+                error @ StoreError::Remote(RemoteError::Fetching | RemoteError::Unavailable(_)),
+            ) = found
+            {
+                return Err(error);
+            }
             let is_whole = found.as_ref().is_ok_and(|it| it.len() as u64 == block.live_messages);
             if !is_whole {
                 self.suspects.report(block.index);
             }
+            self.blocks.pop_front();
             self.messages = found?;
             self.messages.retain(|message| message.sequence().get() > self.after);
         }
@@ -212,7 +251,9 @@ impl FileStore {
             state.messages = state.messages.saturating_sub(1);
             state.bytes = state.bytes.saturating_sub(bytes);
         }
-        let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects };
+        let remote = self.maintenance.remote.as_ref();
+        let remote = remote.map(|it| (it.disk.clone(), it.folder.as_ref().map(Folder::pin)));
+        let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects, remote };
         let sources = self.sources.positions().export();
         Ok(FrozenStore { state, sources, epochs: self.epochs.record(), messages: Box::new(frozen) })
     }

@@ -39,6 +39,7 @@ pub(in crate::file) struct BlockFile {
     highest_seq: u64,
     is_sealed: bool,
     is_packed: bool,
+    is_remote: bool,
 }
 
 /// The facts about a file that its summary records.
@@ -68,6 +69,7 @@ impl BlockFile {
             highest_seq: 0,
             is_sealed: false,
             is_packed: false,
+            is_remote: false,
         }
     }
 
@@ -156,6 +158,17 @@ impl BlockFile {
     #[inline]
     pub(in crate::file) fn is_packed(&self) -> bool {
         self.is_packed
+    }
+
+    /// Whether the file is a stub, whose bytes are in remote storage.
+    #[inline]
+    pub(in crate::file) fn is_remote(&self) -> bool {
+        self.is_remote
+    }
+
+    /// Records whether the file is a stub, after it was found or replaced.
+    pub(in crate::file) fn learn_remote(&mut self, is_remote: bool) {
+        self.is_remote = is_remote;
     }
 
     /// Creates the file at `path`, which replaces any earlier file, and keeps it open.
@@ -288,6 +301,7 @@ impl BlockFile {
         self.set_content(content);
         self.unsynced_from = None;
         self.is_packed = is_packed;
+        self.is_remote = false;
     }
 
     /// Allows or forbids appending.

@@ -175,7 +175,7 @@ impl Block {
     /// Whether searches have already cost more than loading the block would. All readers share a
     /// loaded block.
     pub(in crate::file) fn is_better_loaded(&self) -> bool {
-        self.cached().search().spent > self.file().raw_len()
+        self.cached().search().spent > self.file().raw_len() && !self.file().is_remote()
     }
 
     /// Whether a reader at `start` has just read a listed match, and many more follow closely.

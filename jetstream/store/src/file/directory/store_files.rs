@@ -6,8 +6,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 use super::sync_order::SyncOrder;
-use crate::error::{StoreError, StoreResult};
+use crate::error::{RemoteError, StoreError, StoreResult};
 use crate::file::block::Block;
 use crate::file::block::costs::COST_OF_SEEK;
 use crate::file::block::read_buffers::{Piece, ReadBuffers};
@@ -39,11 +41,25 @@ pub(in crate::file) struct StoreFiles {
     disk: SharedDisk,
     paths: Paths,
     buffers: ReadBuffers,
+    /// Why the last piece of a remote block could not be read.
+    remote_miss: Mutex<Option<RemoteError>>,
 }
 
 impl StoreFiles {
     pub(in crate::file) fn new(disk: SharedDisk, dir: &Path) -> StoreFiles {
-        StoreFiles { disk, paths: Paths::new(dir), buffers: ReadBuffers::default() }
+        let (buffers, remote_miss) = Default::default();
+        StoreFiles { disk, paths: Paths::new(dir), buffers, remote_miss }
+    }
+
+    /// Uses another view of the same disk from now on.
+    pub(in crate::file) fn replace_disk(&mut self, disk: SharedDisk) {
+        self.disk = disk;
+    }
+
+    /// Takes the error of a [piece](StoreFiles::read_piece) that was not in the cache of the remote
+    /// storage. Loading the block instead would download all of it.
+    pub(in crate::file) fn take_remote_miss(&mut self) -> Option<RemoteError> {
+        self.remote_miss.get_mut().take()
     }
 
     /// How many large buffers [`StoreFiles::read_piece`] has allocated.
@@ -169,6 +185,9 @@ impl StoreFiles {
                 read_full_at(file.as_ref(), &mut piece, start)
             }
         };
+        if let Some(miss) = read.as_ref().err().and_then(RemoteError::of) {
+            *self.remote_miss.lock() = Some(miss.clone());
+        }
         if read.ok()? != piece.len() {
             return None;
         }

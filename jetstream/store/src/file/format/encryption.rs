@@ -216,6 +216,11 @@ impl fmt::Debug for AssetKey {
 }
 
 impl AssetKey {
+    /// The cipher for which the key was made.
+    pub fn cipher(&self) -> Cipher {
+        self.cipher
+    }
+
     /// The sealed form of a small file: a fresh nonce, then the sealed content.
     pub fn seal(&self, plain: &[u8], fill: FillRandom<'_>) -> Vec<u8> {
         let mut out = vec![0u8; self.cipher.nonce_len()];

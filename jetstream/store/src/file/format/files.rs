@@ -10,7 +10,7 @@ use super::compression;
 use super::compression::CompressionError;
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
-use crate::error::StoreError;
+use crate::error::{RemoteError, StoreError};
 use jetstream_disk::{
     DirEntry, Disk, DiskFile, Durability, OpenMode, SideFile, is_exhausted, is_full, read_full_at,
 };
@@ -234,6 +234,9 @@ pub(in crate::file) fn replace_block<'a>(
 
 /// Converts a disk error into the error that the store reports.
 pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
+    if let Some(remote) = RemoteError::of(error) {
+        return StoreError::Remote(remote.clone());
+    }
     let path = jetstream_disk::shown_path(path).display();
     match error.kind() {
         _ if is_full(error) => {

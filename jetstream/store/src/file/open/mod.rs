@@ -7,4 +7,5 @@ mod index_check;
 mod loss_check;
 mod rebuild;
 pub(super) mod recovery;
+mod remote;
 mod takeover;

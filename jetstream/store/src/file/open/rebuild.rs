@@ -95,6 +95,7 @@ impl FileStore {
                 before = block.last();
             }
         }
+        self.mark_remote_blocks(true)?;
         let unused = Vec::from_iter(unused);
         let former = self.read_unused_summaries(&unused)?;
 

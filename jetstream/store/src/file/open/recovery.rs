@@ -94,10 +94,12 @@ impl FileStore {
 
         if is_new {
             store.index.mark_stale();
+            store.adopt_remote_setting();
             store.after_recovery(&[], now, false)?;
         } else {
             store.recover(has_lost_all, synced_through, &parallel_for, now)?;
         }
+        store.resume_remote();
         store.rest(now);
         Ok(store)
     }
@@ -160,6 +162,7 @@ impl FileStore {
             reclaimer: Default::default(),
             expiry: Expiry::new(options.age_rule, options.expiry_limit),
             snapshots: Default::default(),
+            remote_access: options.remote,
         })
     }
 
@@ -177,6 +180,7 @@ impl FileStore {
         self.maintenance.trash |= self.files.finish_purge()?;
         let entries = self.files.list_files(&self.files.paths().msgs)?;
         let numbers = self.maintenance.summaries.record_listing(&entries);
+        self.find_stubs(&numbers)?;
         // A log has no message tables, so its recovery has no use for cached summaries.
         if !self.is_log {
             let cache_bytes = self.cache.configured_bytes();
@@ -193,6 +197,7 @@ impl FileStore {
                     let saved = sums.of(block.index());
                     block.file_mut().learn_length_sums(saved);
                 }
+                self.mark_remote_blocks(false)?;
                 self.set_aside_unlisted(&numbers)?;
                 if self.may_lack_tombstones(&index) {
                     self.index.was_foreign = true;

@@ -3,6 +3,7 @@
 use jetstream_util::time::Instant;
 use std::collections::BTreeSet;
 
+use super::remote_blocks::RemoteBlocks;
 use crate::error::StoreResult;
 use crate::file::contents::block_list::BlockList;
 use crate::file::contents::totals::Totals;
@@ -49,6 +50,8 @@ pub(in crate::file) struct Maintenance {
     pub next_key: Option<NextKey>,
     pub summaries: Summaries,
     pub suspects: SuspectBlocks,
+    /// `None` unless the stream has a setting for remote storage, or has had one.
+    pub remote: Option<Box<RemoteBlocks>>,
     pub(in crate::file) index_deadline: Option<Instant>,
 }
 
@@ -63,6 +66,7 @@ impl Maintenance {
         self.compress.remove(&index);
         self.displaced.remove(&index);
         self.summaries.forget_block(index);
+        self.remote.iter_mut().for_each(|remote| remote.block_changes(index));
     }
 
     /// Forgets the pending work of all blocks. `last` is the number of the block that remains.
@@ -71,6 +75,7 @@ impl Maintenance {
         self.compress.clear();
         self.displaced.clear();
         self.summaries.forget_all_blocks();
+        self.remote.iter_mut().for_each(|remote| remote.all_blocks_go());
         self.next_key = None;
         self.emptied = false;
         self.next_block_index = last.saturating_add(1);

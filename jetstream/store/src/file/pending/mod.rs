@@ -6,6 +6,7 @@ pub(super) mod maintenance_plan;
 pub(super) mod overdue_limits;
 pub(super) mod pending_erasures;
 pub(super) mod reclaimer;
+pub(super) mod remote_blocks;
 pub(super) mod snapshot_flag;
 pub(super) mod space_reserve;
 pub(super) mod timers;

@@ -181,7 +181,10 @@ impl Reclaimer {
 
     /// Requests a pass if `block` urgently needs a rewrite. `block` must not be the last block.
     pub(in crate::file) fn consider(&mut self, block: &Block) {
-        if self.wanted.is_none() && self.is_worth_rewriting(block, Scope::Urgent) {
+        if self.wanted.is_none()
+            && !block.file().is_remote()
+            && self.is_worth_rewriting(block, Scope::Urgent)
+        {
             self.request(Scope::Urgent);
         }
     }
@@ -289,7 +292,7 @@ impl Reclaimer {
         blocks.back().is_some_and(|last| self.is_worth_closing(last, tolerated))
     }
 
-    /// The position of the first block from number `lowest` on that is worth a rewrite.
+    /// The position of the first local block from number `lowest` on that is worth a rewrite.
     pub(in crate::file) fn next_to_compact(
         &self,
         blocks: &BlockList,
@@ -298,6 +301,7 @@ impl Reclaimer {
     ) -> Option<usize> {
         let start = blocks.partition_point(|block| block.index() < lowest);
         (start..blocks.len().saturating_sub(1))
+            .filter(|position| !blocks[*position].file().is_remote())
             .find(|position| self.is_worth_rewriting(&blocks[*position], scope))
     }
 

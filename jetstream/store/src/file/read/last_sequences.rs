@@ -127,7 +127,7 @@ impl FileStore {
     ) -> StoreResult<Vec<SubjectSequence>> {
         // If the whole stream fits in the cache, load the block instead of reading its index, so
         // that later requests are faster.
-        if self.cache.fits(&self.blocks) {
+        if self.cache.fits(&self.blocks) && !self.is_remote(position) {
             self.load_block(position)?;
         } else if let Some(found) = unresolved.look_up_in_index(&mut self.cold(), position, max)? {
             return Ok(found);

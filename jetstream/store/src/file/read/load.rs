@@ -9,7 +9,6 @@ use crate::file::block::costs::LOADED_DISCOUNT;
 use crate::file::block::records::MissingRecords;
 use crate::file::contents::subjects::{LAST_BLOCK_IS_BOUND, SubjectInfo, Subjects};
 use crate::file::format::files;
-use crate::file::format::files::disk_error;
 use crate::file::format::length_sums::{LengthCheck, LengthSums, restored_text};
 use crate::file::format::record::RawRecord;
 use crate::file::format::salvage::reject_moved_subjects;
@@ -46,7 +45,9 @@ impl FileStore {
             return Ok(());
         }
 
-        self.meter.spend_slowly(block.file().raw_len())?;
+        let len = block.file().raw_len();
+        self.request_block(position)?;
+        self.meter.spend_slowly(len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
         let load = self.cache.budget().begin_load(block.file().raw_len());
@@ -64,8 +65,8 @@ impl FileStore {
                 (LengthCheck::Inapplicable, Bytes::new())
             }
             Err(error) => {
-                self.unreadable = Some(block.index());
-                return Err(self.read_failed(disk_error("read", &path, &error)));
+                let index = block.index();
+                return Err(self.block_read_failed(index, &error));
             }
         };
 
@@ -159,6 +160,11 @@ impl FileStore {
             let table =
                 summary.as_ref().and_then(|summary| self.source().read_table(summary, block));
             let Some((summary, table)) = summary.zip(table) else {
+                if let Some(remote) =
+                    self.maintenance.remote.as_mut().filter(|_| block.file().is_remote())
+                {
+                    remote.suspect(block.index());
+                }
                 return self.load_block(position);
             };
 
@@ -171,7 +177,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Prepares the removal of a message from a compressed block, which cannot be read in pieces.
+    /// Prepares the removal of a message from a compressed or remote block, which cannot be read in
+    /// pieces or not at once.
     /// If the block has a message table, the table is loaded and serves all removals from the
     /// block. Otherwise a read window is kept, which serves the next removals even if the block is
     /// evicted.
@@ -181,6 +188,9 @@ impl FileStore {
         seq: u64,
     ) -> StoreResult<()> {
         let block = &mut self.blocks[position];
+        if block.file().is_remote() {
+            return self.load_outlines_for_removal(position);
+        }
         if !block.file().is_packed() {
             return Ok(());
         }
@@ -223,11 +233,14 @@ impl FileStore {
             return Ok(());
         }
         let first = block.first().seq;
-        if let Some(record) = self.cold().read_cold(position, first) {
+        if block.file().is_remote() {
+            self.load_outlines(position)?;
+        } else if let Some(record) = self.cold().read_cold(position, first) {
             self.blocks[position].learn_first_time(record.raw.timestamp);
             return Ok(());
+        } else {
+            self.load_block(position)?;
         }
-        self.load_block(position)?;
         if let Some(block) = self.blocks.get_mut(position)
             && let Some(timestamp) = block.timestamp(block.first().seq)
         {

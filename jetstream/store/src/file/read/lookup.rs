@@ -58,10 +58,18 @@ impl FileStore {
         seq: u64,
         position: usize,
     ) -> StoreResult<StoredMessage> {
+        let is_remote = self.is_remote(position);
+        if is_remote {
+            self.follow_reader(position, seq);
+            self.files.take_remote_miss();
+        }
         if let Some(cold) = self.cold().read_cold(position, seq)
             && let Some(message) = message_of(&cold.raw, cold.bytes, seq)
         {
             return Ok(message);
+        }
+        if is_remote && let Some(miss) = self.files.take_remote_miss() {
+            return Err(self.remote_read_failed(self.blocks[position].index(), miss));
         }
         if let Some(block) = self.blocks.get_mut(position)
             && block.has_tail_from(seq)
@@ -216,11 +224,11 @@ impl FileStore {
         }
     }
 
-    /// The last message that matches.
-    pub(in crate::file) fn last_message(
+    /// Locates the last message that matches. Fails if a later match may be lost.
+    pub(in crate::file) fn find_last(
         &mut self,
         filter: &SubjectFilter,
-    ) -> StoreResult<Option<StoredMessage>> {
+    ) -> StoreResult<Option<SequenceLocation>> {
         self.check_open()?;
         let seq = match filter {
             SubjectFilter::All if self.blocks.position_of(self.totals.last.seq).is_some() => {
@@ -235,8 +243,15 @@ impl FileStore {
         if let Some((_, lost)) = losses.iter().find(|(_, lost)| Some(*lost) > seq) {
             return Err(self.blocks.lost_message(*lost));
         }
-        let Some((seq, position)) = found else { return Ok(None) };
+        Ok(found)
+    }
 
+    /// The last message that matches.
+    pub(in crate::file) fn last_message(
+        &mut self,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Option<StoredMessage>> {
+        let Some((seq, position)) = self.find_last(filter)? else { return Ok(None) };
         let message = self.read_message(seq, position)?;
         if !filter.matches(message.subject()) {
             // An index contradicts the record.

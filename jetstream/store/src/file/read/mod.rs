@@ -6,5 +6,6 @@ pub(super) mod last_sequences;
 mod load;
 pub(super) mod lookup;
 mod lost_values;
+pub(super) mod remote;
 mod removed_ids;
 mod search;

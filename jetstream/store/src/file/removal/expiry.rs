@@ -36,7 +36,7 @@ impl FileStore {
             if let Err(error) = expired {
                 self.expiry.set_next_pass(now.wall.nanos().saturating_add(PROPOSAL_INTERVAL));
                 if self.failed.is_some()
-                    || !matches!(error, StoreError::Io(_) | StoreError::ReadFailed(_))
+                    || !(matches!(error, StoreError::Io(_)) || error.is_failed_read())
                 {
                     return Err(error);
                 }

@@ -85,6 +85,9 @@ impl FileStore {
     /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
+        if self.is_remote(0) {
+            return Ok(());
+        }
         self.discard_summaries(&[self.blocks[0].index()])?;
         let block = &mut self.blocks[0];
         if block.file().key().is_some() {

@@ -472,6 +472,13 @@ impl FileStore {
             return Ok(found);
         }
 
+        if filter.is_all() && self.is_remote(position) {
+            let block = &self.blocks[position];
+            let live = std::iter::successors(block.next_live(0), |seq| block.next_live(seq + 1));
+            let live = live.take_while(|seq| below == 0 || *seq < below);
+            return Ok(live.take(usize::try_from(max).unwrap_or(usize::MAX)).collect());
+        }
+
         let prepared = if filter.is_all() {
             // No index lists the messages without a subject.
             self.load_block(position).map(|()| SearchPlan::Loaded)?
@@ -583,11 +590,14 @@ impl FileStore {
     /// Removes the messages of one block that are below `seq`. Writes a tombstone for each message,
     /// or rewrites the block if most of it is removed.
     fn remove_head(&mut self, position: usize, seq: u64) -> StoreResult<(u64, u64)> {
-        self.load_block(position)?;
+        if !self.is_remote(position) {
+            self.load_block(position)?;
+        }
         let block = &self.blocks[position];
         let index = block.index();
         let goes = block.messages() - block.live_from(seq);
         let rewrite = block.file().raw_len() > 2 << 20
+            && !block.file().is_remote()
             && goes * 2 > block.messages()
             && self.files.has_ample_room();
 
@@ -660,6 +670,10 @@ impl FileStore {
         self.sync_names()?;
 
         let position = self.blocks.position_of_cut(seq);
+        if self.is_remote(position) {
+            // A failed read after the first change would fail the store.
+            self.load_block(position)?;
+        }
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index()));
         let before = (self.totals.messages, self.lost.count());
         let truncated = self.subjects_above(position, seq)?;
@@ -912,6 +926,7 @@ impl FileStore {
         let path = self.files.paths().block(block.index());
         let in_place = content.starts_with(&kept)
             && !block.file().is_sealed()
+            && !block.file().is_remote()
             && is_raw_file(&self.files, block);
         let block = &mut self.blocks[position];
         let result = if in_place {

@@ -267,6 +267,7 @@ impl FileStore {
             block.mark_displaced(seq);
         }
         block.remove(seq, len);
+        self.maintenance.remote.iter_mut().for_each(|remote| remote.subtract(block, len));
         self.maintenance.emptied |= block.is_empty();
         if !is_last && !block.is_empty() {
             self.reclaimer.consider(block);
@@ -304,7 +305,10 @@ impl FileStore {
             return Ok(Some((removed, outline.timestamp, outline.ttl())));
         }
 
-        let cold = if !why.is_requested() && self.cold().is_worth_loading_to_remove(position, seq) {
+        let cold = if self.is_remote(position) {
+            // The block is loaded, or else its table would have listed the message.
+            None
+        } else if !why.is_requested() && self.cold().is_worth_loading_to_remove(position, seq) {
             None
         } else {
             self.cold().read_cold(position, seq)
@@ -373,6 +377,7 @@ impl FileStore {
         }
 
         block.remove_all();
+        self.maintenance.remote.iter_mut().for_each(|remote| remote.subtract(block, bytes));
 
         self.maintenance.emptied = true;
         self.totals.messages -= messages;

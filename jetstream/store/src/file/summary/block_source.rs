@@ -165,6 +165,17 @@ impl<'a> BlockSource<'a> {
             .then_some(summary)
     }
 
+    /// Whether a block's summary file has an intact head, table and index, and agrees with the block.
+    pub(in crate::file) fn has_complete_summary(&self, block: &Block) -> bool {
+        let path = self.files.paths().summary(block.index());
+        let summary = self.summary_of(block.index(), block.file().key());
+        summary.is_some_and(|summary| self.read_table(&summary, block).is_some())
+            && matches!(
+                summary_file::read_directory(self.files.disk().as_ref(), &path, block),
+                Ok(Some(_))
+            )
+    }
+
     /// Returns the live messages of a block by subject, if the block's summary makes loading the
     /// block unnecessary.
     pub(in crate::file) fn listed_subjects(&self, block: &Block) -> Option<IndexedSubjects> {
@@ -239,13 +250,15 @@ impl<'a> BlockSource<'a> {
     }
 
     /// Returns the sequence range, from `start` on, of the first block that may have a message with
-    /// an id.
+    /// an id. The ids of a remote block have left the duplicate window for good.
     pub(in crate::file) fn next_block_with_ids(
         &self,
         blocks: &BlockList,
         start: u64,
     ) -> Option<RangeInclusive<u64>> {
-        let has_none = |block: &Block| block.is_empty() || self.is_without_ids(block);
+        let has_none = |block: &Block| {
+            block.is_empty() || block.file().is_remote() || self.is_without_ids(block)
+        };
         let block = blocks.range(blocks.position_at_or_after(start)..).find(|it| !has_none(it))?;
         Some(block.first().seq.max(start)..=block.last().seq)
     }

@@ -41,7 +41,8 @@ impl FileStore {
         };
         let pass = self.reclaimer.next_pass(self.now.steady).map(|(due, _)| due);
         let summary = self.summary_deadline();
-        [self.cache.deadline(), index, pass, summary, self.next_room_check(), self.lengths.due()]
+        let (room, remote) = (self.next_room_check(), self.remote_deadline());
+        [self.cache.deadline(), index, pass, summary, room, self.lengths.due(), remote]
             .into_iter()
             .flatten()
             .min()
@@ -57,6 +58,9 @@ impl FileStore {
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones the
     /// maintenance, because the old files are intact.
     pub(in crate::file) fn run_maintenance(&mut self, now: Instant) -> StoreResult<()> {
+        if self.failed.is_none() && self.remote_deadline().is_some_and(|due| due <= now) {
+            self.move_blocks();
+        }
         match self.maintain_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
             done => done,
@@ -123,12 +127,7 @@ impl FileStore {
                 None => self.maintenance.index_deadline = Some(now.saturating_add(INDEX_INTERVAL)),
                 Some(due) if due <= now => {
                     self.maintenance.index_deadline = Some(now.saturating_add(INDEX_INTERVAL));
-                    while let Some(index) = self.maintenance.erase.first().copied() {
-                        if let Some(position) = self.blocks.position_of_block(index) {
-                            self.rewrite_live(position)?;
-                        }
-                        self.maintenance.erase.remove(&index);
-                    }
+                    self.rewrite_marked_blocks()?;
                     self.write_index_if_small()?;
                     // The tombstones that were written for the index may make a rewrite worthwhile.
                     self.reclaimer.look_for_garbage(
@@ -139,6 +138,23 @@ impl FileStore {
                 }
                 Some(_) => {}
             }
+        }
+        Ok(())
+    }
+
+    /// Rewrites the blocks with bytes that must go. A remote block is recalled first.
+    fn rewrite_marked_blocks(&mut self) -> StoreResult<()> {
+        let mut lowest = 0;
+        while let Some(index) = self.maintenance.erase.range(lowest..).next().copied() {
+            match self.blocks.position_of_block(index) {
+                Some(position) if self.is_remote(position) => {
+                    lowest = index + 1;
+                    continue;
+                }
+                Some(position) => self.rewrite_live(position)?,
+                None => {}
+            }
+            self.maintenance.erase.remove(&index);
         }
         Ok(())
     }

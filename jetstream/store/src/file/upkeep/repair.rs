@@ -35,6 +35,13 @@ impl FileStore {
                 by_block.entry(index).or_default().insert(seq, restored);
             }
         }
+        // A remote block is recalled first. Its messages stay lost, so the repair is repeated.
+        let is_remote = |index: &u32| {
+            self.blocks.position_of_block(*index).is_some_and(|at| self.is_remote(at))
+        };
+        if by_block.extract_if(.., |index, _| is_remote(index)).count() > 0 {
+            self.remote_state().is_changed = true;
+        }
         if by_block.is_empty() {
             return Ok(0);
         }
@@ -83,6 +90,12 @@ impl FileStore {
     fn drop_tombstones(&mut self, restored: &BTreeSet<u64>) -> StoreResult<()> {
         let Some(first) = restored.first() else { return Ok(()) };
         for position in self.blocks.position_at_or_after(*first) + 1..self.blocks.len() {
+            if self.is_remote(position) {
+                let listed = self.source().listed_tombstones(&self.blocks[position])?;
+                if !listed.iter().any(|tombstone| restored.contains(&tombstone.seq)) {
+                    continue;
+                }
+            }
             self.load_block(position)?;
             let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
             let content = block.content()?;
@@ -195,12 +208,29 @@ impl FileStore {
     /// Scrubs one of the `SuspectBlocks`, which marks the block's corrupt messages as lost.
     pub(in crate::file) fn scrub_suspect(&mut self) {
         let Some(index) = self.maintenance.suspects.pop() else { return };
+        if self.blocks.position_of_block(index).is_some_and(|position| self.is_remote(position)) {
+            return self.remote_state().suspect(index);
+        }
         if let Some(position) = self.blocks.position_of_block(index)
             && !self.blocks[position].is_empty()
             && let Err(error) = self.scrub_block(self.blocks[position].first().seq)
         {
             self.effects.warn(format!("Could not check message block {index}.blk: {error}"));
         }
+    }
+
+    /// Checks what the disk has of a remote block, and returns how many bytes that is. The daily
+    /// listing of the bucket checks that the object exists.
+    fn scrub_remote(&mut self, position: usize) -> StoreResult<u64> {
+        let index = self.blocks[position].index();
+        let path = self.files.paths().block(index);
+        let stub = self.remote_state().disk.stub(&path);
+        let stub = stub.map_err(|error| self.block_read_failed(index, &error))?;
+        self.unreadable.take_if(|unreadable| *unreadable == index);
+        if stub.is_none() || !self.source().has_complete_summary(&self.blocks[position]) {
+            self.remote_state().suspect(index);
+        }
+        Ok(self.remote_state().blocks.get(&index).map_or(0, |block| block.local_bytes))
     }
 
     /// Rereads the first non-empty block at or after `from` from the disk, and verifies every
@@ -213,6 +243,9 @@ impl FileStore {
         let block = &mut self.blocks[position];
         let next = StreamSequence::new(block.last().seq).next();
         let bytes = block.file().raw_len();
+        if block.file().is_remote() {
+            return self.scrub_remote(position).map(|bytes| Some(ScrubProgress { next, bytes }));
+        }
 
         // Drop the cached copy, so that the bytes on the disk are read and verified.
         let was_loaded = block.is_loaded();

@@ -54,7 +54,8 @@ impl FileStore {
     pub(super) fn next_room_check(&self) -> Option<Instant> {
         let can_yield = !self.is_log
             && self.block_size.get() >= MIN_YIELDING_BLOCK_BYTES
-            && self.maintenance.summaries.has_any();
+            && self.maintenance.summaries.has_any()
+            && !self.needs_summaries();
         can_yield.then(|| self.now.steady.saturating_add(ROOM_CHECK_INTERVAL))
     }
 
@@ -68,6 +69,7 @@ impl FileStore {
             || self.lost.awaiting_repair().is_some();
         if !maintenance.summaries.has_any()
             || may_be_corrupt
+            || self.needs_summaries()
             || self.files.has_free_bytes(ROOM_TO_KEEP)
         {
             return Ok(());
@@ -84,6 +86,25 @@ impl FileStore {
             }
         }
         Ok(())
+    }
+
+    /// Whether the summaries stand in for remote blocks, or let blocks leave a full disk.
+    fn needs_summaries(&self) -> bool {
+        self.maintenance.remote.as_ref().is_some_and(|remote| remote.record.is_some())
+    }
+
+    /// Writes the summary of a closed and durable block, unless it has a complete one. Returns
+    /// whether the block has one now.
+    pub(super) fn ensure_summary(&mut self, position: usize) -> bool {
+        let index = self.blocks[position].index();
+        if !self.source().has_complete_summary(&self.blocks[position]) {
+            self.maintenance.summaries.dequeue(index);
+            self.write_summary(position, &mut Vec::new());
+            return self.source().has_complete_summary(&self.blocks[position]);
+        }
+        // A summary must not be written again while it stands in for its block.
+        self.maintenance.summaries.dequeue(index);
+        true
     }
 
     /// Writes the summaries that are due. The next recovery scans any block that gets no summary.
@@ -112,7 +133,9 @@ impl FileStore {
             let is_of_backlog = self.maintenance.summaries.dequeue(index);
 
             // The last free disk space is reserved for messages.
-            if self.files.has_free_bytes(ROOM_TO_WRITE) {
+            if self.is_remote(position) {
+                self.remote_state().suspect(index);
+            } else if self.files.has_free_bytes(ROOM_TO_WRITE) {
                 self.write_summary(position, &mut buffer);
             } else {
                 self.maintenance.summaries.postpone(index);

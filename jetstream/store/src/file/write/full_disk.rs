@@ -298,6 +298,10 @@ impl FileStore {
             return Ok(true);
         }
 
+        if block.file().is_remote() {
+            return Ok(false);
+        }
+
         self.cache.forget_windows_of(block.index());
         let path = self.files.paths().block(block.index());
         let content = match read_block(

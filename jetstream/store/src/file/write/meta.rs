@@ -75,6 +75,7 @@ pub(in crate::file) struct MetaWriter<'a> {
     config: &'a StreamConfig,
     created: DateTime,
     name_hash: &'a NamedHash,
+    has_remote_blocks: bool,
 }
 
 impl FileStore {
@@ -95,6 +96,11 @@ impl FileStore {
             config: &self.config,
             created: self.created,
             name_hash: &self.name_hash,
+            has_remote_blocks: self
+                .maintenance
+                .remote
+                .as_ref()
+                .is_some_and(|it| it.record.is_some()),
         }
     }
 }
@@ -147,7 +153,9 @@ impl MetaWriter<'_> {
 
     /// `meta.inf` as it is stored, and its checksum.
     fn contents(&mut self) -> StoreResult<Vec<(PathBuf, Vec<u8>)>> {
-        let stored = self.keys.seal(meta_json(self.created, self.config)?);
+        let mut config = self.config.clone();
+        jetstream_api::remote::set_mark(&mut config, self.has_remote_blocks);
+        let stored = self.keys.seal(meta_json(self.created, &config)?);
         let sum = sum_text(&self.name_hash.sum(&stored));
         Ok(vec![
             (self.files.paths().meta(), stored),

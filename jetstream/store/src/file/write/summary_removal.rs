@@ -41,6 +41,7 @@ impl FileStore {
     pub(in crate::file) fn discard_summaries(&mut self, blocks: &[u32]) -> StoreResult<()> {
         for &index in blocks {
             self.maintenance.summaries.evict(index);
+            self.maintenance.remote.iter_mut().for_each(|remote| remote.block_changes(index));
             if let Some(position) = self.blocks.position_of_block(index) {
                 self.blocks[position].cached_mut().forget_summary();
             }

@@ -1,0 +1,78 @@
+//! What a shard does for a stream with blocks in remote storage: it holds the requests that wait
+//! for a download, and checks that a recall fits.
+
+use super::slow_read::{MAX_RETRIED, MAX_UNFINISHED, arm_retry};
+use crate::shard::accounts::usage::{self, Claim};
+use crate::shard::api::request::{HandlerResult, PendingRequest, Request};
+use crate::shard::{ShardContext, StreamEntry};
+use jetstream_api::config::StorageType;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_store::error::{RemoteError, StoreError};
+
+/// The rest of a request's handler.
+type Handler =
+    Box<dyn FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> HandlerResult + Send>;
+
+/// A request that is served again when its download may have ended.
+pub(crate) struct HeldRequest(PendingRequest, Handler);
+
+/// A larger request is not held, because thousands may be.
+const MAX_HELD_BYTES: usize = 8 << 10;
+
+impl StreamEntry {
+    /// Serves a request again in a moment, with `again`. The stream's other input does not wait. A
+    /// slow download ends the waiting with an error of its own.
+    pub(crate) fn await_download(
+        &mut self,
+        request: &Request<'_>,
+        cx: &mut ShardContext<'_>,
+        again: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> HandlerResult
+        + Send
+        + 'static,
+    ) -> HandlerResult {
+        let pending = PendingRequest::new(request);
+        if self.held_requests.len() >= MAX_UNFINISHED || pending.bytes() > MAX_HELD_BYTES {
+            return Err(ErrorKind::StreamGeneral.with(StoreError::Remote(RemoteError::Fetching)));
+        }
+        self.held_requests.push_back(HeldRequest(pending, Box::new(again)));
+        arm_retry(self.id, cx);
+        Ok(None)
+    }
+
+    /// Serves the requests that have waited longest for their downloads.
+    pub(super) fn retry_requests(&mut self, cx: &mut ShardContext<'_>) {
+        for _ in 0..self.held_requests.len().min(MAX_RETRIED) {
+            let Some(HeldRequest(pending, again)) = self.held_requests.pop_front() else { break };
+            pending.resume(Some(self), cx, again);
+        }
+        if self.held_requests.is_empty() {
+            self.held_requests.shrink_to_fit();
+        } else {
+            arm_retry(self.id, cx);
+        }
+    }
+
+    /// Checks that this replica's remote blocks fit the disk, and the limits of the server and the
+    /// account.
+    ///
+    /// # Errors
+    /// `10047`, if they do not.
+    pub fn check_recall(&self, cx: &ShardContext<'_>) -> Result<(), ApiError> {
+        let bytes = self.stream.remote().map_or(0, |remote| remote.bytes);
+        if bytes == 0 {
+            return Ok(());
+        }
+        let free = cx.files.disk().free_bytes(&cx.settings.store_dir);
+        if free.is_some_and(|free| {
+            free < bytes.saturating_add(jetstream_store::file::ROOM_AFTER_RECALL)
+        }) {
+            return Err(usage::exceeded(StorageType::File));
+        }
+
+        // Limits count messages, which take more than their objects if those are compressed.
+        let on_disk = u64::try_from(self.used_bytes).unwrap_or(0);
+        let Some(account) = cx.accounts.get(&self.account) else { return Ok(()) };
+        Claim::new(cx.catalog.usage.clone(), &account.usage, self.stream.config())
+            .raise(self.stream.state().bytes.saturating_sub(on_disk))
+    }
+}
