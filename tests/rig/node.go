@@ -39,6 +39,8 @@ type Node struct {
 	Configuration string
 	// Command-line arguments, which replace the configuration file. Store then only names the log.
 	Arguments []string
+	// The server's environment variables. If this is nil, the server inherits those of this process.
+	Environment []string
 	// Without a Machine, the server's system calls go straight to the kernel.
 	Machine *Machine
 
@@ -62,6 +64,7 @@ func (n *Node) Start() error {
 	}
 	defer log.Close()
 	command := exec.Command(n.Binary, arguments...)
+	command.Env = n.Environment
 	command.Stderr = log
 	// No server stays behind if this program is killed, not even a paused one.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}

@@ -6,13 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
-	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"rig"
@@ -60,29 +56,15 @@ func (r *resources) follow(ctx context.Context, nodes []*rig.Node, csv io.Writer
 }
 
 func takeSample(pid int, n *rig.Node) (sample, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	field := func(name string) (value float64) {
-		_, rest, _ := strings.Cut(string(status), "\n"+name+":")
-		err = errors.Join(err, errorOf(fmt.Sscan(rest, &value)))
-		return value
-	}
-	memory, threads := field("RssAnon")/1024, field("Threads")
+	memory, memoryError := rig.ProcessStatus(pid, "RssAnon")
+	threads, threadsError := rig.ProcessStatus(pid, "Threads")
 	descriptors, listError := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
-
-	var sectors int64
-	walkError := filepath.Walk(n.Store, func(_ string, info fs.FileInfo, err error) error {
-		if err == nil {
-			sectors += info.Sys().(*syscall.Stat_t).Blocks
-		} else if errors.Is(err, fs.ErrNotExist) {
-			return nil
-		}
-		return err
-	})
+	disk, walkError := rig.DiskUsage(n.Store)
 
 	var variables struct{ Memstats struct{ HeapAlloc float64 } }
 	page, pageError := n.Monitor("/debug/vars")
-	err = errors.Join(err, listError, walkError, pageError, json.Unmarshal(page, &variables))
-	return sample{memory, float64(len(descriptors)), threads, float64(sectors) / 2048, variables.Memstats.HeapAlloc / (1 << 20)}, err
+	err := errors.Join(memoryError, threadsError, listError, walkError, pageError, json.Unmarshal(page, &variables))
+	return sample{float64(memory) / 1024, float64(len(descriptors)), float64(threads), float64(disk) / (1 << 20), variables.Memstats.HeapAlloc / (1 << 20)}, err
 }
 
 // trend is the median of one resource of one server in each third of the run. The first third is for warming up.
