@@ -13,7 +13,7 @@ use crate::objects::write_durably;
 use crate::owners::Owners;
 use crate::record::FolderRecord;
 use crate::storage::{RemoteStorage, STATE_DIR};
-use jetstream_disk::{SharedDisk, if_exists};
+use jetstream_disk::{SharedDisk, if_exists, remove_file_if_exists};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,6 +38,18 @@ pub fn record_deletion(
     record: &FolderRecord,
 ) -> io::Result<()> {
     write_durably(disk, &deleted_dir(store_dir).join(record.folder.to_string()), &record.encode()?)
+}
+
+/// Durably undoes [`record_deletion`] for a stream that has kept its folder after all.
+///
+/// # Errors
+/// The record cannot be removed.
+pub fn cancel_deletion(disk: &SharedDisk, store_dir: &Path, folder: FolderId) -> io::Result<()> {
+    let dir = deleted_dir(store_dir);
+    if remove_file_if_exists(disk.as_ref(), &dir.join(folder.to_string()))? {
+        disk.sync_dir(&dir)?;
+    }
+    Ok(())
 }
 
 /// One round of deletions.
@@ -187,6 +199,6 @@ impl Round<'_> {
             options.objects.remove_folder(&owner.folder(folder))?;
         }
         storage.folders.lock().remove(&folder);
-        options.disk.remove_file(path)
+        remove_file_if_exists(options.disk.as_ref(), path).map(drop)
     }
 }

@@ -249,6 +249,14 @@ impl Disk for DeletionDisk {
         let Ok(Some(record)) = FolderRecord::read(self.disk.as_ref(), path) else {
             return self.disk.remove_dir_all(path);
         };
+        // Nor does the removal of a copy delete the objects of its original.
+        let home = self.store_dir.join(&record.home);
+        let is_original =
+            |it: Option<FolderRecord>| it.is_some_and(|it| it.folder == record.folder);
+        if home != path && FolderRecord::read(self.disk.as_ref(), &home).map_or(true, is_original) {
+            return self.disk.remove_dir_all(path);
+        }
+
         let is_recorded = record_deletion(&self.disk, &self.store_dir, &record).is_ok();
         self.disk.remove_dir_all(path)?;
         // A full disk has room for the record only now.

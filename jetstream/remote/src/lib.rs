@@ -39,7 +39,7 @@ mod tests;
 mod turns;
 mod upload;
 
-pub use deletion::record_deletion;
+pub use deletion::{cancel_deletion, record_deletion};
 pub use disk::{DeletionDisk, RemoteDisk};
 pub use download::Recalled;
 pub use error::RemoteError;

@@ -117,6 +117,7 @@ impl RemoteStorage {
         }
         self.save_owners(&list, stored)?;
         if adopts {
+            self.folders.lock().values_mut().for_each(|folder| folder.sweep_at = Instant::EARLIEST);
             remove_file_if_exists(self.options.disk.as_ref(), &self.state_file("adopt"))?;
         }
         owners.present = present;

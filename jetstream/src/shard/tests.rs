@@ -25,6 +25,7 @@ mod problems;
 pub(crate) mod publish;
 mod purge_costs;
 pub(crate) mod queries;
+mod remote;
 pub(crate) mod sharding;
 mod source_consumers;
 pub(crate) mod store_leases;

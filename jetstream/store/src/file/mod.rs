@@ -132,7 +132,7 @@ pub use self::format::files::{MAX_BLOCK_SIZE, disk_error};
 pub use self::format::{archive, compression, encryption, index_db, record};
 pub use self::open::audit;
 pub use self::pending::remote_blocks::RemoteAccess;
-pub use self::upkeep::remote::ROOM_AFTER_RECALL;
+pub use self::upkeep::remote::recall::ROOM_AFTER_RECALL;
 pub use self::write::meta::block_size_for;
 
 /// How long a loaded block stays in memory after its last use.

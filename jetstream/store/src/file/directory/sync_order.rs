@@ -224,6 +224,9 @@ impl SyncOrder {
         self.dropped.has_displaced |= !block.displaced().is_empty();
         self.dropped.has_unsynced |= block.file().is_unsynced();
         self.drop_files_of(block.index(), paths);
+        if block.file().is_remote() {
+            self.dropped.paths.push(paths.dropped(block.index()));
+        }
     }
 
     /// Makes the next sync unlink the files of a block that the store does not list.

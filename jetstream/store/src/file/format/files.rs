@@ -21,6 +21,10 @@ pub(in crate::file) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 /// The suffix that follows a block's number in the name of its summary file.
 pub(in crate::file) const SUMMARY_SUFFIX: &str = ".summary.fss";
 
+/// The suffix of the empty file which records that a remote block is being unlinked. A crash may
+/// leave its stub without its summary, and recovery would otherwise have to download the block.
+pub(in crate::file) const DROPPED_SUFFIX: &str = ".dropped";
+
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 
@@ -50,6 +54,10 @@ impl Paths {
 
     pub(in crate::file) fn summary(&self, index: u32) -> PathBuf {
         self.msgs.join(format!("{index}{SUMMARY_SUFFIX}"))
+    }
+
+    pub(in crate::file) fn dropped(&self, index: u32) -> PathBuf {
+        self.msgs.join(format!("{index}{DROPPED_SUFFIX}"))
     }
 
     /// All files that a block may have, in the order in which they must be unlinked.

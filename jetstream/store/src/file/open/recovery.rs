@@ -178,7 +178,10 @@ impl FileStore {
         let convert_key = !self.keys.open_key(&self.files, &mut self.effects, &self.config.name)?
             && self.keys.is_encrypted();
         self.maintenance.trash |= self.files.finish_purge()?;
-        let entries = self.files.list_files(&self.files.paths().msgs)?;
+        let mut entries = self.files.list_files(&self.files.paths().msgs)?;
+        if self.finish_dropping(&entries)? {
+            entries = self.files.list_files(&self.files.paths().msgs)?;
+        }
         let numbers = self.maintenance.summaries.record_listing(&entries);
         self.find_stubs(&numbers)?;
         // A log has no message tables, so its recovery has no use for cached summaries.

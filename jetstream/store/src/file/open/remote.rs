@@ -9,16 +9,32 @@ use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::directory::store_files::BlockKey;
 use crate::file::format::compression::MAX_HEADER_LEN;
-use crate::file::format::files::disk_error;
+use crate::file::format::files::{DROPPED_SUFFIX, disk_error, numbers_of};
 use crate::file::pending::remote_blocks::RemoteBlock;
 use jetstream_api::remote::{self, REMOTE_AFTER};
-use jetstream_disk::{Durability, SideFile};
+use jetstream_disk::{DirEntry, Durability, SideFile, staging_path};
 use jetstream_remote::{FolderRecord, HEAD_BYTES};
 
 // The check of the index file reads the header of each block.
 const _: () = assert!(MAX_HEADER_LEN <= HEAD_BYTES);
 
 impl FileStore {
+    /// Completes the unlinks of remote blocks that a crash has interrupted. `entries` lists the
+    /// message directory. Returns whether the directory has changed.
+    pub(super) fn finish_dropping(&mut self, entries: &[DirEntry]) -> StoreResult<bool> {
+        let dropped = numbers_of(entries, DROPPED_SUFFIX);
+        for &index in &dropped {
+            let paths = self.files.paths().clone();
+            // The summary goes first, and only after the block's removal is certain.
+            if !self.files.has_file(&paths.summary(index))? {
+                paths.files_of(index).iter().try_for_each(|path| self.remove_file(path))?;
+            }
+            self.remove_file(&paths.dropped(index))?;
+            self.syncs.names_changed();
+        }
+        Ok(!dropped.is_empty())
+    }
+
     /// Reads the stubs among the block files `numbers`, if the store may have any.
     pub(super) fn find_stubs(&mut self, numbers: &[u32]) -> StoreResult<()> {
         if self.is_log {
@@ -40,6 +56,8 @@ impl FileStore {
             else {
                 continue;
             };
+            // Recovery would read the block of an interrupted recall.
+            self.remove_file(&staging_path(&path))?;
             self.convert_remote_key(index)?;
             if Some(&index) == numbers.last() {
                 // The later blocks are lost, and the store must be able to append to its last one.
@@ -119,6 +137,7 @@ impl FileStore {
         for dir in [&self.files.paths().msgs, &self.files.paths().dir] {
             self.files.disk().sync_dir(dir).map_err(|error| disk_error("sync", dir, &error))?;
         }
+        self.keep_folder()?;
         self.open_folder();
         Ok(())
     }

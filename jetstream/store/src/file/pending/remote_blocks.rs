@@ -1,4 +1,4 @@
-//! The state of a store's blocks in remote storage (docs/internals/remote.md). `upkeep/remote.rs`
+//! The state of a store's blocks in remote storage (docs/internals/remote.md). `upkeep/remote`
 //! moves the blocks.
 //!
 //! Invariants:

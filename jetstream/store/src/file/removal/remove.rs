@@ -17,6 +17,7 @@ use crate::file::write::full_disk::Content;
 use crate::{RandomSource, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::MessageTtl;
+use jetstream_disk::write_new;
 use jetstream_util::work_counter;
 
 /// The reason why a message is removed.
@@ -527,6 +528,14 @@ impl FileStore {
         let Some(mut block) = self.blocks.remove(position) else { return };
         if self.may_have_recent_ids(&block) {
             self.ids.keep_block(&self.files, &block);
+        }
+        if block.file().is_remote() {
+            // Without this file, a start after a crash may need the bucket, and loses nothing.
+            let _ = write_new(
+                self.files.disk().as_ref(),
+                &self.files.paths().dropped(block.index()),
+                b"",
+            );
         }
         block.recycle(self.cache.spare_tails());
         self.reclaimer.record_dropped(&block);

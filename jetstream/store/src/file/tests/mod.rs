@@ -21,6 +21,7 @@ mod model;
 mod ranges;
 mod read_costs;
 mod recovery;
+mod remote;
 mod removal;
 mod removal_costs;
 mod removed_ids;
@@ -107,6 +108,7 @@ pub(super) struct Rig {
     /// handles removals of many messages.
     pub max_spare_tombstones: u64,
     pub encryption: Option<EncryptionConfig>,
+    pub remote: Option<super::RemoteAccess>,
     pub now: i64,
     pub store: Option<FileStore>,
     pub opened: Vec<StoreEffect>,
@@ -135,6 +137,7 @@ impl Rig {
             summaries_from: super::DEFAULT_SUMMARIES_FROM,
             max_spare_tombstones: 0,
             encryption: None,
+            remote: None,
             now: 1_700_000_000_000_000_000,
             store: None,
             opened: Vec::new(),
@@ -222,6 +225,7 @@ impl Rig {
         options.summaries_from = self.summaries_from;
         options.max_spare_tombstones = self.max_spare_tombstones;
         options.encryption = self.encryption.clone();
+        options.remote = self.remote.clone();
         options
     }
 

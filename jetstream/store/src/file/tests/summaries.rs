@@ -81,7 +81,15 @@ impl Rig {
     /// A closed store on a copy of the disk.
     pub(super) fn fork(&self, seed: u64) -> Rig {
         let (config, encryption) = (self.config.clone(), self.encryption.clone());
-        Rig { disk: self.disk.fork(seed), config, encryption, store: None, opened: vec![], ..*self }
+        Rig {
+            disk: self.disk.fork(seed),
+            config,
+            encryption,
+            store: None,
+            remote: None,
+            opened: vec![],
+            ..*self
+        }
     }
 
     /// Syncs, and advances time far enough for the store to write its summaries but not its index

@@ -1,0 +1,171 @@
+//! Which objects are deleted, and which never are.
+
+use super::*;
+use jetstream_remote::DeletionDisk;
+
+/// Removes the stream's directory as a server does.
+fn delete(stream: &mut Tiered, dir: &Path) {
+    let disk = DeletionDisk::new(Arc::new(stream.rig.disk.clone()), store_dir().to_owned());
+    disk.remove_dir_all(dir).unwrap();
+    for _ in 0..3 {
+        stream.remote.advance(Duration::from_secs(40));
+        stream.remote.work();
+    }
+}
+
+/// Another server on a copy of the whole volume.
+fn clone_of(stream: &Tiered) -> Tiered {
+    let mut copy = Tiered::new();
+    copy.rig.disk = stream.rig.disk.fork(3);
+    copy.rig.now = stream.rig.now;
+    let mut copy = Tiered::unopened(copy.rig, stream.bucket.clone(), |_| {});
+    copy.open().unwrap();
+    copy
+}
+
+#[test]
+fn limits_and_purges_free_their_objects() {
+    Tiered::each(|mut stream| {
+        stream.fill(200);
+        let changes: [fn(&mut Tiered); 4] = [
+            |stream| stream.set(|config| config.max_msgs = 170),
+            |stream| _ = stream.rig.store().compact(seq(70)).unwrap(),
+            // These blocks are rewritten.
+            |stream| {
+                for subject in ["s.0", "s.1", "s.2", "s.3", "s.4"] {
+                    stream.rig.store().purge_matching(&purge(subject, 0, 0)).unwrap();
+                }
+            },
+            |stream| _ = stream.rig.store().purge().unwrap(),
+        ];
+        for change in changes {
+            let before = stream.remote.storage.stats().bytes;
+            change(&mut stream);
+            stream.settle();
+            stream.assert_no_garbage();
+            assert!(stream.remote.storage.stats().bytes < before * 9 / 10);
+            assert_eq!(stream.remote.storage.stats().bytes, stream.info().bytes);
+        }
+        assert_eq!((stream.bucket.blocks().len(), stream.usage), (0, 0));
+    });
+}
+
+#[test]
+fn an_erasure_reaches_the_bucket_after_an_outage_and_a_crash() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    stream.replay();
+    stream.bucket.fail(BucketFault::Down);
+    assert!(stream.rig.store().erase(seq(15), &mut TestRandom(1)).unwrap());
+    stream.rig.disk.power_loss();
+    let mut stream = stream.killed();
+    stream.rig.disk.remove_dir_all(&store_dir().join(".snap-staging")).ok();
+    assert!(stream.shows("<payload 15>"));
+
+    stream.bucket.fail(BucketFault::None);
+    stream.settle();
+    assert!(!stream.shows("<payload 15>") && stream.stubs().contains_key("2.blk"));
+    assert_eq!(stream.replay().len(), 49);
+}
+
+#[test]
+fn an_erasure_also_clears_the_cache() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    let mut stream = stream.restarted();
+    stream.replay();
+    stream.rig.store().erase(seq(15), &mut TestRandom(1)).unwrap();
+    stream.settle();
+    assert!(!stream.shows("<payload 15>"));
+}
+
+#[test]
+fn an_erased_record_of_an_encrypted_block_never_reaches_the_bucket() {
+    let sizes = [false, true].map(|erases| {
+        let mut stream =
+            Tiered::with(|rig| rig.encryption = Some(EncryptionConfig::new("k", "A", Cipher::Aes)));
+        stream.try_fill(5).unwrap();
+        let store = stream.rig.store();
+        assert!(
+            if erases { store.erase(seq(2), &mut TestRandom(1)) } else { store.remove(seq(2)) }
+                .unwrap()
+        );
+        stream.fill(10);
+        stream.info().bytes
+    });
+    assert!(sizes[1] + payload(2).len() as u64 <= sizes[0], "{sizes:?}");
+}
+
+#[test]
+fn only_the_deletion_of_the_stream_itself_deletes_its_objects() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    let objects = stream.bucket.blocks();
+    stream.rig.close_roughly();
+
+    // A copy of the stream's directory is deleted.
+    let (disk, copy) = (stream.rig.disk.clone(), store_dir().join("copy"));
+    disk.create_dir_all(&copy).unwrap();
+    let record = disk.read(&Rig::dir().join("remote.db")).unwrap();
+    jetstream_disk::write_new(&disk, &copy.join("remote.db"), &record).unwrap();
+    delete(&mut stream, &copy);
+    assert_eq!(stream.bucket.blocks(), objects);
+
+    // The stream's volume is absent for a while.
+    disk.rename(&Rig::dir(), &copy).unwrap();
+    stream.remote.advance(Duration::from_secs(100_000));
+    stream.remote.work();
+    assert_eq!(stream.bucket.blocks(), objects);
+
+    disk.rename(&copy, &Rig::dir()).unwrap();
+    delete(&mut stream, &Rig::dir());
+    assert_eq!((stream.bucket.blocks().len(), stream.remote.storage.stats().bytes), (0, 0));
+}
+
+#[test]
+fn a_copy_of_the_files_deletes_nothing_until_it_adopts_the_objects() {
+    let mut original = Tiered::new();
+    original.fill(50);
+    let objects = original.bucket.blocks();
+
+    // The simulated disk has no inodes, so the recorded place is changed instead.
+    let owners = store_dir().join(".remote/owners.json");
+    let mut copy = clone_of(&original);
+    let text = String::from_utf8(copy.rig.disk.read(&owners).unwrap()).unwrap();
+    jetstream_disk::write_new(
+        &copy.rig.disk,
+        &owners,
+        text.replace("inode 0", "inode 9").as_bytes(),
+    )
+    .unwrap();
+    assert_eq!(copy.replay().len(), 50);
+    copy.fill(30);
+    copy.rig.store().purge().unwrap();
+    copy.settle();
+    assert_eq!(copy.bucket.blocks(), objects);
+    assert!(copy.remote.warnings.lock().iter().any(|text| text.contains("copied or moved")));
+    assert_eq!(original.restarted().replay().len(), 50);
+
+    jetstream_disk::write_new(&copy.rig.disk, &store_dir().join(".remote/adopt"), b"").unwrap();
+    copy.settle();
+    copy.settle();
+    assert_eq!(copy.bucket.blocks(), [""; 0]);
+}
+
+#[test]
+fn a_copy_of_the_whole_volume_deletes_nothing_while_the_original_runs() {
+    let mut original = Tiered::new();
+    original.fill(50);
+    let mut copy = clone_of(&original);
+    original.fill(30);
+    let objects = original.bucket.blocks();
+
+    copy.rig.store().purge().unwrap();
+    for _ in 0..100 {
+        copy.try_step(1.5).unwrap();
+        original.try_step(1.5).unwrap();
+    }
+    assert_eq!(copy.bucket.blocks(), objects);
+    assert!(copy.remote.storage.problem().is_some_and(|text| text.contains("a copy")));
+    assert_eq!(original.restarted().replay().len(), 80);
+}
