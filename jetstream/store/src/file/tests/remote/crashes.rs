@@ -49,11 +49,13 @@ fn sweep(stride: usize, fault: Fault, edit: fn(&mut Rig)) {
         stream.rig.disk.clear_faults();
         stream.rig.disk.power_loss();
 
-        let is_plain = stream.rig.encryption.is_none();
-        assert!(!is_plain || stream.stubs().is_empty() || stream.is_marked(), "call {call}");
+        // The files of a young stream may be only in the journal.
+        let is_readable =
+            stream.rig.encryption.is_none() && stream.rig.disk.exists(&stream.rig.file(""));
+        assert!(!is_readable || stream.stubs().is_empty() || stream.is_marked(), "call {call}");
         // The start needs no bucket.
         stream.bucket.fail(BucketFault::Down);
-        let files = stream.rig.files("");
+        let files = stream.rig.disk.file_paths();
         let mut stream = Tiered::unopened(stream.rig, stream.bucket, |_| {});
         assert_eq!(stream.open(), Ok(()), "{fault:?} at call {call}: {files:?}");
         stream.bucket.fail(BucketFault::None);

@@ -1,11 +1,13 @@
 //! A store's claim to its objects: `remote.db`, the mark in `meta.inf`, and the folder in the
 //! remote storage. An object is released only when its stub is durably gone.
 
+use std::path::Path;
+
 use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::format::files::disk_error;
 use jetstream_api::remote;
-use jetstream_disk::{Durability, SideFile, remove_file_if_exists};
+use jetstream_disk::{Durability, OpenMode, SideFile, remove_file_if_exists};
 use jetstream_remote::{FolderId, FolderRecord, cancel_deletion, record_deletion};
 
 impl FileStore {
@@ -20,11 +22,22 @@ impl FileStore {
             self.keep_folder()?;
             self.change_meta()?;
             self.sync_now()?;
+            self.sync_meta_files()?;
             self.remote_state().is_marked = true;
         }
         // A stub shows that an earlier run has made the mark durable.
         let remote = self.remote_state();
         if remote.is_marked || !remote.blocks.is_empty() { Ok(()) } else { self.writable() }
+    }
+
+    /// Makes the meta files themselves durable. The servers that the mark keeps away do not read the
+    /// journal.
+    fn sync_meta_files(&mut self) -> StoreResult<()> {
+        let (disk, paths) = (self.files.disk(), self.files.paths());
+        let sync = |path: &Path| disk.open(path, OpenMode::ReadWrite)?.sync_data();
+        let synced = sync(&paths.meta()).and_then(|()| sync(&paths.meta_sum()));
+        let synced = synced.and_then(|()| disk.sync_dir(&paths.dir));
+        synced.map_err(|error| disk_error("sync", &paths.meta(), &error))
     }
 
     /// Cancels a deletion of the folder that a crash or an error has interrupted.
