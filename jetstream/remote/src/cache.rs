@@ -146,9 +146,7 @@ impl Cache {
         let asked = *entry.asked.get_or_insert(now);
         Err(match &entry.failure {
             Some(cause) => RemoteError::Unavailable(cause.clone()),
-            None if asked.saturating_add(SLOW_AFTER) <= now => {
-                RemoteError::Unavailable("the download is slow".to_owned())
-            }
+            None if asked.saturating_add(SLOW_AFTER) <= now => RemoteError::Slow,
             None => RemoteError::Fetching,
         })
     }

@@ -9,12 +9,15 @@ use crate::record::FolderRecord;
 use crate::storage::RemoteStorage;
 use crate::stub::Stub;
 use jetstream_disk::{
-    DirEntry, Disk, DiskFile, Journal, Metadata, OpenMode, SharedDisk, if_exists,
+    DirEntry, Disk, DiskFile, Journal, Metadata, OpenMode, SharedDisk, SideFile, if_exists,
 };
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// How deep a stream may be below a directory that is removed.
+const MAX_DEPTH: usize = 4;
 
 /// Implements the methods of [`Disk`] that neither view changes.
 macro_rules! forward_to_disk {
@@ -231,6 +234,28 @@ impl DeletionDisk {
     pub fn new(disk: SharedDisk, store_dir: PathBuf) -> DeletionDisk {
         DeletionDisk { disk, store_dir }
     }
+
+    /// Collects the records of the streams in `dir`, which may be a whole account. What cannot be
+    /// read must not prevent a removal: its objects stay in the bucket.
+    fn find_records(&self, dir: &Path, depth: usize, found: &mut Vec<FolderRecord>) {
+        let Ok(entries) = self.disk.list(dir) else { return };
+        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+        if has(SideFile::Remote.name()) {
+            let record = FolderRecord::read(self.disk.as_ref(), dir).ok().flatten();
+            found.extend(record.filter(|record| !self.may_be_copy(dir, record)));
+        } else if depth > 0 && !has("meta.inf") {
+            for entry in entries.iter().filter(|entry| entry.is_dir) {
+                self.find_records(&dir.join(&entry.name), depth - 1, found);
+            }
+        }
+    }
+
+    /// Whether `dir` may be a copy of a stream that still exists.
+    fn may_be_copy(&self, dir: &Path, record: &FolderRecord) -> bool {
+        let home = self.store_dir.join(&record.home);
+        let is_same = |it: Option<FolderRecord>| it.is_some_and(|it| it.folder == record.folder);
+        home != dir && FolderRecord::read(self.disk.as_ref(), &home).map_or(true, is_same)
+    }
 }
 
 impl Disk for DeletionDisk {
@@ -245,21 +270,12 @@ impl Disk for DeletionDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        // An unreadable record must not prevent the removal. Its objects then stay in the bucket.
-        let Ok(Some(record)) = FolderRecord::read(self.disk.as_ref(), path) else {
-            return self.disk.remove_dir_all(path);
-        };
-        // Nor does the removal of a copy delete the objects of its original.
-        let home = self.store_dir.join(&record.home);
-        let is_original =
-            |it: Option<FolderRecord>| it.is_some_and(|it| it.folder == record.folder);
-        if home != path && FolderRecord::read(self.disk.as_ref(), &home).map_or(true, is_original) {
-            return self.disk.remove_dir_all(path);
-        }
-
-        let is_recorded = record_deletion(&self.disk, &self.store_dir, &record).is_ok();
+        let mut records = Vec::new();
+        self.find_records(path, MAX_DEPTH, &mut records);
+        let record = |record: &FolderRecord| record_deletion(&self.disk, &self.store_dir, record);
+        records.retain(|it| record(it).is_err());
         self.disk.remove_dir_all(path)?;
-        // A full disk has room for the record only now.
-        if is_recorded { Ok(()) } else { record_deletion(&self.disk, &self.store_dir, &record) }
+        // A full disk has room for the records only now.
+        records.iter().try_for_each(record)
     }
 }

@@ -8,7 +8,10 @@ pub enum RemoteError {
     /// A download is under way. Repeat the read shortly.
     #[error("the message is being downloaded from remote storage")]
     Fetching,
-    /// The download has failed or is slow, for this reason. Repeating the read continues it.
+    /// A download has been under way for so long that a client would soon stop waiting.
+    #[error("remote storage is temporarily unavailable: the download is slow")]
+    Slow,
+    /// The download has failed, for this reason. Repeating the read repeats it.
     #[error("remote storage is temporarily unavailable: {0}")]
     Unavailable(String),
     /// The bucket has answered, and the object is missing or altered. The store must recall what is
@@ -21,6 +24,11 @@ impl RemoteError {
     /// The error inside `error`, if a read of a remote block has caused it.
     pub fn of(error: &io::Error) -> Option<&RemoteError> {
         error.get_ref()?.downcast_ref()
+    }
+
+    /// Whether a download is under way, however slowly.
+    pub fn is_downloading(&self) -> bool {
+        matches!(self, RemoteError::Fetching | RemoteError::Slow)
     }
 
     pub(crate) fn not_configured() -> RemoteError {

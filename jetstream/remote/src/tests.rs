@@ -100,7 +100,7 @@ fn a_reader_learns_of_a_slow_or_failed_download_which_continues() {
     let unavailable = |text: &str| Err(RemoteError::Unavailable(text.to_owned()));
     assert_eq!(request(&mut cache, 0), Err(RemoteError::Fetching));
     let download = cache.start(millis(0)).unwrap();
-    assert_eq!(request(&mut cache, 3_000), unavailable("the download is slow"));
+    assert_eq!(request(&mut cache, 3_000), Err(RemoteError::Slow));
 
     cache.finish(&download, Err("refused".to_owned()), millis(4_000));
     assert_eq!(request(&mut cache, 4_500), unavailable("refused"));

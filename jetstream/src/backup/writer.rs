@@ -6,6 +6,7 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::stream::former_subjects::FormerSubjects;
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_store::epochs::EpochRecord;
+use jetstream_store::error::StoreError;
 use jetstream_store::file::compression::StreamEncoder;
 use jetstream_store::frozen::{FrozenMessages, FrozenStore};
 use jetstream_store::source_positions::ExportedPositions;
@@ -127,7 +128,7 @@ impl BackupWriter {
                     self.next = NextPart::Message;
                 }
                 Ok(None) => self.entries.finish(),
-                Err(error) if error.is_fetching() => {
+                Err(StoreError::Remote(error)) if error.is_downloading() => {
                     self.next = NextPart::Message;
                     return Err(io::ErrorKind::WouldBlock.into());
                 }

@@ -101,11 +101,10 @@ impl FrozenMessages for FrozenBlocks {
                 continue;
             }
             let found = self.read_next(block);
-            if let Err(
-                error @ StoreError::Remote(RemoteError::Fetching | RemoteError::Unavailable(_)),
-            ) = found
+            if let Err(StoreError::Remote(error)) = &found
+                && *error != RemoteError::Damaged
             {
-                return Err(error);
+                return Err(StoreError::Remote(error.clone()));
             }
             let is_whole = found.as_ref().is_ok_and(|it| it.len() as u64 == block.live_messages);
             if !is_whole {

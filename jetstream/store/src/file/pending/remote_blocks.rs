@@ -68,6 +68,8 @@ pub(in crate::file) struct RemoteBlocks {
     /// The local blocks that cannot be uploaded, and when to try each again.
     pub postponed: BTreeMap<u32, Instant>,
 
+    /// The number of local blocks before the last remote block, which were recalled for a while.
+    pub visiting: usize,
     /// No block below this number is local.
     pub first_local: u32,
     /// The number of the last block at the last step. A new block makes the next step due.
@@ -109,6 +111,7 @@ impl RemoteBlocks {
             wanted: BTreeSet::new(),
             suspects: BTreeSet::new(),
             postponed: BTreeMap::new(),
+            visiting: 0,
             first_local: 0,
             seen_last: 0,
             is_changed: true,

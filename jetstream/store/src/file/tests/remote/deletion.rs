@@ -117,8 +117,11 @@ fn only_the_deletion_of_the_stream_itself_deletes_its_objects() {
     stream.remote.work();
     assert_eq!(stream.bucket.blocks(), objects);
 
-    disk.rename(&copy, &Rig::dir()).unwrap();
-    delete(&mut stream, &Rig::dir());
+    // The whole account is purged.
+    let account = store_dir().join(".purged");
+    disk.create_dir_all(&account.join("streams")).unwrap();
+    disk.rename(&copy, &account.join("streams/S")).unwrap();
+    delete(&mut stream, &account);
     assert_eq!((stream.bucket.blocks().len(), stream.remote.storage.stats().bytes), (0, 0));
 }
 
@@ -168,4 +171,22 @@ fn a_copy_of_the_whole_volume_deletes_nothing_while_the_original_runs() {
     assert_eq!(copy.bucket.blocks(), objects);
     assert!(copy.remote.storage.problem().is_some_and(|text| text.contains("a copy")));
     assert_eq!(original.restarted().replay().len(), 80);
+}
+
+#[test]
+fn rewriting_all_blocks_keeps_only_a_few_on_the_disk() {
+    let mut stream = Tiered::new();
+    (0..4).for_each(|_| stream.fill(100));
+    for subject in ["s.0", "s.1", "s.2", "s.3", "s.4"] {
+        stream.rig.store().purge_matching(&purge(subject, 0, 0)).unwrap();
+    }
+    // No upload succeeds while the account is at its limit.
+    stream.remote.storage.set_file_limit("A", Some(0));
+    let before = stream.stubs().len();
+    stream.settle();
+    assert_eq!(before - stream.stubs().len(), 16);
+
+    stream.remote.storage.set_file_limit("A", None);
+    (0..3).for_each(|_| stream.settle());
+    assert!(stream.info().bytes < stream.rig.state().bytes * 3 / 2, "{:?}", stream.info());
 }

@@ -338,7 +338,7 @@ fn a_block_stays_while_its_ids_are_in_the_duplicate_window() {
     let mut stream = Tiered::with(|rig| rig.config.duplicate_window = 150_000_000_000);
     stream.rig.put_with("s.1", "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n", &payload(1));
     stream.fill(40);
-    assert!(!stream.stubs().contains_key("1.blk") && stream.stubs().contains_key("2.blk"));
+    assert!(stream.stubs().is_empty());
     stream.settle();
     assert!(stream.stubs().contains_key("1.blk"));
 

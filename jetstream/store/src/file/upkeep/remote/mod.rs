@@ -138,14 +138,17 @@ impl FileStore {
         remote.wanted.clear();
         remote.live_bytes = 0;
         remote.last_seq = 0;
+        remote.visiting = 0;
         remote.first_local = u32::MAX;
 
         let (stays, newest) = (remote::age(&self.config).is_some(), self.newest_block());
+        let mut local = 0;
         for (position, block) in self.blocks.iter().enumerate() {
             let index = block.index();
             let stub = if block.file().is_remote() { stubs.remove(&index) } else { None };
             let Some(stub) = stub else {
                 remote.first_local = remote.first_local.min(index);
+                local += usize::from(!block.is_empty());
                 continue;
             };
             if missing.contains(&stub.name) {
@@ -160,6 +163,7 @@ impl FileStore {
             }
             remote.live_bytes += block.bytes();
             remote.last_seq = block.last().seq;
+            remote.visiting = local;
             kept.push((index, stub));
         }
 

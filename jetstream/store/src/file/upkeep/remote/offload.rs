@@ -48,6 +48,13 @@ impl FileStore {
             {
                 continue;
             }
+            // Startup reads the ids in the duplicate window from their blocks.
+            let block = &self.blocks[position];
+            let is_old = time.saturating_add(age) <= self.now.wall.nanos();
+            let has_ids =
+                is_old && self.may_have_recent_ids(block) && !self.source().is_without_ids(block);
+            let age = if has_ids { age.max(self.config.duplicate_window) } else { age };
+
             // A block from before a step of the clock may be far in the future, and must not keep
             // the later blocks on the disk.
             let early = time.saturating_add(age).saturating_sub(self.now.wall.nanos());
@@ -72,9 +79,7 @@ impl FileStore {
             self.reclaimer.look_for_garbage(&self.blocks, &self.block_size, self.now.steady);
             return Ok(false);
         }
-        if self.maintenance.compress.contains(&index)
-            || (self.may_have_recent_ids(block) && !self.source().is_without_ids(block))
-        {
+        if self.maintenance.compress.contains(&index) {
             return Ok(false);
         }
         // A replica or a stream with a `sync_interval` may not sync for minutes.
@@ -198,6 +203,7 @@ impl FileStore {
         remote.object_bytes += stub.block_bytes();
         remote.local_bytes += local_bytes;
         remote.last_seq = remote.last_seq.max(last_seq);
+        remote.is_changed |= !remote.wanted.is_empty();
         remote.error = None;
         Ok(())
     }

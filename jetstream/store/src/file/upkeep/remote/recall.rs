@@ -3,7 +3,7 @@
 //! A remote block never changes. Whatever must change or check a block first *recalls* it: renames
 //! its bytes over the stub.
 
-use crate::error::{RemoteError, StoreError, StoreResult};
+use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::format::files::disk_error;
 use crate::file::read::remote::BLOCKS_AHEAD;
@@ -12,6 +12,9 @@ use jetstream_disk::Durability;
 
 /// A recall leaves this much disk space to the publishers.
 pub const ROOM_AFTER_RECALL: u64 = 64 << 20;
+/// The most recalled blocks that wait to leave again. A purge can make every block worth a rewrite,
+/// and downloads are faster than uploads.
+const MAX_VISITING: usize = 16;
 
 impl FileStore {
     /// Removes a message from a block that is or will be remote, and records that the block must be
@@ -40,7 +43,11 @@ impl FileStore {
 
     /// Recalls the first wanted block that is in the cache, and requests the next few.
     pub(super) fn recall_next(&mut self) -> StoreResult<()> {
+        let stays = remote::age(&self.config).is_some();
         let remote = self.remote_state();
+        if stays && remote.visiting >= MAX_VISITING {
+            return Ok(());
+        }
         // A damaged or erased block does not wait for the recall of a whole stream.
         let erase = remote.record.iter().flat_map(|record| &record.erase);
         let urgent = remote.suspects.iter().chain(erase).filter(|it| remote.wanted.contains(it));
@@ -53,7 +60,7 @@ impl FileStore {
                     self.remote_state().error = None;
                     break;
                 }
-                Err(StoreError::Remote(RemoteError::Fetching)) => {}
+                Err(StoreError::Remote(error)) if error.is_downloading() => {}
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }
