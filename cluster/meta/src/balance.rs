@@ -9,6 +9,7 @@ use super::assignments::{Assignments, Stream};
 use super::placement::{Choice, Requirements};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::StorageType;
+use jetstream_api::remote;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh64::xxh64;
 
@@ -42,7 +43,7 @@ impl Demand {
     /// Adds a replica of a stream that holds `bytes`.
     pub fn with(mut self, stream: &Stream, bytes: u64) -> Demand {
         let config = &stream.assignment.stream.config;
-        let reserved = u64::try_from(config.max_bytes).unwrap_or(0);
+        let reserved = u64::try_from(remote::reserved_bytes(config)).unwrap_or(0);
         let sum = match config.storage {
             StorageType::File => &mut self.file_bytes,
             StorageType::Memory => &mut self.memory_bytes,
@@ -90,6 +91,7 @@ pub fn replace(
         clusters: std::slice::from_ref(&choice.nodes.get(from)?.cluster),
         storage: config.storage,
         max_bytes: needed.saturating_add(headroom),
+        is_remote: remote::is_marked(config),
         tags: config.placement.as_ref().map_or(&[], |placement| &placement.tags),
         present: &kept,
         ignored: &[],

@@ -32,6 +32,8 @@ pub const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 pub const PROTOCOL: u32 = 2;
 /// The version that has added the reopened messages of consumers, and the settings for keys.
 pub const REOPENING_PROTOCOL: u32 = 2;
+/// The version that has added remote blocks. An earlier server keeps a marked stream offline.
+pub const REMOTE_PROTOCOL: u32 = 2;
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -122,6 +124,8 @@ pub struct Node {
     pub needs_system_account: bool,
     /// The program that the server runs.
     pub implementation: Implementation,
+    /// The server's statistics say that it has `remote_storage`.
+    pub has_remote_storage: bool,
     /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// The kind of link over which this process was last reachable; `None` if no link has been
@@ -183,6 +187,7 @@ impl Node {
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
             implementation: statsz.peer_protocol.map_or(Implementation::Go, Implementation::Ours),
+            has_remote_storage: statsz.remote_storage,
             room: running.config.zip(running.stats),
             link: None,
             is_reachable: true,
@@ -280,6 +285,7 @@ struct Statistics {
     start: Option<DateTime>,
     jetstream: Option<Running>,
     peer_protocol: Option<u32>,
+    remote_storage: bool,
 }
 
 #[derive(Default, Deserialize)]

@@ -1,8 +1,9 @@
 //! Chooses the servers for a stream.
 
-use super::nodes::{Node, Nodes};
+use super::nodes::{Node, Nodes, REMOTE_PROTOCOL};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::remote::reserved_bytes;
 use jetstream_util::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,8 +20,10 @@ pub struct Requirements<'a> {
     pub clusters: &'a [String],
     /// The stream's storage type.
     pub storage: StorageType,
-    /// The maximum size of the stream in bytes; 0 for no limit.
+    /// The bytes that the stream needs on each server; 0 if it reserves none.
     pub max_bytes: u64,
+    /// Whether the stream is [marked](jetstream_api::remote::is_marked) for remote storage.
+    pub is_remote: bool,
     /// Tags that the servers must have. A tag with the prefix `!` names a tag that the servers must
     /// not have.
     pub tags: &'a [String],
@@ -51,7 +54,7 @@ pub struct Load {
     pub groups: usize,
     /// The sum of `max_bytes` of the server's streams in memory.
     pub reserved_memory: u64,
-    /// The sum of `max_bytes` of the server's streams in files.
+    /// The sum of the bytes that the server's streams in files reserve.
     pub reserved_storage: u64,
 }
 
@@ -67,7 +70,7 @@ impl Load {
             StorageType::File => &mut self.reserved_storage,
             StorageType::Memory => &mut self.reserved_memory,
         };
-        *reserved = reserved.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0));
+        *reserved = reserved.saturating_add(u64::try_from(reserved_bytes(config)).unwrap_or(0));
     }
 }
 
@@ -82,6 +85,8 @@ pub struct PlacementError {
     no_jetstream: bool,
     missing_tags: Vec<String>,
     excluded_tags: Vec<String>,
+    /// The names of the servers that cannot run a stream with remote blocks.
+    without_remote: Vec<String>,
 }
 
 impl PlacementError {
@@ -97,6 +102,7 @@ impl PlacementError {
         for (own, others) in [
             (&mut self.missing_tags, other.missing_tags),
             (&mut self.excluded_tags, other.excluded_tags),
+            (&mut self.without_remote, other.without_remote),
         ] {
             own.extend(others);
             own.sort_unstable();
@@ -121,12 +127,14 @@ impl fmt::Display for PlacementError {
                 write!(f, ", {text}")?;
             }
         }
-        for (tags, text) in
-            [(&self.missing_tags, "tags not matched"), (&self.excluded_tags, "tags excluded")]
-        {
-            if !tags.is_empty() {
-                let tags: Vec<String> = tags.iter().map(|tag| format!("'{tag}'")).collect();
-                write!(f, ", {text} [{}]", tags.join(", "))?;
+        for (names, text) in [
+            (&self.missing_tags, "tags not matched"),
+            (&self.excluded_tags, "tags excluded"),
+            (&self.without_remote, "no remote_storage on"),
+        ] {
+            if !names.is_empty() {
+                let names: Vec<String> = names.iter().map(|name| format!("'{name}'")).collect();
+                write!(f, ", {text} [{}]", names.join(", "))?;
             }
         }
         Ok(())
@@ -322,6 +330,12 @@ impl Choice<'_> {
             return false;
         }
 
+        if wanted.is_remote && !self.takes_remote_streams(node) {
+            if let Err(at) = reasons.without_remote.binary_search(&node.name) {
+                reasons.without_remote.insert(at, node.name.clone());
+            }
+            return false;
+        }
         if wanted.max_bytes > self.available(peer, node, wanted.storage) {
             reasons.storage = true;
             return false;
@@ -331,6 +345,14 @@ impl Choice<'_> {
             return false;
         }
         true
+    }
+
+    /// Whether a server may get a replica of a marked stream. Where no server has remote storage, such
+    /// a stream was restored from a backup, and keeps its blocks on the disks.
+    fn takes_remote_streams(&self, node: &Node) -> bool {
+        let mut members = self.members.iter().filter_map(|peer| self.nodes.get(*peer));
+        !node.implementation.is_before(REMOTE_PROTOCOL)
+            && (node.has_remote_storage || !members.any(|member| member.has_remote_storage))
     }
 
     /// Picks the first leader at random, preferring online peers.

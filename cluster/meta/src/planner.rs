@@ -12,6 +12,7 @@ use super::placement::{Choice, ChosenPeers, PlacementError, Requirements, shuffl
 use cluster_raft::types::PeerId;
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::remote;
 use jetstream_util::random::Random;
 
 /// Computes new assignments for the meta leader.
@@ -147,7 +148,8 @@ impl Planner<'_> {
             replicas,
             clusters,
             storage: config.storage,
-            max_bytes: u64::try_from(config.max_bytes).unwrap_or(0),
+            max_bytes: u64::try_from(remote::reserved_bytes(config)).unwrap_or(0),
+            is_remote: remote::is_marked(config),
             tags: config.placement.as_ref().map_or(&[], |placement| &placement.tags),
             present,
             ignored,

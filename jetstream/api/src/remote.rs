@@ -75,6 +75,12 @@ pub fn set_mark(config: &mut StreamConfig, has_remote_blocks: bool) {
     }
 }
 
+/// Marks a restored stream exactly if it asks for remote storage. Its backup may have been taken
+/// during a recall, or by a server that did not know the setting.
+pub fn mark_restored(config: &mut StreamConfig) {
+    set_mark(config, is_requested(config));
+}
+
 /// Gives `requested` the setting of the `stored` stream, if it has none. Otherwise each start of an
 /// application that declares its stream would recall the stream's history.
 pub fn keep_setting(stored: &StreamConfig, requested: &mut StreamConfig) {

@@ -65,6 +65,9 @@ struct Statsz {
     /// speaks.
     #[serde(skip_serializing_if = "Option::is_none")]
     peer_protocol: Option<u32>,
+    /// Tells the meta leader that this server can run streams with `remote_after`.
+    #[serde(skip_serializing_if = "is_default")]
+    remote_storage: bool,
     #[serde(flatten)]
     settings: SharedSettings,
 }
@@ -177,6 +180,7 @@ impl StatszMessage {
             gomaxprocs: server.connections().reactors.count(),
             peer_protocol: (options.jetstream.enabled && is_clustered(&options))
                 .then_some(cluster::meta::nodes::PROTOCOL),
+            remote_storage: options.jetstream.enabled && options.jetstream.remote_storage.is_some(),
             settings: SharedSettings::of(&options, server.declarations.is_adopting(&options)),
         };
         StatszMessage { server: stamp, statsz }

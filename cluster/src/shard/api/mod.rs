@@ -10,6 +10,7 @@ mod departures;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
 mod peer_support;
+pub(crate) mod recalls;
 pub(crate) mod remote_consumers;
 pub(crate) mod router;
 pub(crate) mod stream;

@@ -1,10 +1,12 @@
-//! Refuses requests for consumer extensions that a replica could not carry out as the leader.
+//! Refuses requests for extensions that another server could not carry out.
 
-use crate::meta::nodes::{Implementation, REOPENING_PROTOCOL};
+use crate::meta::group::Group;
+use crate::meta::nodes::{Implementation, Nodes, REMOTE_PROTOCOL, REOPENING_PROTOCOL};
 use cluster_raft::types::PeerId;
 use cluster_replication::facts::ClusterFacts;
 use jetstream_api::consumer::config::extensions::{KEY_AFFINITY, KEY_TOKENS};
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::remote::REMOTE_AFTER;
 use jetstream_api::subjects::{Call, ConsumerCall};
 use serde::Deserialize;
 
@@ -75,5 +77,41 @@ pub(super) fn check(
     let name = known.unwrap_or_else(|| peer.to_string());
     Err(kind.with(format!(
         "{feature} needs version 0.5 on all replicas, and {name} has not reported it"
+    )))
+}
+
+/// Checks that all `members` of the meta group know remote blocks. A server that does not know them
+/// cannot run the stream, and as the meta leader it would neither serve the stream nor place it
+/// correctly. A server that has not reported its version passes, because the mark keeps it away.
+///
+/// # Errors
+/// `10052` with the name of a Go server, or of a server of version 0.4.
+pub(super) fn check_remote_versions(members: &[PeerId], nodes: &Nodes) -> Result<(), ApiError> {
+    let mut known = members.iter().filter_map(|peer| nodes.get(*peer));
+    let Some(node) = known.find(|node| node.implementation.is_before(REMOTE_PROTOCOL)) else {
+        return Ok(());
+    };
+    let program = if node.is_go() { "is a Go server" } else { "runs an earlier version" };
+    Err(ErrorKind::StreamInvalidConfig.with(format!(
+        "metadata {REMOTE_AFTER} needs version 0.5 on all JetStream servers, and {} {program}",
+        node.name
+    )))
+}
+
+/// Checks that each server has `remote_storage` that has a replica of `group`, will get one, or
+/// would get one back if the group's change were cancelled.
+///
+/// # Errors
+/// `10052` with the name of a server that has not reported it.
+pub(super) fn check_remote_storage(group: &Group, nodes: &Nodes) -> Result<(), ApiError> {
+    let origin = group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
+    let former = origin.into_iter().flat_map(|origin| &origin.peers);
+    let mut peers = group.peers.iter().chain(group.target(0)).chain(former).copied();
+    let lacks = |peer: &PeerId| nodes.get(*peer).is_none_or(|node| !node.has_remote_storage);
+    let Some(peer) = peers.find(lacks) else { return Ok(()) };
+    Err(ErrorKind::StreamInvalidConfig.with(format!(
+        "metadata {REMOTE_AFTER} needs remote_storage on all servers of the stream, and {} has not \
+         reported it",
+        nodes.names(&[peer])
     )))
 }

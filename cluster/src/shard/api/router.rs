@@ -16,6 +16,7 @@ use super::delayed_replies::{DelayedReplies, PauseQuery, ReplyCondition};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::peer_support;
+use super::recalls::Recalls;
 use super::stream::StreamApi;
 use super::waiting::{WaitingRequest, WaitingRequests};
 use crate::meta::Assignments;
@@ -62,6 +63,8 @@ enum WaitCondition {
     Servers(usize),
     /// The stream that is scaling down has chosen which peers stay.
     Peers(Asset),
+    /// The replicas of the group with this name have said whether a recall fits.
+    Recall(String),
 }
 
 /// Returns whether a message without `Nats-Request-Info` is a request from a user of the system
@@ -173,6 +176,7 @@ pub(crate) struct Router {
     lists: Lists,
     admin: Admin,
     delayed: DelayedReplies,
+    recalls: Recalls,
     waiting: WaitingRequests<WaitCondition>,
     /// The per-account budgets for large requests to this meta leader.
     large_requests: LargeRequests,
@@ -187,6 +191,7 @@ impl Router {
             lists: Lists::new(random),
             admin: Admin::default(),
             delayed: DelayedReplies::default(),
+            recalls: Recalls::default(),
             waiting: WaitingRequests::new(),
             large_requests: LargeRequests::default(),
             large_replies: LargeRequests::default(),
@@ -231,6 +236,11 @@ impl Router {
         self.admin.balance_mut().tick(&mut self.lists, reconciler, cx);
     }
 
+    /// Follows the recalls of remote blocks.
+    pub(crate) fn tick_recalls(&mut self, cx: &mut LeaderContext<'_>) {
+        self.recalls.tick(&mut self.lists, cx);
+    }
+
     /// Handles a reply from another server. Returns `false` if the message is not addressed to one
     /// of this router's reply subjects.
     pub(crate) fn on_reply(
@@ -245,6 +255,7 @@ impl Router {
 
         self.admin.balance_mut().on_reply(subject, &message.payload);
         self.delayed.info_received(subject, &message.payload, cx.facts);
+        self.recalls.on_reply(subject, &message.payload);
         self.lists.listed(message, cx);
         true
     }
@@ -394,6 +405,21 @@ impl Router {
             self.waiting.hold(request, WaitCondition::Servers(usable_servers(cx)), cx.time);
         }
         waits
+    }
+
+    /// Holds an update of `stream` until the stream's replicas have said whether a recall fits.
+    fn hold_for_recall(
+        &mut self,
+        request: &Request<'_>,
+        stream: &str,
+        cx: &LeaderContext<'_>,
+    ) -> Result<(), ApiError> {
+        if !self.waiting.has_room() {
+            return Err(ErrorKind::StreamTooManyRequests.into());
+        }
+        let group = cx.planned_stream(&request.account, stream)?.group.name.clone();
+        self.waiting.hold(request, WaitCondition::Recall(group), cx.time);
+        Ok(())
     }
 
     fn serve_request(
@@ -566,6 +592,7 @@ impl Router {
                 WaitCondition::Peers(Asset { account, stream, .. }) => {
                     !cx.planned().is_choosing_peers(account, stream)
                 }
+                WaitCondition::Recall(group) => !self.recalls.is_asking(group, cx.time),
             };
 
             if !is_ready && cx.time < until {
@@ -585,6 +612,7 @@ impl Router {
                 self.waiting.iter_mut().skip(held).for_each(|again| again.until = until);
             }
         }
+        self.recalls.forget_results(cx.time);
     }
 
     /// Serves a request, or returns the reason to reject it. A rejected request proposes nothing.
@@ -608,7 +636,15 @@ impl Router {
             }
             Command::StreamList(page) => self.lists.list_streams(&page, request, cx),
             Command::CreateStream(body) => streams.create(stream, body, cx),
-            Command::UpdateStream(body) => streams.update(stream, body, cx),
+            Command::UpdateStream(body) => {
+                let served =
+                    streams.update(stream, &body, (&mut self.recalls, &mut self.lists), cx);
+                if served?.is_pending() {
+                    self.hold_for_recall(request, stream, cx)
+                } else {
+                    Ok(())
+                }
+            }
             Command::DeleteStream => streams.delete(stream, cx),
             Command::Restore(config) => streams.restore(stream, config, cx),
             Command::CancelMove => streams.cancel_move(&request.account, stream, cx),

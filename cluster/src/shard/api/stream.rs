@@ -4,6 +4,9 @@
 //! nothing.
 
 use super::departures;
+use super::lists::Lists;
+use super::peer_support::{check_remote_storage, check_remote_versions};
+use super::recalls::Recalls;
 use crate::meta::assignment::{ProposedConfig, StreamAssignment};
 use crate::meta::convergence::asset;
 use crate::meta::group::{Group, peer_of};
@@ -20,10 +23,13 @@ use cluster_replication::request::Request;
 use jetstream::shard::PlannedStream;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level::copy_required;
+use jetstream_api::remote;
 use jetstream_api::requests::StreamConfigRequest;
 use jetstream_api::stream::config::plan_restored;
 use jetstream_api::subjects::{Call, StreamCall};
 use std::sync::Arc;
+use std::task::Poll;
 
 /// Serves a single request about a stream on the meta leader.
 pub(super) struct StreamApi<'a> {
@@ -52,7 +58,13 @@ impl<'a> StreamApi<'a> {
                 cx.check_available(&asset(account, stream, None))?;
                 (*cx.planned_stream(account, stream)?).clone()
             }
-            PlannedStream::New(config) => self.assign_new_stream(config, cx)?,
+            PlannedStream::New(config) => {
+                let assignment = self.assign_new_stream(config, cx)?;
+                if remote::is_requested(&assignment.stream.config) {
+                    check_remote_storage(&assignment.group, &cx.facts.nodes)?;
+                }
+                assignment
+            }
         };
         cx.propose(Op::AssignStream(requested_by(assignment, self.request)));
         Ok(())
@@ -64,6 +76,9 @@ impl<'a> StreamApi<'a> {
         config: StreamConfig,
         cx: &mut LeaderContext<'_>,
     ) -> Result<StreamAssignment, ApiError> {
+        if remote::is_requested(&config) {
+            check_remote_versions(cx.meta_members(), &cx.facts.nodes)?;
+        }
         let nearest = cx.facts.settings.nearest_clusters(&self.request.client);
         let group = cx.plan(|planner, _| planner.stream_group(&config, &nearest))?;
         Ok(new_assignment(
@@ -75,19 +90,39 @@ impl<'a> StreamApi<'a> {
         ))
     }
 
+    /// Returns [`Poll::Pending`] if the request must be served again once the stream's replicas have
+    /// said whether its remote blocks fit.
     pub(super) fn update(
         &mut self,
         stream: &str,
-        StreamConfigRequest { config, pedantic }: StreamConfigRequest,
+        StreamConfigRequest { config, pedantic }: &StreamConfigRequest,
+        (recalls, lists): (&mut Recalls, &mut Lists),
         cx: &mut LeaderContext<'_>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Poll<()>, ApiError> {
         let (catalogue, account) = (cx.meta.planned(&cx.facts.assignments), &self.request.account);
-        let config = cx
+        let mut config = cx
             .engine
             .context(cx.now, cx.out)
-            .plan_stream_update(catalogue, account, stream, &config, pedantic)?;
+            .plan_stream_update(catalogue, account, stream, config, *pedantic)?;
         let old = cx.planned_stream(account, stream)?;
-        self.reconfigure(&old, config, None, cx)
+        let before = &old.stream.config;
+
+        if remote::recalls(before, &config) && recalls.poll_room(&old, lists, cx)?.is_pending() {
+            return Ok(Poll::Pending);
+        }
+        if remote::age(before).is_none()
+            && remote::is_requested(&config)
+            && let Err(error) = check_remote_versions(cx.meta_members(), &cx.facts.nodes)
+                .and_then(|()| check_remote_storage(&old.group, &cx.facts.nodes))
+        {
+            // A Go meta leader accepts the key without marking the stream. The application that has
+            // declared this stream must be able to do so again, and the key stays without effect.
+            copy_required(&before.metadata, &mut config.metadata);
+            if config != *before {
+                return Err(error);
+            }
+        }
+        self.reconfigure(&old, config, None, cx).map(Poll::Ready)
     }
 
     /// Proposes a stream's new configuration, together with any change of peers that the
@@ -195,7 +230,8 @@ impl<'a> StreamApi<'a> {
                 cx.engine.context(cx.now, cx.out).plan_restored_stream(catalogue, account, it)?;
             Ok(planned)
         })?;
-        jetstream_api::level::copy_required(&config.metadata, &mut planned.metadata);
+        copy_required(&config.metadata, &mut planned.metadata);
+        remote::mark_restored(&mut planned);
 
         let mut assignment = StreamAssignment {
             subject: self.request.subject.to_owned(),

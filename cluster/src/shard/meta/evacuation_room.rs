@@ -10,7 +10,10 @@ use crate::meta::assignment::StreamAssignment;
 use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
 use cluster_replication::context::LocalContext;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::remote;
 use jetstream_util::time::Time;
+use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
@@ -41,10 +44,19 @@ struct Inquiry {
     bytes: Option<u64>,
 }
 
-/// Returns the size in bytes from a stream's info, or `None` if the info names no leader.
+/// Returns the bytes that a replica needs on its disk according to a stream's info, or `None` if the
+/// info names no leader.
 pub(crate) fn size_in(info: &[u8]) -> Option<u64> {
     let info: Value = serde_json::from_slice(info).ok()?;
-    info.pointer("/cluster/leader").and(info.pointer("/state/bytes"))?.as_u64()
+    let bytes = info.pointer("/cluster/leader").and(info.pointer("/state/bytes"))?.as_u64()?;
+    let Some(remote_bytes @ 1..) = info["remote"]["bytes"].as_u64() else { return Some(bytes) };
+    if !StreamConfig::deserialize(&info["config"]).is_ok_and(|it| remote::age(&it).is_some()) {
+        return Some(bytes);
+    }
+
+    // Compressed objects are smaller than their messages, so the difference may be far too large.
+    let measured = info["disk_bytes"].as_u64().unwrap_or(u64::MAX);
+    Some(bytes.saturating_sub(remote_bytes).min(measured))
 }
 
 impl EvacuationRoom {

@@ -304,6 +304,7 @@ impl MetaShard {
         let cx = &mut self.services.leader(call);
         self.legacy_leaders.tick(&self.inbox, &mut self.reconciler, cx);
         self.router.tick_balance(&mut self.reconciler, cx);
+        self.router.tick_recalls(cx);
         move_queue::start_due(&self.inbox, &mut self.reconciler, cx);
 
         self.orphan_sweeper.sweep(&mut self.services.membership(call));

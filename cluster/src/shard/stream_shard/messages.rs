@@ -1,7 +1,7 @@
 //! Passes each message that arrives on a stream shard to the part that handles it.
 
 use super::StreamShard;
-use crate::shard::api::asset_infos;
+use crate::shard::api::{asset_infos, recalls};
 use crate::shard::assets::{consumer_barrier, migration, startup_interest};
 use crate::shard::driver_call::DriverCall;
 use cluster_replication::groups::partners;
@@ -26,6 +26,7 @@ impl StreamShard {
             self.services.groups.heartbeat_subject(),
             pull_requests::WAKE_SUBJECT.to_owned(),
             pull_requests::subject(facts.own),
+            recalls::subject(facts.own),
             repair::subject(facts.own),
             standby::subject(facts.own),
             Withdrawal::SUBJECT.to_owned(),
@@ -123,6 +124,8 @@ impl StreamShard {
             assets.replicas_mut().drain_replied(subject, payload);
         } else if subject.starts_with(consumer_barrier::PREFIX) {
             assets.confirmation_message(subject, message, cx);
+        } else if subject.starts_with(recalls::PREFIX) {
+            recalls::answer(message, cx);
         } else if subject.starts_with(migration::CHECK_PREFIX) {
             migration::reply_to_check(message, assets.replicas_mut(), cx);
         } else if let Some(source) = subject.strip_prefix(assets.migrations().inbox()) {

@@ -592,6 +592,7 @@ impl TestCluster {
         settings.server_name = name(server);
         settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
+        settings.remote = profile.remote.clone();
         (profile.configure)(&mut settings);
         let mut disk: jetstream_disk::SharedDisk = Arc::new(self.disks[server].clone());
         if self.disks[server].ignores_case() {
@@ -1030,6 +1031,9 @@ impl TestCluster {
         });
         if !profile.is_like_go {
             statistics["statsz"]["peer_protocol"] = profile.protocol.into();
+        }
+        if profile.remote.is_some() {
+            statistics["statsz"]["remote_storage"] = true.into();
         }
         let subject = format!("$SYS.SERVER.{id}.STATSZ");
         let mut port = Port { router: &mut self.router, server, shard: META_SHARD };

@@ -3,6 +3,8 @@
 use super::name;
 use jetstream_api::responses::AccountLimits;
 use jetstream_api::responses::Tiers;
+use jetstream_remote::RemoteStorage;
+use std::sync::Arc;
 
 /// The configuration of one server.
 #[derive(Clone)]
@@ -37,6 +39,8 @@ pub struct Profile {
     /// The number of servers that this server expects from its routes and gateways, if the other
     /// servers expect a different number.
     pub expected_servers: Option<u32>,
+    /// The server's `remote_storage`. Each start needs a new one.
+    pub remote: Option<Arc<RemoteStorage>>,
     /// Changes further settings of the engine.
     pub configure: fn(&mut jetstream::shard::Settings),
 }
@@ -58,6 +62,7 @@ impl Default for Profile {
             nearest: Vec::new(),
             extends_hub: false,
             expected_servers: None,
+            remote: None,
             configure: |_| {},
         }
     }

@@ -47,6 +47,7 @@ mod readiness;
 mod reads;
 pub(crate) mod reconfiguration;
 pub(crate) mod rejoin;
+mod remote;
 pub(crate) mod repair;
 mod replay;
 mod replicas;

@@ -257,7 +257,8 @@ impl Planner<'_> {
         requested: &StreamConfig,
     ) -> Result<StreamConfig, ApiError> {
         let scope = Scope::Server(assignments);
-        let config = plan_restored(requested.clone(), |it| self.validate(scope, it, false))?;
+        let mut config = plan_restored(requested.clone(), |it| self.validate(scope, it, false))?;
+        remote::mark_restored(&mut config);
         self.check_limits(scope, &config, reserved_bytes(&config).max(0), true)?;
         Ok(config)
     }
