@@ -7,7 +7,8 @@
 use super::{Findings, Inspector, StreamPlace};
 use cluster_raft::storage::{LOGS_DIR, check_file};
 use jetstream_consumer::store::{change_log, codec};
-use jetstream_disk::{Disk, SideFile, WITNESS, staging_path};
+use jetstream_disk::{Disk, SCRATCH_DIR, SideFile, WITNESS, if_exists, staging_path};
+use jetstream_remote::{STATE_DIR, Stub};
 use jetstream_store::file::audit::Verdict;
 use std::collections::BTreeMap;
 use std::io;
@@ -122,6 +123,14 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
         (Owner::Nobody, _) if below == Path::new(jetstream_disk::LOCK_FILE) => {
             Verdict::Unchecked("it has no content")
         }
+        (Owner::Nobody, [STATE_DIR, "deleted", file]) if !file.ends_with(".tmp") => {
+            Verdict::of(SideFile::Remote.decode(&disk.read(path)?).is_ok())
+        }
+        (Owner::Nobody, [STATE_DIR, "owners.json"]) => Verdict::NO_CHECKSUM,
+        (Owner::Nobody, [STATE_DIR, "adopt"]) => Verdict::Unchecked("only its presence matters"),
+        (Owner::Nobody, [SCRATCH_DIR, "remote", _]) => {
+            Verdict::Unchecked("a download from remote storage, which startup removes")
+        }
         (Owner::Nobody, _) => UNKNOWN,
 
         // These files are checked when the asset is opened and audited.
@@ -149,7 +158,12 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
             Verdict::of_summed(&disk.read(path)?, name)
         }
         (_, ["msgs", file]) if file.ends_with(".summary.fss") => {
-            Verdict::Unchecked("the server checks a summary when it reads the summary")
+            // The summary of a remote block is checked when the stream is audited.
+            let block = path.with_file_name(file.replace(".summary.fss", ".blk"));
+            match if_exists(Stub::read(disk, &block))?.flatten() {
+                Some(_) => Verdict::Intact,
+                None => Verdict::Unchecked("the server checks a summary when it reads the summary"),
+            }
         }
         (Owner::Stream(_), [jetstream_store::file::LENGTHS_FILE]) => {
             Verdict::Unchecked("the server checks each entry when it reads the file")

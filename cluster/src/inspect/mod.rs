@@ -26,6 +26,7 @@ use jetstream::shard::{Level, Settings, StreamFiles};
 use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{JournaledDisk, OverlayDisk, Scratch};
+use jetstream_remote::RemoteStorage;
 use jetstream_store::file::audit::AuditedBlock;
 use jetstream_util::time::{Now, Timestamp};
 use layout::Layout;
@@ -60,6 +61,7 @@ pub struct Inspector {
     layout: Layout,
     assignments: Assignments,
     entries: Entries,
+    remote: Option<Arc<RemoteStorage>>,
     now: Now,
 }
 
@@ -82,7 +84,8 @@ impl Inspector {
 
         let layout = Layout::of(&*disk, &stored.store_dir, findings);
         let assignments = Assignments::default();
-        let mut inspector = Inspector { disk, stored, layout, assignments, entries, now };
+        let mut inspector =
+            Inspector { disk, stored, layout, assignments, entries, remote: None, now };
         if inspector.has_log(META_LOG) {
             let replayed = inspector.replay_meta(findings);
             findings.ok(META_LOG, replayed);
@@ -96,6 +99,17 @@ impl Inspector {
             }
         }
         inspector
+    }
+
+    /// Lets streams read their remote blocks from `storage`, which must not be started. Reads then
+    /// wait for the bucket, and nothing in it changes.
+    pub fn read_remote_from(&mut self, storage: Arc<RemoteStorage>) {
+        self.remote = Some(storage);
+    }
+
+    /// Whether streams can read their remote blocks.
+    pub fn reads_remote(&self) -> bool {
+        self.remote.is_some()
     }
 
     /// The streams in files, by account and name.
@@ -155,6 +169,7 @@ impl Inspector {
     pub fn files(&self, place: &StreamPlace) -> io::Result<StreamFiles> {
         let mut settings = Settings::new(&self.stored.store_dir, 0, 0);
         settings.keys.clone_from(&self.stored.keys);
+        settings.remote.clone_from(&self.remote);
         let secrets = self.stored.secrets.clone();
         let set_aside = place.set_aside.as_deref();
         StreamFiles::new(&self.disk, settings, secrets, (&place.account, &place.name), set_aside)
@@ -286,7 +301,15 @@ impl Inspector {
 }
 
 fn report_block(block: &AuditedBlock, asset: impl fmt::Display, findings: &mut Findings) {
-    let AuditedBlock { number, damaged_bytes, doubtful_bytes, key_error, .. } = block;
+    let AuditedBlock { number, damaged_bytes, doubtful_bytes, key_error, lacks_summary, .. } =
+        block;
+    if *lacks_summary {
+        let text = format!(
+            "the summary of the remote block {number}.blk is missing or corrupt; a server rebuilds it \
+             from remote storage"
+        );
+        findings.damage(&asset, text);
+    }
     if let Some(error) = key_error {
         findings.damage(asset, format!("{number}.key does not open: {error}"));
     } else if *damaged_bytes > 0 {

@@ -8,6 +8,7 @@ use crate::meta::assignments;
 use jetstream::backup::ConsumerBackup;
 use jetstream::shard::{DirectoryError, FileTotals, StreamFiles};
 use jetstream_api::config::{RetentionPolicy, StorageType, StreamConfig, StreamMeta};
+use jetstream_api::remote::{self, RemoteInfo};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::SharedDisk;
 use jetstream_store::error::StoreResult;
@@ -111,6 +112,20 @@ impl<'a> InspectedStream<'a> {
     /// dropped.
     pub fn store(&mut self) -> &mut dyn Store {
         self.stream.store().free().expect("an inspection has no jobs")
+    }
+
+    /// The blocks of this replica that are in remote storage, if there are any.
+    pub fn remote(&self) -> Option<RemoteInfo> {
+        self.stream.remote().filter(|remote| remote.blocks > 0)
+    }
+
+    /// Whether the stream's files or its assignment keep a Go server from opening it, because it may
+    /// have remote blocks.
+    ///
+    /// # Errors
+    /// The stream's directory cannot be read.
+    pub fn is_marked(&self) -> io::Result<bool> {
+        Ok(remote::is_marked(self.config()) || self.files.remote_blocks()?.is_some())
     }
 
     /// The messages for a backup.

@@ -409,6 +409,7 @@ fn check_assets(survey: &Survey, options: &Options, flows: &[Flow], notes: &mut 
         check_asset(name, stream.config.as_ref().map(|it| &it.metadata), STREAM_KEYS, notes);
         if let Ok(config) = &stream.config {
             streams::check_reads(name, config, options, notes);
+            streams::check_remote(name, config, stream.remote_blocks, options, notes);
             for problem in jetstream_api::stream::config::unusable_transforms(config) {
                 notes.add(NoteKind::Problem, "", &format!("in {name}, {problem}"));
             }

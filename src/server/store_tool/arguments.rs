@@ -38,7 +38,7 @@ pub(super) struct StoreArguments {
     /// The server's store_dir, or the directory `jetstream` in it
     #[arg(required_unless_present = "config")]
     pub dir: Option<PathBuf>,
-    /// Take the directory and its keys from the server's configuration
+    /// Take the directory, its keys and its remote storage from the server's configuration
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<String>,
     /// Decrypt with the key in FILE

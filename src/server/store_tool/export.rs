@@ -11,13 +11,15 @@ use jetstream::backup::{BackupWriter, ConsumerBackup};
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_disk::{Disk, Durability, FileName, OpenMode, RealDisk};
 use jetstream_store::Store;
-use jetstream_store::error::StoreResult;
+use jetstream_store::error::{RemoteError, StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
 use jetstream_store::frozen::FrozenMessages;
 use jetstream_store::message::StoredMessage;
 use jetstream_util::time::Now;
 use serde_json::json;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 const ARCHIVE: &str = "stream.arc.s2";
 /// This file is written last, so that an interrupted export does not look like a complete backup.
@@ -44,9 +46,16 @@ pub(super) fn export(
         cut(stream.store(), last, Now::from_wall(now))?;
         let consumers = stream.consumers(findings);
         let dir = target(&wanted.output, stream.place());
+        let written = write_backup(stream, consumers.clone(), &dir, session);
+        if let (Err(Error::Unreadable(_)), Some(remote)) = (&written, stream.remote()) {
+            // The verification has read no object, so that sound ones are downloaded only once.
+            find_losses(stream.store(), remote.last_seq.into())?;
+            write_backup(stream, consumers.clone(), &dir, session)?;
+        } else {
+            written?;
+        }
         let mut row = stream_row(stream, consumers.len());
         row["backup"] = json!(dir.to_string_lossy());
-        write_backup(stream, consumers, &dir, session)?;
         rows.push(row);
 
         let max_age = stream.config().max_age;
@@ -101,6 +110,17 @@ fn cut(store: &mut dyn Store, last: StreamSequence, now: Now) -> StoreResult<()>
     store.compact(last.next()).map(drop)
 }
 
+/// Reads the messages up to `last`, which makes the store give up those that are damaged.
+fn find_losses(store: &mut dyn Store, last: StreamSequence) -> StoreResult<()> {
+    let mut next = StreamSequence::ZERO;
+    while next <= last
+        && let Some(message) = store.load_next(&SubjectFilter::All, next)?.found()
+    {
+        next = message.sequence().next();
+    }
+    Ok(())
+}
+
 fn write_backup(
     stream: &mut InspectedStream<'_>,
     mut consumers: Vec<ConsumerBackup>,
@@ -122,7 +142,9 @@ fn write_backup(
     bar.set_message("writing");
     bar.set_position(0);
     bar.set_length(state.messages);
-    frozen.messages = Box::new(CountedMessages { messages: frozen.messages, bar });
+    let outage = Arc::new(OnceLock::new());
+    frozen.messages =
+        Box::new(CountedMessages { messages: frozen.messages, bar, outage: outage.clone() });
     let mut archive =
         BackupWriter::new(frozen, consumers, stream.created(), session.inspector().now())
             .with_import_records(&stream.place().account, stream.config());
@@ -132,7 +154,11 @@ fn write_backup(
     let file = RealDisk.open(&dir.join(ARCHIVE), OpenMode::CreateTruncate).map_err(failed)?;
     let mut buffer = vec![0; WRITE_BYTES];
     let mut offset = 0;
-    while let len @ 1.. = archive.read(&mut buffer).map_err(|it| Error::Unreadable(it.into()))? {
+    let unreadable = |error: io::Error| match outage.get() {
+        Some(cause) => Error::Remote(cause.clone()),
+        None => Error::Unreadable(error.into()),
+    };
+    while let len @ 1.. = archive.read(&mut buffer).map_err(unreadable)? {
         file.write_at(&buffer[..len], offset).map_err(failed)?;
         offset += len as u64;
     }
@@ -150,11 +176,17 @@ fn write_backup(
 struct CountedMessages {
     messages: Box<dyn FrozenMessages>,
     bar: ProgressBar,
+    /// Why remote storage has failed. The archive passes on only the text of an error.
+    outage: Arc<OnceLock<RemoteError>>,
 }
 
 impl FrozenMessages for CountedMessages {
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>> {
         self.bar.inc(1);
-        self.messages.next_message()
+        let next = self.messages.next_message();
+        if let Err(StoreError::Remote(error)) = &next {
+            self.outage.get_or_init(|| error.clone());
+        }
+        next
     }
 }

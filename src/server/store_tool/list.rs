@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> Value {
     let place = stream.place();
     let state = stream.store().fast_state();
-    json!({
+    let mut row = json!({
         "account": place.account,
         "stream": place.name,
         "orphan": place.orphan(),
@@ -24,7 +24,13 @@ pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> 
         "first_time": state.first_time,
         "last_seq": state.last_seq,
         "last_time": state.last_time,
-    })
+    });
+    if let Some(remote) = stream.remote() {
+        row["remote_blocks"] = json!(remote.blocks);
+        row["remote_bytes"] = json!(remote.bytes);
+        row["remote_last_seq"] = json!(remote.last_seq);
+    }
+    row
 }
 
 pub(super) fn list(session: &OpenDirectory<'_>, report: &mut Report) -> Result<(), Error> {
@@ -54,7 +60,8 @@ pub(super) fn list(session: &OpenDirectory<'_>, report: &mut Report) -> Result<(
 
     let accounts = streams.chunk_by(|a, b| a["account"] == b["account"]).map(account_row).collect();
     report.add("accounts", "account streams consumers messages live_bytes disk_bytes", accounts);
-    let columns = "account stream messages first_seq last_seq live_bytes disk_bytes log orphan";
+    let columns = "account stream messages first_seq last_seq live_bytes disk_bytes remote_bytes \
+                   log orphan";
     report.add("streams", columns, streams);
     let columns = "account stream consumer delivered ack_floor ack_pending log orphan";
     report.add("consumers", columns, consumers);
@@ -80,6 +87,11 @@ pub(super) fn verify(session: &OpenDirectory<'_>, report: &mut Report) -> Result
     session.each_stream(Depth::Verify, findings, |stream, findings| {
         let consumers = stream.consumers(findings).len();
         streams.push(stream_row(stream, consumers));
+        if stream.remote().is_some() {
+            let text =
+                "the stubs and summaries of its remote blocks were checked, but not their objects";
+            findings.note(stream.place(), text);
+        }
         replayed.extend(stream.logs().into_iter().map(str::to_owned));
         Ok(())
     })?;
@@ -103,7 +115,9 @@ pub(super) fn verify(session: &OpenDirectory<'_>, report: &mut Report) -> Result
         let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         json!({"not_checked": name, "files": paths.len(), "reason": reason, "paths": paths})
     });
-    report.add("streams", "account stream consumers messages first_seq last_seq orphan", streams);
+    let columns = "account stream consumers messages first_seq last_seq remote_blocks remote_bytes \
+                   remote_last_seq orphan";
+    report.add("streams", columns, streams);
     report.add("unchecked", "not_checked files reason", unchecked.collect());
     Ok(())
 }

@@ -10,7 +10,7 @@ mod session;
 
 use arguments::{Arguments, Command};
 use clap::Parser;
-use jetstream_store::error::StoreError;
+use jetstream_store::error::{RemoteError, StoreError};
 use report::Report;
 use session::OpenDirectory;
 use std::ffi::OsString;
@@ -35,11 +35,17 @@ enum Error {
     /// with the next one.
     #[error("{0}")]
     Unreadable(#[from] cluster::inspect::Failure),
+    /// Remote storage cannot be reached. Nothing is damaged, and the command fails.
+    #[error("{0}")]
+    Remote(RemoteError),
 }
 
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Error {
-        Error::Unreadable(error.into())
+        match error {
+            StoreError::Remote(error) => Error::Remote(error),
+            error => Error::Unreadable(error.into()),
+        }
     }
 }
 
@@ -62,7 +68,8 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn execute(command: &Command) -> Result<ExitCode, Error> {
     let mut out = BufWriter::new(io::stdout().lock());
     let mut report = Report::default();
-    let session = OpenDirectory::open(command.source(), report.findings())?;
+    let reads_messages = matches!(command, Command::Dump(_) | Command::Export(_));
+    let session = OpenDirectory::open(command.source(), reads_messages, report.findings())?;
     let done = match command {
         Command::List(_) => list::list(&session, &mut report),
         Command::Verify(_) => list::verify(&session, &mut report),

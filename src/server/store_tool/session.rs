@@ -6,6 +6,7 @@ use crate::server::tpm;
 use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use jetstream_disk::STORE_DIR_NAME;
+use jetstream_store::error::{RemoteError, StoreError};
 use jetstream_util::text::printable;
 use nats_base::config::Secret;
 use nats_base::config::environment::ProcessEnvironment;
@@ -13,11 +14,14 @@ use nats_base::config::options::Options;
 use nats_base::files;
 use nats_base::jwt::VerifiedClaims;
 use nats_services::jetstream::inspection::{check_unused, inspect, store_dir};
+use nats_services::jetstream::remote;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const BAR: &str = "{spinner} {prefix} {msg} {wide_bar} {percent}% {elapsed}";
+const NO_REMOTE_STORAGE: &str = "that needs its blocks in remote storage, which `dump` and `export` \
+                                 read if -c names a configuration with `remote_storage`";
 
 /// How much of a stream is read when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,8 +44,10 @@ pub(super) struct OpenDirectory<'a> {
 }
 
 impl<'a> OpenDirectory<'a> {
+    /// Only a command that `reads_messages` uses the configuration's remote storage.
     pub(super) fn open(
         source: &'a StoreArguments,
+        reads_messages: bool,
         findings: &mut Findings,
     ) -> Result<OpenDirectory<'a>, Error> {
         let options = options(source)?;
@@ -56,7 +62,12 @@ impl<'a> OpenDirectory<'a> {
 
         let entries = if source.committed { Entries::Committed } else { Entries::All };
         let inspector = inspect(&dir, &options, entries, findings);
-        let inspector = inspector.map_err(|error| refused(&dir, error))?;
+        let mut inspector = inspector.map_err(|error| refused(&dir, error))?;
+        if reads_messages && let Some(storage) = &options.jetstream.remote_storage {
+            // A failed read reports its cause itself.
+            let opened = remote::open(storage, &dir, |_| {});
+            inspector.read_remote_from(opened.map_err(|error| Error::Refused(error.to_string()))?);
+        }
         let is_empty = inspector.streams().next().is_none() && inspector.logs().next().is_none();
         if is_empty && !dir.ends_with(STORE_DIR_NAME) {
             return Err(refused(&dir, "it is no store directory"));
@@ -120,14 +131,33 @@ impl<'a> OpenDirectory<'a> {
             progress(0, 1);
 
             let opened = InspectedStream::open(&self.inspector, place, verify, findings);
+            if let Err(error) = &opened
+                && let Some(StoreError::Remote(error)) = error.downcast_ref()
+            {
+                return Err(Error::Refused(format!(
+                    "{place} cannot be opened: {}",
+                    self.cause(error)
+                )));
+            }
             let Some(mut stream) = findings.ok(place, opened).flatten() else { continue };
             match visit(&mut stream, findings) {
                 Err(Error::Unreadable(error)) => findings.damage(place, error),
+                Err(Error::Remote(error)) => {
+                    return Err(Error::Refused(format!(
+                        "{place} cannot be read: {}",
+                        self.cause(&error)
+                    )));
+                }
                 visited => visited?,
             }
             stream.close(findings);
         }
         Ok(())
+    }
+
+    /// Explains why a remote block cannot be read.
+    fn cause(&self, error: &RemoteError) -> String {
+        if self.inspector.reads_remote() { error.to_string() } else { NO_REMOTE_STORAGE.to_owned() }
     }
 
     /// Fails if a server has started on the directory in the meantime. The tool does not prevent

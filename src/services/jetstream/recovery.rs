@@ -21,7 +21,7 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// The directory is missing, in use or not writable, the key is wrong, anything is damaged, or a Go
-/// server would skip held messages, rewind a consumer or undo a purge.
+/// server would skip held messages, rewind a consumer, undo a purge or keep a stream offline.
 pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), StartError> {
     settings::check(options)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
@@ -51,7 +51,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     }
 
     let unmerged = merge_consumer_logs(&dir, options, report).map_err(|error| failed(&error))?;
-    let Verification { findings, skipping, reopened, ahead, unpurged } =
+    let Verification { findings, marked, skipping, reopened, ahead, unpurged } =
         verify_streams(&dir, options, report).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
     if findings.damages().next().is_some() {
@@ -64,6 +64,15 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     if !unmerged.is_empty() {
         let errors = unmerged.join("; ");
         return Err(failed(&format!("a Go server would miss changes of consumers: {errors}")));
+    }
+
+    if !marked.is_empty() {
+        return Err(StartError(format!(
+            "{dir:?} is recovered, but a Go server would keep the streams {} offline, which use remote \
+             storage; run this server, set their metadata `remote_after=never`, and wait until \
+             `--migrate` says that the recall has finished",
+            marked.join(", ")
+        )));
     }
 
     if !skipping.is_empty() {
@@ -136,6 +145,8 @@ fn merge_consumer_logs(
 /// The result of [`verify_streams`].
 struct Verification {
     findings: Findings,
+    /// The streams that may have remote blocks, which a Go server does not open.
+    marked: Vec<String>,
     /// The consumers with held messages that a Go server would skip.
     skipping: Vec<String>,
     /// The consumers with requested redeliveries, which a Go server would drop.
@@ -154,6 +165,7 @@ fn verify_streams(
     options: &Options,
     report: &mut Vec<String>,
 ) -> io::Result<Verification> {
+    let mut marked = Vec::new();
     let mut skipping = Vec::new();
     let mut reopened = Vec::new();
     let mut ahead = Vec::new();
@@ -174,6 +186,9 @@ fn verify_streams(
                     ahead.push(format!("{place} > {}", consumer.name));
                 }
             }
+            if findings.ok(place, stream.is_marked()) == Some(true) {
+                marked.push(place.to_string());
+            }
             if stream.needs_purge_with_keep() {
                 unpurged.push(place.to_string());
             }
@@ -191,5 +206,5 @@ fn verify_streams(
     }
     inspector.report_absent(&options.server_name, |_| true, &mut findings);
     inspector.finish(&mut findings);
-    Ok(Verification { findings, skipping, reopened, ahead, unpurged })
+    Ok(Verification { findings, marked, skipping, reopened, ahead, unpurged })
 }

@@ -41,6 +41,9 @@ pub struct SurveyedStream {
     pub consumers: BTreeMap<String, Result<ConsumerConfig, DirectoryError>>,
     /// The number of requested redeliveries that are not acknowledged, by the name of their consumer.
     pub redeliveries: BTreeMap<String, usize>,
+    /// The number of this server's blocks in remote storage, if the stream's files keep a Go server
+    /// away.
+    pub remote_blocks: Option<u64>,
 }
 
 impl Survey {
@@ -84,7 +87,8 @@ impl Survey {
         let states = inspector.consumers(place, &files, &mut Findings::default()).into_iter();
         let counts = states.map(|it| (it.name, it.state.count_redelivered_on_request()));
         let redeliveries = counts.filter(|(_, count)| *count > 0).collect();
-        let stream = SurveyedStream { account, config, consumers, redeliveries };
+        let remote_blocks = self.findings.ok(place, files.remote_blocks()).flatten();
+        let stream = SurveyedStream { account, config, consumers, redeliveries, remote_blocks };
         self.streams.insert(place.to_string(), stream);
     }
 
@@ -101,6 +105,7 @@ impl Survey {
                     config: config(),
                     consumers: BTreeMap::new(),
                     redeliveries: BTreeMap::new(),
+                    remote_blocks: None,
                 });
             // Prefer the assignment's configuration. The stored one may be outdated or incomplete,
             // because a replica writes its configuration only with its next sync.

@@ -9,7 +9,8 @@ use crate::shard::{SavedTail, Settings};
 use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
 use jetstream_consumer::store::files::merge_log;
 use jetstream_consumer::store::state::ConsumerState;
-use jetstream_disk::{Disk, OverlayDisk, SharedDisk, remove_dir_if_exists};
+use jetstream_disk::{Disk, OverlayDisk, SharedDisk, SideFile, if_exists, remove_dir_if_exists};
+use jetstream_remote::Stub;
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::file::audit::BlockAudit;
@@ -90,6 +91,28 @@ impl StreamFiles {
         let found = self.files.find_stream(&self.account, &self.dir)?;
         let meta = StreamMeta { created: found.meta.created, config: repaired(found.meta.config) };
         Ok((meta, found.offline))
+    }
+
+    /// Counts the stubs of remote blocks. Returns `None` if the files keep no other server away, which
+    /// they do until a recall has finished.
+    ///
+    /// # Errors
+    /// The directory or a block file cannot be read.
+    pub fn remote_blocks(&self) -> io::Result<Option<u64>> {
+        let is_marked = self.disk.try_exists(&SideFile::Remote.path(&self.dir))?
+            || self.meta().is_ok_and(|(meta, _)| jetstream_api::remote::is_marked(&meta.config));
+        if !is_marked {
+            return Ok(None);
+        }
+
+        let msgs = self.dir.join("msgs");
+        let mut stubs = 0;
+        for file in self.disk.list_if_exists(&msgs)?.iter().filter(|it| it.name.ends_with(".blk")) {
+            // A running server may remove a block meanwhile.
+            let stub = if_exists(Stub::read(&*self.disk, &msgs.join(&file.name)))?;
+            stubs += u64::from(stub.flatten().is_some());
+        }
+        Ok(Some(stubs))
     }
 
     /// Recovers the store. Each call starts from the same files.

@@ -5,6 +5,7 @@ use super::{NoteKind, Notes};
 use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
 use jetstream_api::destination::Purpose;
 use jetstream_api::guarantees::Guarantees;
+use jetstream_api::remote::{self, RemoteAfter};
 use jetstream_api::stream::config::{MAX_SUBJECTS, check_lengths};
 use nats_base::config::options::Options;
 use sublist::subject::subjects_overlap;
@@ -72,6 +73,46 @@ pub(super) fn check_reads(name: &str, config: &StreamConfig, options: &Options, 
                     replicas, or the metadata `read_consistency=eventual`";
         notes.may_break(name, text);
     }
+}
+
+/// Says what a stream with remote storage needs before a rollback. `remote_blocks` is `None` if this
+/// server's files of the stream have no mark.
+pub(super) fn check_remote(
+    name: &str,
+    config: &StreamConfig,
+    remote_blocks: Option<u64>,
+    options: &Options,
+    notes: &mut Notes,
+) {
+    const OFFLINE: &str = "a Go server and version 0.4 keep";
+    let blocks = remote_blocks.unwrap_or(0);
+    if blocks > 0 && options.jetstream.remote_storage.is_none() {
+        let text =
+            format!("{name} has remote blocks, which cannot be read without `remote_storage`");
+        notes.add(NoteKind::Problem, "jetstream", &text);
+    }
+
+    let text = if remote::age(config).is_some() {
+        format!(
+            "{OFFLINE} {name} offline, because it uses remote storage (remote blocks of this server: \
+             {blocks}); recall them first with the metadata `remote_after=never`"
+        )
+    } else if remote_blocks.is_some() {
+        format!(
+            "{OFFLINE} {name} offline, because its recall has not finished (remote blocks of this \
+             server: {blocks}); keep this server running"
+        )
+    } else if remote::is_marked(config) {
+        format!(
+            "{OFFLINE} {name} offline, because its recall has not finished on all replicas; keep all \
+             servers running"
+        )
+    } else if RemoteAfter::of(config) == Some(RemoteAfter::Never) {
+        format!("the recall of {name} has finished, so a Go server opens it")
+    } else {
+        return;
+    };
+    notes.add(NoteKind::WayBack, "", &text);
 }
 
 fn check_mirror(name: &str, config: &StreamConfig, notes: &mut Notes) {

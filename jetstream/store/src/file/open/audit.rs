@@ -1,12 +1,15 @@
 //! Checks the block files of a store on the disk, before any recovery.
 //!
 //! A store reports only the live messages that it has lost. The audit finds other corruption:
-//! corrupt tombstones, corrupt dead records, and blocks that are missing without a trace.
+//! corrupt tombstones, corrupt dead records, and blocks that are missing without a trace. Of a
+//! remote block it checks the stub and the summary, and does not read the object.
 
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use crate::file::block::summary_file::{self, Part};
+use crate::file::block::{Block, Mark};
 use crate::file::directory::length_file::SavedSums;
 use crate::file::format::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use crate::file::format::files::{Paths, numbered, read_block};
@@ -14,8 +17,10 @@ use crate::file::format::index_db::IndexFile;
 use crate::file::format::length_sums::LengthCheck;
 use crate::file::format::record::{NamedHash, RecordKind};
 use crate::file::format::scan::{ScanItem, scan_verified};
+use crate::file::summary::Summary;
 use crate::file::write::meta::sum_text;
-use jetstream_disk::SharedDisk;
+use jetstream_disk::{SharedDisk, if_exists};
+use jetstream_remote::{RemoteDisk, Stub};
 
 /// A check of all block files of one store, in their order.
 pub struct BlockAudit {
@@ -32,6 +37,7 @@ pub struct BlockAudit {
 }
 
 /// The result of checking one block file.
+#[derive(Default)]
 pub struct AuditedBlock {
     /// The number in the file's name.
     pub number: u32,
@@ -45,6 +51,8 @@ pub struct AuditedBlock {
     /// The reason why the block's key file cannot be decrypted. In that case the block itself is
     /// not read.
     pub key_error: Option<EncryptionError>,
+    /// The block is remote, and its summary is missing or corrupt.
+    pub lacks_summary: bool,
 }
 
 /// The result of checking a file that is not a block.
@@ -113,8 +121,7 @@ impl BlockAudit {
     /// The block's file cannot be read.
     pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
         let Some(number) = self.left.next() else { return Ok(None) };
-        let mut block =
-            AuditedBlock { number, last: 0, damaged_bytes: 0, doubtful_bytes: 0, key_error: None };
+        let mut block = AuditedBlock { number, ..AuditedBlock::default() };
         let context = format!("{}:{number}", self.name);
         let key = match self.key(&self.paths.block_key(number), &context)? {
             Ok(key) => key,
@@ -126,11 +133,18 @@ impl BlockAudit {
         };
 
         let hash = NamedHash::for_block(&self.name, number);
+        let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
+        let mut gap_from = before_gap.map(|(_, last)| last + 1);
+        if let Some(stub) = Stub::read(&*self.disk, &self.paths.block(number))? {
+            let described = Block::new(number, hash, key, Mark::default());
+            self.check_remote(&stub, described, gap_from, &mut block)?;
+            self.previous = (block.last > 0).then_some((number, block.last));
+            return Ok(Some(block));
+        }
+
         let mut content = read_block(&*self.disk, &self.paths.block(number), key.as_ref(), &hash)?;
 
         let open_end = (self.left.len() == 0).then_some(content.data.len());
-        let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
-        let mut gap_from = before_gap.map(|(_, last)| last + 1);
         block.damaged_bytes = content.missing;
         if let Ok(LengthCheck::Restored(_)) | Err(_) =
             self.sums.of(number).restore(&mut content, &hash)
@@ -144,10 +158,7 @@ impl BlockAudit {
             ScanItem::Damage(range) => block.damaged_bytes += range.len() as u64,
             ScanItem::Record(_, record) if record.kind == RecordKind::Tombstone => {
                 gap_from.take_if(|from| *from <= record.seq);
-                let at = self.gaps.partition_point(|gap| *gap.end() < record.seq);
-                if self.gaps.get(at).is_some_and(|gap| gap.contains(&record.seq)) {
-                    self.gaps.remove(at);
-                }
+                self.explain_gap(record.seq);
             }
             ScanItem::Record(_, record) => {
                 if let Some(from) = gap_from.take().filter(|from| *from < record.seq) {
@@ -174,6 +185,65 @@ impl BlockAudit {
             self.gaps.retain(|gap| *gap.end() > index.last_seq);
         }
         Ok(self.gaps)
+    }
+
+    /// Checks the stub and the summary of a remote block. `gap_from` is the first sequence of any
+    /// missing blocks right before it.
+    fn check_remote(
+        &mut self,
+        stub: &Stub,
+        described: Block,
+        gap_from: Option<u64>,
+        block: &mut AuditedBlock,
+    ) -> io::Result<()> {
+        // A stub is readable while one of its two copies is intact.
+        let (file, intact) = (self.disk.read(&self.paths.block(block.number))?, stub.encode());
+        let differing = file.iter().zip(&intact).filter(|(found, wanted)| found != wanted).count();
+        block.damaged_bytes = (differing + file.len().abs_diff(intact.len())) as u64;
+
+        let summary = match if_exists(self.remote_summary(described)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            read => read?.flatten(),
+        };
+        let Some((summed, findings)) = summary.map(Summary::into_parts) else {
+            block.lacks_summary = true;
+            return Ok(());
+        };
+        block.last = summed.last().seq;
+        let first = summed.file().first_seq();
+        self.gaps.extend(gap_from.filter(|from| *from < first).map(|from| from..=first - 1));
+        findings.tombstones.iter().for_each(|tombstone| self.explain_gap(tombstone.seq));
+        Ok(())
+    }
+
+    /// Reads the summary of a remote block. Returns `None` unless its head, its table and the
+    /// directory of its index are intact, and it agrees with the stub.
+    fn remote_summary(&self, described: Block) -> io::Result<Option<Summary>> {
+        let (disk, number) = (&*self.disk, described.index());
+        let path = self.paths.summary(number);
+        let read = |part, block: &Block| -> io::Result<Option<Vec<u8>>> {
+            let packed = summary_file::read(disk, &path, part, block)?;
+            Ok(packed.and_then(|packed| summary_file::decompress(&packed)))
+        };
+        let head = read(Part::Head, &described)?;
+        let Some(summary) = head.and_then(|head| Summary::decode(&head, described)) else {
+            return Ok(None);
+        };
+
+        let stubs = RemoteDisk::new(self.disk.clone(), None, Default::default());
+        let table = read(Part::Table, summary.block())?;
+        let is_intact = table.is_some_and(|table| summary.decode_table(&table).is_some())
+            && summary_file::read_directory(disk, &path, summary.block())?.is_some()
+            && summary.describes(&stubs, &self.paths.block(number))?;
+        Ok(is_intact.then_some(summary))
+    }
+
+    /// Forgets the gap that has the sequence of a tombstone.
+    fn explain_gap(&mut self, seq: u64) {
+        let at = self.gaps.partition_point(|gap| *gap.end() < seq);
+        if self.gaps.get(at).is_some_and(|gap| gap.contains(&seq)) {
+            self.gaps.remove(at);
+        }
     }
 
     /// Returns whether the record that the index file names as the block's last is missing from the
