@@ -259,6 +259,15 @@ groups:
           description: "Correct the configuration, and reload it again."
           runbook: docs/runbook.md#reload_failed
 
+      - alert: NatsRemoteStorageFailing
+        expr: min without (account, stream_name) (gnatsd_problem_start_time_seconds{kind="remote_storage_failing"})
+        for: 1m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Remote storage is failing: {{ $labels.server_name }}"
+          description: "Fix the cause before the disk fills up. The server retries by itself."
+          runbook: docs/runbook.md#remote_storage_failing
+
       - alert: NatsAuditLinesDropped
         expr: gnatsd_problem_start_time_seconds{kind="audit_lines_dropped"}
         labels: { severity: warning, owner: operator }

@@ -36,6 +36,7 @@ mod policies;
 mod recorded;
 mod redelivery;
 mod reload;
+mod remote;
 mod status_page;
 mod store_tool;
 mod super_cluster;

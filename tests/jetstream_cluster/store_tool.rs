@@ -16,13 +16,13 @@ use support::harness::{
 };
 
 /// A server's store directory, and a working directory with its configuration.
-struct Store {
-    dir: PathBuf,
-    work: tempfile::TempDir,
+pub struct Store {
+    pub dir: PathBuf,
+    pub work: tempfile::TempDir,
 }
 
 impl Store {
-    fn of(cluster: &Cluster, n: usize) -> Store {
+    pub fn of(cluster: &Cluster, n: usize) -> Store {
         let work = tempfile::tempdir().expect("a directory");
         fs::write(work.path().join("server.conf"), cluster.config(n)).expect("written");
         Store { dir: cluster.nodes[n].store.path().join("jetstream"), work }
@@ -30,7 +30,7 @@ impl Store {
 
     /// Returns the standard output and error of a command that must end with `status`.
     #[track_caller]
-    fn output(&self, status: i32, arguments: &str) -> [String; 2] {
+    pub fn output(&self, status: i32, arguments: &str) -> [String; 2] {
         let mut command = Command::new(support::binary());
         command.arg("store").args(arguments.split(' ')).args(["-c", "server.conf"]);
         let output = command.current_dir(&self.work).output().expect("it runs");
@@ -40,7 +40,7 @@ impl Store {
 
     /// Returns the lines of JSON of a command, which must leave the directory as it is.
     #[track_caller]
-    fn run(&self, status: i32, arguments: &str) -> Vec<Value> {
+    pub fn run(&self, status: i32, arguments: &str) -> Vec<Value> {
         let before = tree(&self.dir);
         let [lines, _] = self.output(status, &format!("{arguments} --json"));
         assert!(tree(&self.dir) == before, "{arguments} has changed the directory");
@@ -48,17 +48,17 @@ impl Store {
     }
 
     #[track_caller]
-    fn report(&self, status: i32, arguments: &str) -> Value {
+    pub fn report(&self, status: i32, arguments: &str) -> Value {
         self.run(status, arguments).remove(0)
     }
 
     #[track_caller]
-    fn dumped(&self, arguments: &str) -> Vec<Value> {
+    pub fn dumped(&self, arguments: &str) -> Vec<Value> {
         self.run(0, &format!("dump {arguments}")).iter().map(|it| it["seq"].clone()).collect()
     }
 
     /// Restores an export of the stream `S` into a new server of each kind.
-    fn restore(&self, backup: &str, check: impl Fn(&mut Client)) {
+    pub fn restore(&self, backup: &str, check: impl Fn(&mut Client)) {
         let read = |name| fs::read(self.work.path().join(backup).join(name)).expect("exported");
         let mut request: Value = serde_json::from_slice(&read("backup.json")).expect("JSON");
         request["config"]["num_replicas"] = json!(1);
@@ -80,7 +80,7 @@ impl Store {
 }
 
 /// Returns the modification times of everything at and below `path`, and the contents of the files.
-fn tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+pub fn tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let modified = path.metadata().and_then(|it| it.modified()).expect("a time");
     if path.is_file() {
         return [(path.to_owned(), (modified, fs::read(path).expect("read")))].into();
@@ -89,7 +89,7 @@ fn tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     below.chain([(path.to_owned(), (modified, Vec::new()))]).collect()
 }
 
-fn plan_single(jetstream: &str) -> Cluster {
+pub fn plan_single(jetstream: &str) -> Cluster {
     let mut server = Cluster::plan(Layout { jetstream: jetstream.to_owned(), ..Layout::of(1) });
     server.nodes[0].is_clustered = false;
     server
@@ -128,7 +128,7 @@ fn assert_filled(client: &mut Client) {
 }
 
 #[track_caller]
-fn assert_any(rows: &Value, expected: Value) {
+pub fn assert_any(rows: &Value, expected: Value) {
     let mut all = rows.as_array().expect("rows").iter();
     assert!(all.any(|row| contains(row, &expected)), "{expected} in {rows:#}");
 }

@@ -672,6 +672,17 @@ def reload_failed(site, server):
 
 
 @drill()
+def remote_storage_failing(site, server):
+    bucket = site.directory / "bucket"
+    server.edit("shards: 2", f'shards: 2, remote_storage {{ url: "{bucket}" }}')
+    site.start()
+    server.create(metadata={"remote_after": "1s"})
+    assert "unavailable" in site.expect("remote_storage_failing", stream="S")["cause"]
+    bucket.mkdir()
+    site.follow("remote_storage_failing")
+
+
+@drill()
 def audit_lines_dropped(site, server):
     server.add('audit_log: "/dev/full"')
     site.start()

@@ -58,6 +58,8 @@ export interface StreamInfo {
   mirror_stopped?: boolean;
   sources?: Source[];
   disk_bytes?: Int;
+  /** What the answering replica has in remote storage. Absent unless the stream has `remote_after`. */
+  remote?: { blocks: Int; bytes: Int; last_seq: Int; error?: string };
   /** Absent if the stream and its server have the defaults. */
   guarantees?: { sync_interval: string; read_consistency: string; reason?: string };
 }

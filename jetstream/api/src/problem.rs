@@ -146,6 +146,9 @@ kinds! {
     /// The last reload of the configuration has failed.
     ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
         "Correct the configuration, and reload it again.";
+    /// A server cannot reach its remote storage, or a stream cannot move its blocks.
+    RemoteStorageFailing = "remote_storage_failing", Warning, Operator, 4, "Remote storage is failing",
+        "Fix the cause before the disk fills up. The server retries by itself.";
     /// The audit log has recently failed to write a line.
     AuditLinesDropped = "audit_lines_dropped", Warning, Operator, 0, "Audit log drops lines",
         "Make room on the disk of the audit log, or fix that disk.";

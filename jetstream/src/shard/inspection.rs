@@ -139,6 +139,12 @@ impl Inspection {
         for finding in entry.stream.findings(now) {
             self.add(finding);
         }
+        if let Some(error) = entry.stream.remote().and_then(|remote| remote.error) {
+            // The stream's info shows the same text, so the account's users may read it.
+            let cause = format!("Its blocks cannot be moved or read: {error}.");
+            let finding = Finding::new(Kind::RemoteStorageFailing, cause);
+            self.add(finding.of([&entry.account, &entry.name, ""]));
+        }
         self.consumers.extend(entry.consumers.ids());
         for (consumer, reason) in entry.consumers.offline() {
             self.add(unopened().of([&entry.account, &entry.name, consumer]).with_detail(reason));

@@ -8,6 +8,7 @@ use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
 use super::{ConsumerId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::remote::RemoteInfo;
 use jetstream_api::responses::ClusterInfo;
 use jetstream_api::types::StreamState;
 use jetstream_api::working_memory::WorkingMemoryReport;
@@ -150,6 +151,8 @@ pub struct StreamDetail {
     pub state: StreamState,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remote: Option<RemoteInfo>,
     /// The stream's consumers, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumer_detail: Vec<ConsumerInfo>,
@@ -488,6 +491,7 @@ impl StreamDetail {
             config: wanted.config.then_some(info.config),
             state,
             disk_bytes: info.disk_bytes,
+            remote: info.remote,
             consumer_detail: shown,
             direct_consumer_detail: if wanted.direct_consumers { direct } else { Vec::new() },
             mirror: info.mirror,

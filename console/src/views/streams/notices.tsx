@@ -30,11 +30,16 @@ export function StreamNotices({ stream, info }: { stream: string; info?: StreamI
   const own = (useProblems() ?? []).filter((it) => it.stream === stream);
   const shown = own.filter((it) => !it.consumer).map(verdictOf);
   const missing = own.filter((it) => it.kind === "messages_missed").map((it) => it.consumer);
+  // The servers list the problem only after some seconds.
+  const remoteError = info?.remote?.error;
   return (
     <>
       {info?.mirror_stopped && <VerdictNotice {...STOPPED} />}
       {info?.guarantees?.reason && (
         <VerdictNotice label="Reads may be stale" tone="warn" why={`The reason: ${info.guarantees.reason}`} />
+      )}
+      {remoteError && !own.some((it) => it.kind === "remote_storage_failing") && (
+        <VerdictNotice label="Remote storage is failing" tone="warn" why={`The reason: ${remoteError}`} />
       )}
       {shown.map((verdict) => (
         <VerdictNotice {...verdict} />

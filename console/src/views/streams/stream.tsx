@@ -68,7 +68,7 @@ export function Stream() {
   );
 }
 
-function Figures({ state, config, disk_bytes: disk, cluster }: StreamInfo) {
+function Figures({ state, config, disk_bytes: disk, remote, cluster }: StreamInfo) {
   return (
     <div class="tiles">
       <Usage title="Messages" used={state.messages} limit={config.max_msgs} show={count} />
@@ -76,6 +76,12 @@ function Figures({ state, config, disk_bytes: disk, cluster }: StreamInfo) {
       {disk !== undefined && (
         <Tile title="On disk" value={size(disk)}>
           {cluster?.replicas ? "on its leader, " : ""}as last measured
+        </Tile>
+      )}
+      {remote && (
+        <Tile title="In remote storage" value={size(remote.bytes)}>
+          blocks: {count(remote.blocks)}
+          {remote.blocks > 0 && `, up to sequence ${String(remote.last_seq)}`}
         </Tile>
       )}
       <Tile title="Last message" value={ago(state.last_ts)}>

@@ -6,6 +6,7 @@ use super::{MAX_ACCOUNTS, NANOS_PER_SECOND, Scrape, fields};
 use crate::monitor::jetstream::{free_disk, running};
 use crate::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
 use crate::server::ServerServices;
+use jetstream_remote::RemoteStats;
 use jetstream_store::memory_budget::MemoryReport;
 use nats_connections::mqtt::names::SESSIONS;
 use serde_json::Value;
@@ -13,6 +14,8 @@ use std::time::SystemTime;
 
 /// The default prefix of metric names.
 pub(super) const PREFIX: &str = "jetstream";
+/// The default prefix of the metrics of the server's remote storage.
+const REMOTE_PREFIX: &str = "nats";
 /// The maximum number of streams shown, ordered by account and name.
 pub(super) const MAX_STREAMS: usize = 1000;
 /// The maximum number of consumers shown, if they are requested.
@@ -38,6 +41,10 @@ const STREAM: [(&str, &str); 8] = [
     ("limit_bytes", "/config/max_bytes"),
     ("limit_messages", "/config/max_msgs"),
 ];
+
+/// Figures that only streams with `remote_after` have.
+const STREAM_REMOTE: [(&str, &str); 2] =
+    [("remote_blocks", "/remote/blocks"), ("remote_bytes", "/remote/bytes")];
 
 /// The exporter's names for the metrics of a consumer, and their JSON pointers.
 const CONSUMER: [(&str, &str); 8] = [
@@ -140,6 +147,9 @@ pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool
         families.gauge(PREFIX, "server_disk_free_bytes", &labelled(&own), bytes);
     }
     cache_memory(families, &handle.settings().memory_budget.report(), &own);
+    if let Some(remote) = &handle.settings().remote {
+        remote_storage(families, &remote.stats(), &own);
+    }
     if let Some(meta) = &meta {
         super::raft::all(families, &handle, meta, name, consumers);
     }
@@ -184,6 +194,28 @@ fn cache_memory(families: &mut Families, report: &MemoryReport, server: &Labels<
     }
 }
 
+fn remote_storage(families: &mut Families, stats: &RemoteStats, server: &Labels<'_>) {
+    let labels = labelled(server);
+    for (figure, value) in [
+        ("failing", u64::from(stats.problem.is_some())),
+        ("bytes", stats.bytes),
+        ("cache_bytes", stats.cached_bytes),
+    ] {
+        families.gauge(REMOTE_PREFIX, &format!("jetstream_remote_{figure}"), &labels, value);
+    }
+    for (figure, value) in [
+        ("uploads", stats.uploads),
+        ("uploaded_bytes", stats.uploaded_bytes),
+        ("downloads", stats.downloads),
+        ("downloaded_bytes", stats.downloaded_bytes),
+        ("deletions", stats.deletions),
+        ("failures", stats.failures),
+        ("damaged_objects", stats.damaged_objects),
+    ] {
+        families.counter(REMOTE_PREFIX, &format!("jetstream_remote_{figure}"), &labels, value);
+    }
+}
+
 fn working_memory(families: &mut Families, report: &Value, account: &Labels<'_>) {
     let limit = number(report, "/limit");
     families.gauge(PREFIX, "account_working_memory_limit_bytes", &labelled(account), limit);
@@ -215,6 +247,11 @@ fn stream(
     }
     if let Some(bytes) = detail.get("disk_bytes") {
         families.gauge(PREFIX, "stream_disk_bytes", &shown, bytes.clone());
+    }
+    for (figure, pointer) in STREAM_REMOTE {
+        if let Some(value) = field(detail, pointer) {
+            families.gauge(PREFIX, &format!("stream_{figure}"), &shown, value.clone());
+        }
     }
     if text(detail, "/name") == SESSIONS {
         families.gauge(PREFIX, "mqtt_sessions_stored", &shown, number(detail, "/state/messages"));

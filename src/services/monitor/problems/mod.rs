@@ -77,7 +77,7 @@ impl Problem {
             | Kind::AuditIncomplete
             | Kind::SenderUnverified
             | Kind::PoliciesDiffer => true,
-            Kind::ReplicaDiffers | Kind::StoreFailed => false,
+            Kind::ReplicaDiffers | Kind::StoreFailed | Kind::RemoteStorageFailing => false,
             // All remaining servers report their missing route to the same dead server, and these
             // reports are one problem.
             Kind::LinkDown if item.starts_with("route ") => true,

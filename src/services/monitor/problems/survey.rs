@@ -51,6 +51,11 @@ impl Survey {
             survey.findings.push(failed("It needs a restart after a disk error."));
         }
 
+        if let Some(error) = handle.settings().remote.as_ref().and_then(|remote| remote.problem()) {
+            let cause = format!("Requests to its remote storage fail: {error}.");
+            survey.findings.push(Finding::new(Kind::RemoteStorageFailing, cause));
+        }
+
         if handle.has_refused_extension()
             && server.core().options().shares_system_account_with_hub()
         {
