@@ -82,20 +82,29 @@ pub(super) fn check(
 
 /// Checks that all `members` of the meta group know remote blocks. A server that does not know them
 /// cannot run the stream, and as the meta leader it would neither serve the stream nor place it
-/// correctly. A server that has not reported its version passes, because the mark keeps it away.
+/// correctly. An offline server of unknown version passes, because the mark keeps it away.
 ///
 /// # Errors
-/// `10052` with the name of a Go server, or of a server of version 0.4.
+/// `10052` with the name of a Go server, or of a server of version 0.4. `10005` with the name of a
+/// server that has just connected, for which the request may wait.
 pub(super) fn check_remote_versions(members: &[PeerId], nodes: &Nodes) -> Result<(), ApiError> {
-    let mut known = members.iter().filter_map(|peer| nodes.get(*peer));
-    let Some(node) = known.find(|node| node.implementation.is_before(REMOTE_PROTOCOL)) else {
-        return Ok(());
-    };
-    let program = if node.is_go() { "is a Go server" } else { "runs an earlier version" };
-    Err(ErrorKind::StreamInvalidConfig.with(format!(
-        "metadata {REMOTE_AFTER} needs version 0.5 on all JetStream servers, and {} {program}",
-        node.name
-    )))
+    for node in members.iter().filter_map(|peer| nodes.get(*peer)) {
+        let (kind, reason) = match node.implementation {
+            Implementation::Go => (ErrorKind::StreamInvalidConfig, "is a Go server"),
+            Implementation::Ours(..REMOTE_PROTOCOL) => {
+                (ErrorKind::StreamInvalidConfig, "runs an earlier version")
+            }
+            Implementation::Unknown if node.online => {
+                (ErrorKind::ClusterNoPeers, "has not reported its version")
+            }
+            Implementation::Unknown | Implementation::Ours(_) => continue,
+        };
+        return Err(kind.with(format!(
+            "metadata {REMOTE_AFTER} needs version 0.5 on all JetStream servers, and {} {reason}",
+            node.name
+        )));
+    }
+    Ok(())
 }
 
 /// Checks that each server has `remote_storage` that has a replica of `group`, will get one, or

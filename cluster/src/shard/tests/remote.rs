@@ -4,6 +4,7 @@ use super::operator::assert_refused;
 use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
 use crate::meta::assignment::ProposedConfig;
+use crate::meta::nodes::{Implementation, Node, peer_id};
 use crate::meta::op::Op;
 use crate::shard::meta::evacuation_room::size_in;
 use cluster_replication::settings::Settings;
@@ -138,6 +139,18 @@ fn remote_after_is_refused_beside_a_go_server_or_an_earlier_version() {
         assert!(!site.is_marked("S"));
         assert_refused(&site.try_update("S", after("2h")), 10052, text);
     }
+}
+
+#[test]
+fn remote_after_is_refused_while_a_connected_server_has_not_reported_its_version() {
+    let mut site = Site::new(3, &[0, 1, 2]);
+    site.inside_meta(0, |shard, _| {
+        let nodes = &mut shard.services.facts.nodes;
+        let known = nodes.get(peer_id("s2")).expect("a server").clone();
+        nodes.insert(Node { implementation: Implementation::Unknown, ..known });
+    });
+    let refusal = site.try_stream(remote_stream("T", 1));
+    assert_refused(&refusal, 10005, "s2 has not reported its version");
 }
 
 #[test]
