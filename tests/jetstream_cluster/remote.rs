@@ -185,23 +185,26 @@ fn store_commands_report_damage_to_a_stub_a_summary_and_an_object() {
 
 #[test]
 fn an_outage_is_a_problem_and_a_metric_but_fails_no_probe() {
-    let site = Site::start(1, "");
-    let server = &site.servers[0];
-    let metric = |name: &str| {
+    let mut site = Site::start(1, "");
+    let metric = |server: &Server, name: &str| {
         let metrics = server.monitor_text("/metrics");
         let line = metrics.lines().find(|it| it.starts_with(&format!("{name}{{"))).expect(name);
         line.rsplit(' ').next().and_then(|it| it.parse::<u64>().ok()).expect("a number")
     };
+    let server = &site.servers[0];
     let remote_bytes = site.detail(0)["remote"]["bytes"].as_u64().expect("a size");
-    assert_eq!(metric("jetstream_stream_remote_bytes"), remote_bytes);
-    assert_eq!(metric("nats_jetstream_remote_uploaded_bytes_total"), remote_bytes);
-    assert_eq!(metric("nats_jetstream_remote_failing"), 0);
+    assert_eq!(metric(server, "jetstream_stream_remote_bytes"), remote_bytes);
+    assert_eq!(metric(server, "nats_jetstream_remote_uploaded_bytes_total"), remote_bytes);
+    assert_eq!(metric(server, "nats_jetstream_remote_failing"), 0);
     eventually("the size of the stubs", || {
         let measured = site.detail(0)["disk_bytes"].as_u64();
         measured.filter(|it| *it < remote_bytes / 3).ok_or(format!("{measured:?}"))
     });
 
+    // The restart empties the caches.
     site.take_bucket_down();
+    site.servers.restart(0);
+    let server = &site.servers[0];
     let mut client = site.servers.client(0);
     assert_ne!(error_code(&client.api("STREAM.MSG.GET.S", json!({ "seq": 1 }))), 0);
     for stream in [Value::Null, json!("S")] {
@@ -213,7 +216,7 @@ fn an_outage_is_a_problem_and_a_metric_but_fails_no_probe() {
             if rows.any(is_it) { Ok(()) } else { Err(page.to_string()) }
         });
     }
-    assert_eq!(metric("nats_jetstream_remote_failing"), 1);
+    assert_eq!(metric(server, "nats_jetstream_remote_failing"), 1);
     assert_contains(&server.monitor("/healthz"), json!({ "status": "ok" }));
 }
 
@@ -231,7 +234,8 @@ fn a_single_server_is_ready_for_a_go_server_only_after_the_recall() {
         site.launch_other(0, &program);
         let mut client = site.servers.client(0);
         assert_ne!(error_code(&client.api("STREAM.INFO.S", Value::Null)), 0);
-        assert_ne!(error_code(&client.api("STREAM.CREATE.S", config(1, "1s"))), 0);
+        // A Go server confirms an equal declaration, and still keeps the stream offline.
+        client.api("STREAM.CREATE.S", config(1, "1s"));
         assert_ne!(error_code(&client.api("STREAM.UPDATE.S", config(1, "never"))), 0);
         site.servers.stop(0);
         assert!(tree(&site.stream_dir(0)) == files, "{program:?} has changed the stream");
@@ -267,7 +271,12 @@ fn a_cluster_is_ready_for_a_go_server_only_after_all_replicas_have_recalled() {
         let other = json!({ "name": "T", "metadata": { "remote_after": "1s" } });
         eventually("a refusal that names the server", || {
             let refusal = client.api("STREAM.CREATE.T", other.clone()).to_string();
-            if refusal.contains("needs version 0.5") { Ok(()) } else { Err(refusal) }
+            if refusal.contains("needs version 0.5") {
+                return Ok(());
+            }
+            // The meta leader may not have noticed the new process yet.
+            client.api("STREAM.DELETE.T", Value::Null);
+            Err(refusal)
         });
         client.create_stream(config(3, "1s"));
         site.servers.move_meta_leader_to(2);
