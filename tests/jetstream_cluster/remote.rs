@@ -194,8 +194,8 @@ fn an_outage_is_a_problem_and_a_metric_but_fails_no_probe() {
     let server = &site.servers[0];
     let remote_bytes = site.detail(0)["remote"]["bytes"].as_u64().expect("a size");
     assert_eq!(metric(server, "jetstream_stream_remote_bytes"), remote_bytes);
-    assert_eq!(metric(server, "nats_jetstream_remote_uploaded_bytes_total"), remote_bytes);
-    assert_eq!(metric(server, "nats_jetstream_remote_failing"), 0);
+    assert_eq!(metric(server, "jetstream_remote_uploaded_bytes_total"), remote_bytes);
+    assert_eq!(metric(server, "jetstream_remote_failing"), 0);
     eventually("the size of the stubs", || {
         let measured = site.detail(0)["disk_bytes"].as_u64();
         measured.filter(|it| *it < remote_bytes / 3).ok_or(format!("{measured:?}"))
@@ -216,7 +216,7 @@ fn an_outage_is_a_problem_and_a_metric_but_fails_no_probe() {
             if rows.any(is_it) { Ok(()) } else { Err(page.to_string()) }
         });
     }
-    assert_eq!(metric(server, "nats_jetstream_remote_failing"), 1);
+    assert_eq!(metric(server, "jetstream_remote_failing"), 1);
     assert_contains(&server.monitor("/healthz"), json!({ "status": "ok" }));
 }
 

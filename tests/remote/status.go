@@ -23,7 +23,7 @@ const (
 	slowestTransfer = 4 * megabyte
 )
 
-var failingMetric = regexp.MustCompile(`(?m)^nats_jetstream_remote_failing(?:\{.*\})? (\S+)$`)
+var failingMetric = regexp.MustCompile(`(?m)^jetstream_remote_failing(?:\{.*\})? (\S+)$`)
 
 func localSettings(maxFileStore size) string {
 	return fmt.Sprintf("max_file_store: %d", maxFileStore)
@@ -123,11 +123,11 @@ func (s *server) checkAlarms(isFailing bool) error {
 	}
 	metric := failingMetric.FindSubmatch(metrics)
 	if metric == nil {
-		return errors.New("/metrics lacks nats_jetstream_remote_failing")
+		return errors.New("/metrics lacks jetstream_remote_failing")
 	}
 	isListed := strings.Contains(string(problems), `"remote_storage_failing"`)
 	if (string(metric[1]) == "1") != isFailing || isListed != isFailing {
-		return fmt.Errorf("nats_jetstream_remote_failing is %s, and whether /statusz lists the problem is %t", metric[1], isListed)
+		return fmt.Errorf("jetstream_remote_failing is %s, and whether /statusz lists the problem is %t", metric[1], isListed)
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ const IN_BLOCKS: &str = "\
     allowed_accounts allowed_clockskew allowed_connection_types api_timeout auth_callout \
     auth_hook auth_users authentication authorization authorization_header \
     batch ca_certs_match ca_file ca_timeout \
-    cache_ttl_when_next_update_unset cert_file cert_match cert_match_by \
+    cache cache_ttl_when_next_update_unset cert_file cert_match cert_match_by \
     cert_match_skip_invalid cert_store certificates certs cipher cipher_suites clients \
     cluster cluster_advertise cluster_traffic compress compression connect_backoff \
     connect_retries connection_rate_limit connection_types console consumer_auto_cleanup \

@@ -81,7 +81,10 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     let of_disk = || {
         // Data that is already stored counts as free space. Otherwise the limit would shrink with
         // each restart.
-        let room = |free: i64| free.saturating_add(stored_bytes(&store_dir));
+        let cache = o.remote_storage.as_ref().map_or(0, |remote| remote.cache_bytes);
+        let room = |free: i64| {
+            free.saturating_add(stored_bytes(&store_dir)).saturating_sub_unsigned(cache).max(0)
+        };
         free_disk(&store_dir).map_or(FALLBACK_STORE, |free| three_quarters(room(free)))
     };
     let max_store = o.store_limit().unwrap_or_else(of_disk);

@@ -19,13 +19,14 @@ const fn block(heading: &'static str, source: &'static str, template: &'static s
 }
 
 #[rustfmt::skip]
-pub static BLOCKS: [Block; 47] = [
+pub static BLOCKS: [Block; 48] = [
     block("Top level", "top", "accounts { A {} } @"),
     block("jetstream", "jetstream", "jetstream { @ }"),
     block("jetstream.limits", "jetstream", "jetstream { limits { @ } }"),
     block("jetstream.limits.batch", "jetstream", "jetstream { limits { batch { @ } } }"),
     block("jetstream.policies", "policies", "jetstream { policies: [{ @ }] }"),
     block("jetstream.declared", "policies", "jetstream { declared: [{ file: <stream 1> @ }] }"),
+    block("jetstream.remote_storage", "remote_storage", "jetstream { remote_storage { url: /archive @ } }"),
     block("jetstream.tpm", "jetstream", "jetstream { tpm { @ } }"),
     block("tls", "tls/parse", "tls { @ }"),
     block("tls.certs", "tls/parse", "tls { certs: [{ cert_file: <cert 1>, key_file: <key 1> @ }] }"),
@@ -71,8 +72,9 @@ pub static BLOCKS: [Block; 47] = [
 
 /// Heading, key and template of the keys that do not fit into their block's template.
 #[rustfmt::skip]
-const OWN_TEMPLATES: [(&str, &str, &str); 11] = [
+const OWN_TEMPLATES: [(&str, &str, &str); 12] = [
     ("Top level", "accounts", "@"),
+    ("jetstream.remote_storage", "url", "jetstream { remote_storage { @ } }"),
     ("A user", "user", "authorization { users: [{ @ }] }"),
     ("tls", "verify_cert_and_check_known_urls", "cluster { port: 6222, tls { @ } }"),
     ("A user", "nkey", "authorization { users: [{ @ }] }"),
@@ -88,7 +90,7 @@ const OWN_TEMPLATES: [(&str, &str, &str); 11] = [
 /// Heading, key and value of the keys that do not take just any value of their type. An empty
 /// heading matches all. `#` becomes 1 in one sample and 2 in the other.
 #[rustfmt::skip]
-const OWN_VALUES: [(&str, &str, &str); 56] = [
+const OWN_VALUES: [(&str, &str, &str); 60] = [
     ("Top level", "accounts", "{ A# {} }"),
     ("Top level", "feature_flags", "{ flag#: true }"),
     ("Top level", "http_gateway", "{ port: 8080, no_tls: true }"),
@@ -99,6 +101,10 @@ const OWN_VALUES: [(&str, &str, &str); 56] = [
     ("Top level", "trusted_keys", "[<operator #>]"),
     ("jetstream", "policies", "[{ stream: s# }]"),
     ("jetstream", "declared", "[{ file: <stream #> }]"),
+    ("jetstream", "remote_storage", "{ url: /archive# }"),
+    ("jetstream.remote_storage", "url", "/archive#"),
+    ("jetstream.remote_storage", "cache", "#GB"),
+    ("jetstream.remote_storage", "accounts", "{ A: #GB }"),
     ("jetstream.policies", "metadata", "{ sync_interval: '#s' }"),
     ("jetstream.declared", "file", "<stream #>"),
     ("tls", "ca_file", "<cert #>"),

@@ -682,7 +682,7 @@ impl ShardContext<'_> {
             storage: config.storage,
             // The stream may also use its own reservation.
             room: unreserved.saturating_add(
-                u64::try_from(jetstream_api::remote::reserved_bytes(&config)).unwrap_or(0),
+                u64::try_from(jetstream_api::remote::reserved_bytes(config)).unwrap_or(0),
             ),
             free_memory,
             claim: Claim::new(self.catalog.usage.clone(), &usage, config),

@@ -44,12 +44,12 @@ use jetstream_consumer::store::files::ConsumerDirectory;
 use jetstream_consumer::{ConsumerInfo, UnservedRequest};
 use jetstream_store::limits::LARGE;
 use jetstream_stream::sourcing::StreamSourceInfo;
-use jetstream_stream::{DirectGet, InboundMessage, Origin, Stream, SubscriptionId};
+use jetstream_stream::{InboundMessage, Origin, Stream, SubscriptionId};
 use jetstream_util::clock::ClockStep;
 use notifications::Notifications;
 use readers::Readers;
+use slow_read::WaitingGets;
 use state_writes::StateWrites;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use store_jobs::Maintenance;
 use thin_vec::ThinVec;
@@ -81,12 +81,7 @@ pub struct StreamEntry {
     last_at_open: StreamSequence,
     /// Whether the last turn ended before all notifications and effects were handled.
     is_cut_short: bool,
-    /// The number of replies to direct gets that wait for a turn.
-    unfinished_gets: usize,
-    /// The unfinished gets whose receivers are backed up.
-    held_gets: VecDeque<DirectGet>,
-    /// Requests of the API that wait for a download from remote storage.
-    held_requests: VecDeque<remote::HeldRequest>,
+    gets: WaitingGets,
     /// The bytes that the stream has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
@@ -123,9 +118,7 @@ impl StreamEntry {
             tracer: Tracer::default(),
             burst: Burst::default(),
             is_cut_short: false,
-            unfinished_gets: 0,
-            held_gets: VecDeque::new(),
-            held_requests: VecDeque::new(),
+            gets: WaitingGets::default(),
             used_bytes: 0,
             consumer_directory: None,
             cluster: None,

@@ -31,22 +31,22 @@ impl StreamEntry {
         + 'static,
     ) -> HandlerResult {
         let pending = PendingRequest::new(request);
-        if self.held_requests.len() >= MAX_UNFINISHED || pending.bytes() > MAX_HELD_BYTES {
+        if self.gets.requests.len() >= MAX_UNFINISHED || pending.bytes() > MAX_HELD_BYTES {
             return Err(ErrorKind::StreamGeneral.with(StoreError::Remote(RemoteError::Fetching)));
         }
-        self.held_requests.push_back(HeldRequest(pending, Box::new(again)));
+        self.gets.requests.push_back(HeldRequest(pending, Box::new(again)));
         arm_retry(self.id, cx);
         Ok(None)
     }
 
     /// Serves the requests that have waited longest for their downloads.
     pub(super) fn retry_requests(&mut self, cx: &mut ShardContext<'_>) {
-        for _ in 0..self.held_requests.len().min(MAX_RETRIED) {
-            let Some(HeldRequest(pending, again)) = self.held_requests.pop_front() else { break };
+        for _ in 0..self.gets.requests.len().min(MAX_RETRIED) {
+            let Some(HeldRequest(pending, again)) = self.gets.requests.pop_front() else { break };
             pending.resume(Some(self), cx, again);
         }
-        if self.held_requests.is_empty() {
-            self.held_requests.shrink_to_fit();
+        if self.gets.requests.is_empty() {
+            self.gets.requests.shrink_to_fit();
         } else {
             arm_retry(self.id, cx);
         }

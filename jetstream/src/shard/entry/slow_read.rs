@@ -13,6 +13,7 @@
 //! stream.
 
 use super::readers::Reader;
+use super::remote::HeldRequest;
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -23,6 +24,7 @@ use jetstream_store::file::DEFAULT_CACHE_EXPIRE;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_store::{Access, Store};
 use jetstream_stream::{DirectGet, DirectRead};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Bytes of a reply to a direct get that are sent in one turn.
@@ -37,6 +39,17 @@ const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
 /// How often the gets that wait for their receivers are retried, and how many are retried at once.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) const MAX_RETRIED: usize = 256;
+
+/// The gets of a stream that are not answered yet.
+#[derive(Default)]
+pub(super) struct WaitingGets {
+    /// The number of replies to direct gets that wait for a turn.
+    unfinished: usize,
+    /// The unfinished direct gets that wait for their receivers or for downloads.
+    held: VecDeque<DirectGet>,
+    /// The requests of the API that wait for downloads.
+    pub(super) requests: VecDeque<HeldRequest>,
+}
 
 /// Arms the timer that frees the data that quick reads have cached. This is needed because no write
 /// or job arms that timer in a stream that is only read. Reads do not pass the current time to the
@@ -172,7 +185,7 @@ impl StreamEntry {
         };
         let Some(mut get) = get else { return };
 
-        let is_full = self.unfinished_gets >= MAX_UNFINISHED;
+        let is_full = self.gets.unfinished >= MAX_UNFINISHED;
         if is_full {
             get.refuse_if_long();
         }
@@ -190,7 +203,7 @@ impl StreamEntry {
 
     /// Holds a get whose download is under way, or refuses it if too many gets wait.
     fn hold_for_download(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
-        if self.unfinished_gets < MAX_UNFINISHED {
+        if self.gets.unfinished < MAX_UNFINISHED {
             return self.hold_get(get, cx);
         }
         get.refuse();
@@ -199,19 +212,19 @@ impl StreamEntry {
 
     fn hold_get(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
         get.detach();
-        self.unfinished_gets += 1;
-        self.held_gets.push_back(get);
+        self.gets.unfinished += 1;
+        self.gets.held.push_back(get);
         arm_retry(self.id, cx);
     }
 
     /// Gives a turn to the gets that have waited longest for their receivers or their downloads.
     pub(crate) fn retry_gets(&mut self, cx: &mut ShardContext<'_>) {
         self.retry_requests(cx);
-        for get in self.held_gets.drain(..self.held_gets.len().min(MAX_RETRIED)) {
+        for get in self.gets.held.drain(..self.gets.held.len().min(MAX_RETRIED)) {
             cx.ready.push(RunnableTask::DirectGet(self.id, Box::new(get)));
         }
-        if self.held_gets.is_empty() {
-            self.held_gets.shrink_to_fit();
+        if self.gets.held.is_empty() {
+            self.gets.held.shrink_to_fit();
         } else {
             arm_retry(self.id, cx);
         }
@@ -219,7 +232,7 @@ impl StreamEntry {
 
     /// Resumes an unfinished reply.
     pub(crate) fn resume_direct(&mut self, get: DirectGet, cx: &mut ShardContext<'_>) {
-        self.unfinished_gets = self.unfinished_gets.saturating_sub(1);
+        self.gets.unfinished = self.gets.unfinished.saturating_sub(1);
         self.send_direct(get, Reader::Queued, cx);
     }
 
@@ -258,7 +271,7 @@ impl StreamEntry {
             return;
         }
         let rest = RunnableTask::DirectGet(self.id, Box::new(get));
-        self.unfinished_gets += 1;
+        self.gets.unfinished += 1;
         match self.store_state() {
             StoreState::Free(_) => self.readers.push(rest, &self.queue, cx.ready),
             StoreState::Lagging(_) | StoreState::Leased => self.queue.park(rest),

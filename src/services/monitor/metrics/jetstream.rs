@@ -14,8 +14,6 @@ use std::time::SystemTime;
 
 /// The default prefix of metric names.
 pub(super) const PREFIX: &str = "jetstream";
-/// The default prefix of the metrics of the server's remote storage.
-const REMOTE_PREFIX: &str = "nats";
 /// The maximum number of streams shown, ordered by account and name.
 pub(super) const MAX_STREAMS: usize = 1000;
 /// The maximum number of consumers shown, if they are requested.
@@ -201,7 +199,7 @@ fn remote_storage(families: &mut Families, stats: &RemoteStats, server: &Labels<
         ("bytes", stats.bytes),
         ("cache_bytes", stats.cached_bytes),
     ] {
-        families.gauge(REMOTE_PREFIX, &format!("jetstream_remote_{figure}"), &labels, value);
+        families.gauge(PREFIX, &format!("remote_{figure}"), &labels, value);
     }
     for (figure, value) in [
         ("uploads", stats.uploads),
@@ -212,7 +210,7 @@ fn remote_storage(families: &mut Families, stats: &RemoteStats, server: &Labels<
         ("failures", stats.failures),
         ("damaged_objects", stats.damaged_objects),
     ] {
-        families.counter(REMOTE_PREFIX, &format!("jetstream_remote_{figure}"), &labels, value);
+        families.counter(PREFIX, &format!("remote_{figure}"), &labels, value);
     }
 }
 

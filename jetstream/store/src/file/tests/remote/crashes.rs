@@ -39,7 +39,7 @@ fn sweep(stride: usize, fault: Fault, edit: fn(&mut Rig)) {
 
     for call in (first..undisturbed.rig.disk.calls()).step_by(stride) {
         let mut stream = Tiered::with(edit);
-        if call % 2 == 0 {
+        if call.is_multiple_of(2) {
             stream.bucket.fail(BucketFault::LosesReplies(call % 7));
         }
         stream.rig.disk.set_fault(call, fault);

@@ -14,7 +14,9 @@ fn cold(edit: impl FnOnce(&mut Rig)) -> (Tiered, String, Vec<u64>) {
     (stream, name, Vec::from_iter(first..=last))
 }
 
-const DAMAGES: [fn(&mut BTreeMap<String, Vec<u8>>, &str); 3] = [
+type Damage = fn(&mut BTreeMap<String, Vec<u8>>, &str);
+
+const DAMAGES: [Damage; 3] = [
     |objects, name| drop(objects.remove(name)),
     |objects, name| objects.get_mut(name).unwrap()[100] ^= 1,
     |objects, name| objects.get_mut(name).unwrap().truncate(50),

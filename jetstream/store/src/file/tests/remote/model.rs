@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 fn run(seed: u64) {
     let mut random = TestRandom(seed);
     let mut stream = Tiered::with(|rig| {
-        rig.has_journal = seed % 2 == 0;
+        rig.has_journal = seed.is_multiple_of(2);
         rig.max_spare_tombstones = seed % 3 * 20;
         rig.summaries_from = [1, 8][seed as usize / 2 % 2];
         rig.cache_bytes = [8_000, 1 << 20][seed as usize / 4 % 2];
         rig.config.compression =
             [StoreCompression::None, StoreCompression::S2][seed as usize % 5 / 4];
-        rig.encryption = (seed % 7 == 0).then(|| EncryptionConfig::new("k", "A", Cipher::ChaCha));
+        rig.encryption =
+            seed.is_multiple_of(7).then(|| EncryptionConfig::new("k", "A", Cipher::ChaCha));
     });
     let mut model = BTreeSet::new();
     let mut last = 0;
