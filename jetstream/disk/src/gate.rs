@@ -4,7 +4,7 @@
 //! of the deleted asset must then not create, rename or remove anything. The job may finish writing
 //! or syncing a file that it already has open, because that file belongs to the deleted asset.
 
-use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
+use super::{DirEntry, Disk, DiskFile, Journal, Metadata, OpenMode, SharedDisk};
 use parking_lot::Mutex;
 use std::io;
 use std::path::Path;
@@ -45,6 +45,10 @@ pub(super) struct GatedDisk<'a> {
 }
 
 impl Disk for GatedDisk<'_> {
+    fn journal(&self) -> Option<&Journal> {
+        self.disk.journal()
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         self.gate.pass(|| self.disk.open(path, mode))
     }

@@ -16,7 +16,7 @@ use super::gate::Gate;
 use super::journal::{Commit, MAX_JOB_BYTES};
 use super::{
     Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
-    remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
+    remove_dir_if_exists, remove_file_if_exists, replace_together, settle_together, staging_path,
 };
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
@@ -43,6 +43,9 @@ enum DiskStep {
     ReplaceWith(SharedDisk, PathBuf, Content, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     ReplaceOptional(SharedDisk, PathBuf, Arc<dyn OptionalFile>),
+    /// The journal performs this step as a whole. Otherwise it is [expanded](DiskStep::expand).
+    NameTogether(SharedDisk, PathBuf, Vec<PathBuf>),
+    SettleTogether(SharedDisk, PathBuf, Vec<PathBuf>),
     Rename(SharedDisk, PathBuf, PathBuf),
     RenameOrRemove(SharedDisk, PathBuf, PathBuf),
     RemoveFile(SharedDisk, PathBuf),
@@ -87,6 +90,20 @@ fn replace_optional(disk: &dyn Disk, path: &Path, file: &dyn OptionalFile) -> io
 }
 
 impl DiskStep {
+    /// Returns the steps that do this step's work without the journal. A job can resume at each of
+    /// them, but the journal takes none of them, because it would not record the earlier ones.
+    fn expand(self) -> Vec<DiskStep> {
+        let DiskStep::NameTogether(disk, dir, paths) = self else { return vec![self] };
+        let sync = |path: &PathBuf| DiskStep::SyncNamed(disk.clone(), staging_path(path));
+        let rename = |path: PathBuf| DiskStep::Rename(disk.clone(), staging_path(&path), path);
+
+        let mut steps: Vec<DiskStep> = paths.iter().map(sync).collect();
+        steps.push(DiskStep::SettleTogether(disk.clone(), dir.clone(), paths.clone()));
+        steps.extend(paths.into_iter().map(rename));
+        steps.push(DiskStep::SyncDir(disk, dir));
+        steps
+    }
+
     fn run(&self, gate: &Gate) -> Result<(), JobError> {
         let (path, done) = match self {
             DiskStep::SyncFile(file, path) | DiskStep::SyncWritten(_, path, Some(file), _) => {
@@ -114,6 +131,10 @@ impl DiskStep {
             }
             DiskStep::ReplaceOptional(disk, path, file) => {
                 (path, replace_optional(&gate.on(disk), path, file.as_ref()))
+            }
+            DiskStep::NameTogether(..) => unreachable!("a job expands this step before it runs"),
+            DiskStep::SettleTogether(disk, dir, paths) => {
+                (dir, settle_together(disk.as_ref(), paths))
             }
             DiskStep::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
             DiskStep::RenameOrRemove(disk, dir, to) => match gate.on(disk).rename(dir, to) {
@@ -154,9 +175,9 @@ impl DiskStep {
     }
 
     /// Returns the step's disk, and the approximate number of bytes that the step would add to the
-    /// journal. Returns `None` if the journal cannot replace the step. `new_dir` is the directory
-    /// that the step's job creates.
-    fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
+    /// journal. Returns `None` if the journal cannot replace the step.
+    fn journal_bytes(&self, job: &DiskJob) -> Option<(&SharedDisk, u64)> {
+        let new_dir = job.new_dir.as_deref();
         let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
         match self {
             DiskStep::SyncWritten(disk, _, _, range) => {
@@ -170,9 +191,7 @@ impl DiskStep {
             }
             DiskStep::SyncNamed(disk, path) if is_new(path) => Some((disk, 0)),
             DiskStep::SyncDir(disk, dir) if new_dir?.starts_with(dir) => Some((disk, 0)),
-            DiskStep::Rename(disk, from, to) if is_new(to) && *from == staging_path(to) => {
-                Some((disk, 0))
-            }
+            DiskStep::NameTogether(disk, ..) if job.journals_staged => Some((disk, 0)),
             _ => None,
         }
     }
@@ -203,9 +222,9 @@ impl DiskStep {
                     staged.push(path.clone());
                 }
             }
-            DiskStep::Rename(_, _, path) => {
-                commit.add_staged(path)?;
-                staged.push(path.clone());
+            DiskStep::NameTogether(_, _, paths) => {
+                paths.iter().try_for_each(|path| commit.add_staged(path))?;
+                staged.extend_from_slice(paths);
             }
             // The remaining steps need no records of their own, because the records of the new
             // directory cover them.
@@ -261,6 +280,8 @@ pub struct DiskJob {
     earlier: Vec<Weak<DiskJob>>,
     /// See [`DiskJob::creates`].
     new_dir: Option<PathBuf>,
+    /// See [`DiskJob::journal_staged`].
+    journals_staged: bool,
     /// See [`DiskJob::mark_refill`].
     is_refill: bool,
 }
@@ -304,6 +325,12 @@ impl DiskJob {
     /// syncs in that directory.
     pub fn creates(&mut self, dir: PathBuf) {
         self.new_dir = Some(dir);
+    }
+
+    /// Lets the journal record the staged files of [`DiskJob::name_together`], which replaces their
+    /// syncs. That pays for small files that a client waits for.
+    pub fn journal_staged(&mut self) {
+        self.journals_staged = true;
     }
 
     /// Declares that the job syncs data that a catch-up has written. Such data should reach its own
@@ -371,13 +398,7 @@ impl DiskJob {
 
     /// Adds the syncs and renames that put files written by [`super::stage_together`] in place.
     pub fn name_together(&mut self, disk: SharedDisk, dir: PathBuf, paths: Vec<PathBuf>) {
-        for path in &paths {
-            self.sync_named(disk.clone(), staging_path(path));
-        }
-        for path in paths {
-            self.rename(disk.clone(), staging_path(&path), path);
-        }
-        self.sync_dir(disk, dir);
+        self.add(DiskStep::NameTogether(disk, dir, paths));
     }
 
     /// Adds a rename of a file or directory.
@@ -477,20 +498,35 @@ impl DiskJob {
         })
     }
 
-    /// If the journal can perform all steps except the trailing file removals, returns the
-    /// journal's disk and the number of steps that the journal performs.
+    /// Returns the journal's disk, and the number of leading steps that the journal performs. These
+    /// are all steps except the trailing file removals. If the journal cannot take all of those, it
+    /// still takes a first step that puts staged files in place, which saves several syncs.
     fn journal_steps<'a>(&self, steps: &'a [DiskStep]) -> Option<(&'a SharedDisk, usize)> {
         let count = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveFile(..)))? + 1;
+        if let Some(disk) = self.journal_of(&steps[..count]) {
+            return Some((disk, count));
+        }
+        // The records of a new directory would include the files of the later steps.
+        match steps {
+            [DiskStep::NameTogether(..), ..] if self.new_dir.is_none() => {
+                Some((self.journal_of(&steps[..1])?, 1))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the journal's disk, if the journal can perform all of `steps`.
+    fn journal_of<'a>(&self, steps: &'a [DiskStep]) -> Option<&'a SharedDisk> {
         let mut journaled = None;
         let mut total = 0_u64;
-        for step in steps.iter().take(count) {
-            let (disk, bytes) = step.journal_bytes(self.new_dir.as_deref())?;
+        for step in steps {
+            let (disk, bytes) = step.journal_bytes(self)?;
             journaled = disk.journal().map(|_| disk);
             total = total.saturating_add(bytes);
         }
         let disk = journaled?;
         let room = if self.is_refill { disk.journal()?.room_for_refill() } else { MAX_JOB_BYTES };
-        (total <= room).then_some((disk, count))
+        (total <= room).then_some(disk)
     }
 
     /// Syncs the ancestor directories that were created for the new directory. Other assets share
@@ -508,7 +544,7 @@ impl DiskJob {
     /// staged.
     fn add_records(&self, steps: &[DiskStep], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
         if self.is_refill {
-            let sizes = steps.iter().filter_map(|step| step.journal_bytes(None));
+            let sizes = steps.iter().filter_map(|step| step.journal_bytes(self));
             commit.count_refill(sizes.map(|(_, bytes)| bytes).sum())?;
         }
 
@@ -529,6 +565,10 @@ impl DiskJob {
             State::Stuck(_, error) => return Err(error.clone()),
             State::Waiting(steps) => steps,
         };
+
+        if steps.iter().any(|step| matches!(step, DiskStep::NameTogether(..))) {
+            *steps = std::mem::take(steps).into_iter().flat_map(DiskStep::expand).collect();
+        }
 
         let mut result = Ok(());
         let mut done = 0;
@@ -601,8 +641,18 @@ fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
 
     for (job, steps, count, staged) in taken {
         let Some(staged) = staged else { continue };
-        if job.gate.pass(|| staged.iter().try_for_each(|path| commit.rename_staged(path))).is_ok() {
+        let mut renamed = 0;
+        let rename = |path: &PathBuf| commit.rename_staged(path).inspect(|()| renamed += 1);
+        if job.gate.pass(|| staged.iter().try_for_each(rename)).is_ok() {
             steps.drain(..count);
+            continue;
+        }
+
+        // The job runs its steps one by one, but the renamed files are no longer staged.
+        for step in &mut steps[..count] {
+            if let DiskStep::NameTogether(_, _, paths) = step {
+                paths.retain(|path| !staged[..renamed].contains(path));
+            }
         }
     }
 }

@@ -441,10 +441,18 @@ fn name_together(disk: &dyn Disk, dir: &Path, paths: &[PathBuf]) -> io::Result<(
     for path in paths {
         disk.open(&staging_path(path), OpenMode::ReadWrite)?.sync_data()?;
     }
+    settle_together(disk, paths)?;
     for path in paths {
         disk.rename(&staging_path(path), path)?;
     }
     disk.sync_dir(dir)
+}
+
+/// Voids the journal's records of related files in one step, before the files are replaced without
+/// the journal. Otherwise a crash between two renames would leave one new file, and replay would
+/// give the next file its old content and remove its staged replacement.
+fn settle_together(disk: &dyn Disk, paths: &[PathBuf]) -> io::Result<()> {
+    disk.journal().map_or(Ok(()), |journal| journal.settle_live(paths))
 }
 
 /// Creates a small file. Neither its content nor its directory entry is synced.

@@ -842,6 +842,12 @@ impl TestCluster {
         Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
     }
 
+    /// The number of files and directories that a server has synced.
+    pub(crate) fn syncs_of(&self, server: usize) -> u64 {
+        let counts = self.disks[server].sync_counts();
+        counts.files + counts.directories
+    }
+
     /// Calls a shard.
     fn drive<T>(
         &mut self,
@@ -851,12 +857,11 @@ impl TestCluster {
     ) -> T {
         self.woken.insert((server, shard));
         let now = self.now_of(server);
+        let before = self.syncs_of(server);
         let member = self.members[server].get_mut(shard).expect("it runs");
-        let before = self.disks[server].sync_counts();
         let result = call(member, now, &mut Port { router: &mut self.router, server, shard });
-        let after = self.disks[server].sync_counts();
-        let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
+        let syncs = self.syncs_of(server) - before;
         // Two operations may wait for the disk: the meta shard's removal of orphaned logs, and
         // leaving the cluster's JetStream.
         let is_excused = || {
@@ -1234,10 +1239,11 @@ impl TestCluster {
         match pending {
             PendingOperation::Message((to, sent)) => self.arrive(server, to, sent),
             PendingOperation::Job(shard, mut work) => {
+                let before = self.syncs_of(server);
                 work.run();
-                if let Some(done) =
-                    self.router.transit.defer(server, PendingOperation::Done(shard, work), self.now)
-                {
+                let syncs = (self.syncs_of(server) - before) as u32;
+                let done = PendingOperation::Done(shard, work);
+                if let Some(done) = self.router.transit.complete(server, done, syncs, self.now) {
                     self.advance(server, done);
                 }
             }

@@ -30,6 +30,8 @@ pub struct Transit<M> {
     pub delay: Duration,
     /// The longest time that a job takes, for each server.
     pub job_time: BTreeMap<usize, Duration>,
+    /// The time that a job takes for each of its syncs. The syncs of different jobs overlap.
+    pub sync_time: Duration,
     /// No job of these servers runs or ends before that time.
     pub hung_until: BTreeMap<usize, Timestamp>,
     /// The servers whose drivers say that the disk hangs.
@@ -62,6 +64,7 @@ impl<M> Default for Transit<M> {
             random: Random::new(0),
             delay: Duration::ZERO,
             job_time: BTreeMap::new(),
+            sync_time: Duration::ZERO,
             hung_until: BTreeMap::new(),
             stalled_disks: BTreeSet::new(),
             delays_commands: true,
@@ -150,6 +153,23 @@ impl<M> Transit<M> {
         let Some(longest) = self.job_time.get(&server) else { return Some(job) };
         let at = now.saturating_add(self.random.duration(*longest / 2));
         self.add(at, server, job);
+        None
+    }
+
+    /// Accepts the completion of a job that has made `syncs` syncs. Returns the completion if it
+    /// takes no time.
+    pub(crate) fn complete(
+        &mut self,
+        server: usize,
+        done: PendingOperation<M>,
+        syncs: u32,
+        now: Timestamp,
+    ) -> Option<PendingOperation<M>> {
+        let time = self.sync_time * syncs;
+        if time.is_zero() {
+            return self.defer(server, done, now);
+        }
+        self.add(now.saturating_add(time), server, done);
         None
     }
 

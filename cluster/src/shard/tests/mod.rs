@@ -64,6 +64,7 @@ mod slow_links;
 mod sources;
 mod space;
 pub(crate) mod stream_api;
+mod sync_counts;
 mod sync_interval;
 mod tiers;
 mod transfers;

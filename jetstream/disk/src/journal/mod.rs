@@ -443,6 +443,13 @@ impl Journal {
         if is_needed { self.settle(&[path], None) } else { Ok(()) }
     }
 
+    /// Settles those of `paths` that have records, so that a crash voids all or none.
+    pub(super) fn settle_live(&self, paths: &[PathBuf]) -> io::Result<()> {
+        let mut paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
+        paths.retain(|path| self.live().covers(path));
+        self.settle(&paths, None)
+    }
+
     /// Syncs all live paths at and below `paths`, the directory `dir`, and the young directories
     /// that contain them. Then voids their records.
     fn settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<()> {

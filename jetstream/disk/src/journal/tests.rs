@@ -94,6 +94,16 @@ impl Store {
         job
     }
 
+    /// Stages two related files of `S`, and returns the job that renames them.
+    fn replace_pair(&self, content: &[u8]) -> DiskJob {
+        let files = ["meta", "state"].map(|name| (dir("S").join(name), content.to_vec()));
+        crate::stage_together(&*self.disk, &files).expect("written");
+        let (mut job, paths) = (DiskJob::default(), files.map(|(path, _)| path));
+        job.journal_staged();
+        job.name_together(self.disk.clone(), dir("S"), paths.into());
+        job
+    }
+
     fn files(&self, name: &str) -> Files {
         let mut files = Files::new();
         for prefix in ["", "msgs/", "obs/c/"] {
@@ -288,6 +298,58 @@ fn creations_appends_and_replacements_share_one_sync() {
     assert_eq!(store.syncs(), syncs + 1);
     let expected = files(&store);
     assert_eq!(files(&store.after_power_loss().0), expected);
+}
+
+#[test]
+fn staged_files_take_one_sync_even_if_the_rest_of_their_job_is_too_large_for_the_journal() {
+    let (store, block) = Store::with_old_files();
+    let (mut job, len) = (store.replace_pair(b"new"), 2 * MAX_JOB_BYTES);
+    let file = store.disk.open(&block, OpenMode::ReadWrite).expect("a block");
+    let end = file.len().expect("a length");
+    file.write_at(&vec![1; len as usize], end).expect("written");
+    job.sync_written(store.disk.clone(), block, None, end..end + len);
+    assert!(!job.shares_syncs());
+
+    let syncs = store.syncs();
+    run(&job).expect("synced");
+    assert_eq!(store.syncs(), syncs + 2);
+    let expected = store.files("S");
+    assert!(expected["meta"] == b"new" && store.after_power_loss().0.files("S") == expected);
+}
+
+#[test]
+fn staged_files_are_put_in_place_after_a_lack_of_space_at_any_call() {
+    for call in 0.. {
+        let (store, _) = Store::with_old_files();
+        let job = store.replace_pair(b"new");
+        let fails_at = store.sim.calls() + call;
+        store.sim.set_fault(fails_at, Fault::NoSpace);
+        assert_eq!(job.run(), Ok(()), "call {call}");
+        if store.sim.calls() <= fails_at {
+            break;
+        }
+        let files = store.after_power_loss().0.files("S");
+        assert_eq!([&files["meta"], &files["state"]], [b"new"; 2], "call {call}");
+    }
+}
+
+/// The journal must not take over the second rename alone, because the first is not durable yet.
+#[test]
+fn a_job_that_resumes_between_two_renames_makes_both_durable() {
+    for (seed, call) in (0..8).flat_map(|seed| (0..8).map(move |call| (seed, call))) {
+        let sim = Store::with_old_files().0.sim.fork(seed);
+        let (store, _) = Store::recover(&sim).expect("recovered");
+        store.journal().close().expect("synced");
+        let job = store.replace_pair(b"new");
+        sim.set_fault(sim.calls() + call, Fault::NoSpace);
+        if job.run().is_err_and(|failure| failure.can_be_repeated) {
+            store.journal().open();
+            job.try_again();
+            run(&job).expect("resumed");
+            let files = store.after_power_loss().0.files("S");
+            assert_eq!([&files["meta"], &files["state"]], [b"new"; 2], "seed {seed}, call {call}");
+        }
+    }
 }
 
 /// Regression test: deleting one of 200 new consumers synced all of them, and took seconds.

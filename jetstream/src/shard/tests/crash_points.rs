@@ -202,6 +202,40 @@ fn stream_or_consumer_whose_creation_was_answered_survives_a_crash() {
     }
 }
 
+/// The journal takes the first update, and still has it during the second, which is too large.
+#[test]
+#[ignore = "long"]
+fn an_interrupted_update_leaves_the_old_or_the_new_configuration() {
+    for asset in ["S.c", "S"] {
+        let update = |bench: &mut Bench, reply: &str, description: &str, len: usize| {
+            let mut config = json!({ "description": description });
+            config["metadata"] = json!({ "padding": "x".repeat(len) });
+            let (call, body) = if asset == "S" {
+                config["name"] = json!("S");
+                config["subjects"] = json!(["s.*"]);
+                ("STREAM.UPDATE", config)
+            } else {
+                config["durable_name"] = json!("c");
+                config["ack_policy"] = json!("explicit");
+                ("CONSUMER.CREATE", json!({ "stream_name": "S", "config": config }))
+            };
+            bench.publish_in("$G", &format!("$JS.API.{call}.{asset}"), reply, "", body.to_string());
+            bench.settle();
+        };
+        let request = |bench: &mut Bench| {
+            update(bench, "first", "first", 1);
+            update(bench, "answer", "second", 130_900);
+        };
+        interrupt(&format!("updates of {asset}"), request, |bench, response, context| {
+            let kind = if asset == "S" { "STREAM" } else { "CONSUMER" };
+            let info = bench.api(&format!("{kind}.INFO.{asset}"), "");
+            assert!(info["error"].is_null(), "{context}: {info}");
+            assert!(info["config"]["description"] == "second" || response.is_none(), "{context}");
+            assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2, "{context}");
+        });
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn a_stream_whose_deletion_is_cut_short_is_whole_or_gone() {

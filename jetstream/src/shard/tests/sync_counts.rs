@@ -74,6 +74,32 @@ fn creating_a_stream_or_a_consumer_takes_one_sync() {
 }
 
 #[test]
+fn updating_a_stream_or_a_consumer_takes_one_sync() {
+    for is_new in [true, false] {
+        let (mut bench, disk) = with_queue();
+        bench.create("S", r#","max_msgs":5"#);
+        bench.consumer("S", "c", "");
+        (0..3).for_each(|_| _ = bench.request("S", "x"));
+        if !is_new {
+            bench.engine.files.disk().journal().expect("open").checkpoint().expect("it works");
+        }
+
+        for max in [5, 9, 2] {
+            let config = format!(r#"{{"name":"S","description":"new","max_msgs":{max}}}"#);
+            let update = |bench: &mut Bench| _ = bench.api("STREAM.UPDATE.S", &config);
+            assert_eq!(syncs_of(&mut bench, &disk, update), 1, "new: {is_new}, {max} messages");
+        }
+        let update = |bench: &mut Bench| _ = bench.consumer("S", "c", r#","description":"new""#);
+        assert_eq!(syncs_of(&mut bench, &disk, update), 1, "new: {is_new}");
+
+        let mut bench = after_power_loss(bench, &disk);
+        let info = bench.api("STREAM.INFO.S", "");
+        assert_eq!([&info["config"]["max_msgs"], &info["state"]["messages"]], [2, 2]);
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["description"], "new");
+    }
+}
+
+#[test]
 fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     let (mut bench, disk) = with_queue();
     (0..3).for_each(|_| _ = bench.request("q", "job"));

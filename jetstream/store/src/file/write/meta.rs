@@ -117,6 +117,7 @@ impl MetaWriter<'_> {
         stage_together(self.files.disk().as_ref(), &files)
             .map_err(|error| disk_error("write", &self.files.paths().meta(), &error))?;
         let paths = files.into_iter().map(|(path, _)| path).collect();
+        self.syncs.first_steps().journal_staged();
         self.syncs.stage_meta(self.files.disk().clone(), self.files.paths().dir.clone(), paths);
         Ok(())
     }

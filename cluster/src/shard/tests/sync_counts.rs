@@ -1,0 +1,60 @@
+//! The number of syncs in a row for which a small request waits. In a cluster, a change of an
+//! assignment first takes one sync of the meta group's log.
+
+use super::script::{merged, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Long enough that the timers on a request's way add up to less than one sync.
+const SYNC_TIME: Duration = Duration::from_millis(50);
+
+/// Sends a request to the API, and returns the number of syncs in a row until the reply.
+fn syncs_until_reply(cluster: &mut TestCluster, call: &str, body: &Value) -> u32 {
+    let reply = format!("reply.{}", cluster.now.nanos());
+    let inbox = cluster.subscribe(0, &reply);
+    cluster.transit().sync_time = SYNC_TIME;
+    let start = cluster.now;
+    cluster.publish(0, &format!("$JS.API.{call}"), &reply, "", &body.to_string());
+
+    let response = (0..1_000).find_map(|_| {
+        cluster.run_for(SYNC_TIME / 10);
+        cluster.take(inbox).pop()
+    });
+    let response = text(&response.expect("a reply").payload);
+    assert!(!response.contains("\"error\""), "{response}");
+    let waited = cluster.now.saturating_since(start);
+
+    // The replicas that the reply has not waited for finish too.
+    cluster.run_for(4 * SYNC_TIME);
+    cluster.transit().sync_time = Duration::ZERO;
+    waited.div_duration_f64(SYNC_TIME) as u32
+}
+
+fn update(cluster: &mut TestCluster, replicas: u32, changes: Value) -> u32 {
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": replicas });
+    syncs_until_reply(cluster, "STREAM.UPDATE.S", &merged(config, changes))
+}
+
+#[test]
+fn a_stream_update_waits_for_the_meta_log_and_one_more_sync() {
+    for replicas in [1, 3] {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.fill(0..3);
+        for description in ["first", "second"] {
+            let changes = json!({ "description": description });
+            assert_eq!(update(&mut cluster, replicas, changes), 2, "R{replicas}, {description}");
+        }
+    }
+}
+
+#[test]
+fn a_consumer_update_waits_for_at_most_two_syncs() {
+    for (replicas, expected) in [(1, 2), (3, 1)] {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.add_consumer(json!({}));
+        let config = json!({ "durable_name": "c", "ack_policy": "explicit", "description": "new" });
+        let body = json!({ "stream_name": "S", "config": config });
+        assert_eq!(syncs_until_reply(&mut cluster, "CONSUMER.CREATE.S.c", &body), expected);
+    }
+}
