@@ -38,6 +38,7 @@ enum DiskStep {
     SyncWritten(SharedDisk, PathBuf, Option<Arc<dyn DiskFile>>, Range<u64>),
     SyncDir(SharedDisk, PathBuf),
     SyncAdded(SharedDisk, PathBuf, Vec<PathBuf>),
+    SyncRemovals(SharedDisk, PathBuf),
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
     ReplaceIfRoom(SharedDisk, PathBuf, Vec<u8>),
     ReplaceWith(SharedDisk, PathBuf, Content, Durability),
@@ -116,6 +117,7 @@ impl DiskStep {
             DiskStep::SyncDir(disk, path) | DiskStep::SyncAdded(disk, path, _) => {
                 (path, disk.sync_dir(path))
             }
+            DiskStep::SyncRemovals(disk, dir) => (dir, disk.sync_removals(dir)),
             DiskStep::Replace(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, content, *durability))
             }
@@ -169,7 +171,8 @@ impl DiskStep {
             | DiskStep::SyncNamed(..)
             | DiskStep::SyncWritten(..)
             | DiskStep::SyncDir(..)
-            | DiskStep::SyncAdded(..) => lacks_descriptor(error),
+            | DiskStep::SyncAdded(..)
+            | DiskStep::SyncRemovals(..) => lacks_descriptor(error),
             _ => is_full(error) || is_exhausted(error),
         }
     }
@@ -343,6 +346,11 @@ impl DiskJob {
     /// Adds a sync of a directory.
     pub fn sync_dir(&mut self, disk: SharedDisk, path: PathBuf) {
         self.add(DiskStep::SyncDir(disk, path));
+    }
+
+    /// Adds a sync of the removals from a directory, as [`super::Disk::sync_removals`] does it.
+    pub fn sync_removals(&mut self, disk: SharedDisk, dir: PathBuf) {
+        self.add(DiskStep::SyncRemovals(disk, dir));
     }
 
     /// Adds the replacement of a small file, as [`super::Disk::write_atomic`] does it.

@@ -204,6 +204,12 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
+    /// Makes the removals of a directory's entries durable. Unlike [`Disk::sync_dir`], this
+    /// promises nothing about its other entries, so a [journal](Journal) can keep their records.
+    fn sync_removals(&self, dir: &Path) -> io::Result<()> {
+        self.sync_dir(dir)
+    }
+
     /// Makes everything below `dir` durable, whichever process wrote it. It may stop at
     /// [mount points](Disk::is_mount_point).
     fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
@@ -539,7 +545,7 @@ pub fn hide_dir_in(
     if is_hidden && place != parent {
         removal.sync_dir(disk.clone(), place.to_path_buf());
     }
-    removal.sync_dir(disk.clone(), parent.to_path_buf());
+    removal.sync_removals(disk.clone(), parent.to_path_buf());
     if is_hidden {
         removal.remove_dir(disk.clone(), hidden);
     }

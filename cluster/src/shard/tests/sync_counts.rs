@@ -10,12 +10,12 @@ use std::time::Duration;
 const SYNC_TIME: Duration = Duration::from_millis(50);
 
 /// Sends a request to the API, and returns the number of syncs in a row until the reply.
-fn syncs_until_reply(cluster: &mut TestCluster, call: &str, body: &Value) -> u32 {
+fn syncs_until_reply(cluster: &mut TestCluster, call: &str, body: &str) -> u32 {
     let reply = format!("reply.{}", cluster.now.nanos());
     let inbox = cluster.subscribe(0, &reply);
     cluster.transit().sync_time = SYNC_TIME;
     let start = cluster.now;
-    cluster.publish(0, &format!("$JS.API.{call}"), &reply, "", &body.to_string());
+    cluster.publish(0, &format!("$JS.API.{call}"), &reply, "", body);
 
     let response = (0..1_000).find_map(|_| {
         cluster.run_for(SYNC_TIME / 10);
@@ -33,7 +33,7 @@ fn syncs_until_reply(cluster: &mut TestCluster, call: &str, body: &Value) -> u32
 
 fn update(cluster: &mut TestCluster, replicas: u32, changes: Value) -> u32 {
     let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": replicas });
-    syncs_until_reply(cluster, "STREAM.UPDATE.S", &merged(config, changes))
+    syncs_until_reply(cluster, "STREAM.UPDATE.S", &merged(config, changes).to_string())
 }
 
 #[test]
@@ -49,12 +49,22 @@ fn a_stream_update_waits_for_the_meta_log_and_one_more_sync() {
 }
 
 #[test]
+fn a_deletion_waits_for_at_most_three_syncs() {
+    for (replicas, expected) in [(1, 3), (3, 2)] {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.add_consumer(json!({}));
+        assert_eq!(syncs_until_reply(&mut cluster, "CONSUMER.DELETE.S.c", ""), expected);
+        assert_eq!(syncs_until_reply(&mut cluster, "STREAM.DELETE.S", ""), 3);
+    }
+}
+
+#[test]
 fn a_consumer_update_waits_for_at_most_two_syncs() {
     for (replicas, expected) in [(1, 2), (3, 1)] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
         cluster.add_consumer(json!({}));
         let config = json!({ "durable_name": "c", "ack_policy": "explicit", "description": "new" });
-        let body = json!({ "stream_name": "S", "config": config });
+        let body = json!({ "stream_name": "S", "config": config }).to_string();
         assert_eq!(syncs_until_reply(&mut cluster, "CONSUMER.CREATE.S.c", &body), expected);
     }
 }

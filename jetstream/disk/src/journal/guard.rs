@@ -8,9 +8,11 @@
 //! | remove a file that is younger than its directory | replay would bring back only that file | settles the file first |
 //! | remove any other path | none: replay skips the path, or undoes the whole removal | records the removal |
 //! | sync a directory after a removal | replay would undo the removal | settles the removed path |
+//! | sync only the removals from a young directory | none: replay would recreate the directory without them | settles only the removed paths |
 //! | create a path that was removed | replay would mix old and new content | settles the removed path first |
 //! | use or remove a path that replay could not restore | the path lacks confirmed changes | fails |
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::failures::{Subtrees, earlier_failure};
 use super::open_files::FileId;
-use super::{CheckpointNeed, Journal, is_staged};
+use super::{CheckpointNeed, Journal, Scope, is_staged};
 use crate::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 
 /// A disk whose small [`DiskJob`](crate::DiskJob)s share the syncs of a [`Journal`], once the
@@ -48,7 +50,38 @@ impl JournaledDisk {
 
     fn before_creating(&self, path: &Path) -> io::Result<()> {
         self.check_restored(path, Subtrees::contains)?;
-        self.0.settle(&self.0.unsettled_removals(path), None)
+        self.0.settle(&self.0.unsettled_removals(path), None, Scope::Content)
+    }
+
+    /// Syncs a directory, and settles the paths that were removed from it.
+    fn sync_entries(&self, dir: &Path, scope: Scope) -> io::Result<()> {
+        let live = self.0.live();
+        let (own, mut nested): (Vec<_>, Vec<_>) =
+            live.removals_below(dir).into_iter().partition(|(path, _)| path.parent() == Some(dir));
+        let (mut with_records, mut removals): (Vec<_>, Vec<_>) =
+            own.into_iter().partition(|(path, _)| live.covers(path));
+        let needs_creation = scope == Scope::Content && live.is_young(dir);
+        drop(live);
+
+        // If a path still exists, its removal has failed. Such a path is left to the next
+        // checkpoint, so that its errors do not affect other paths. If it is unknown whether a path
+        // exists, the path is settled, because replay must not undo a removal.
+        with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
+        let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
+        if paths.is_empty() && !needs_creation {
+            self.0.disk.sync_dir(dir)?;
+        } else {
+            self.0.settle(&paths, Some(dir), scope)?;
+        }
+
+        // The removals inside a settled path end with it. They would otherwise keep the files of a
+        // successor out of the journal.
+        let settled: BTreeSet<&Path> = paths.into_iter().collect();
+        nested.retain(|(path, _)| path.ancestors().any(|above| settled.contains(above)));
+        removals.append(&mut nested);
+        removals.append(&mut with_records);
+        self.0.live().end_removals(removals);
+        Ok(())
     }
 }
 
@@ -136,28 +169,11 @@ impl Disk for JournaledDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let live = self.0.live();
-        let mut removals = live.removals_below(dir);
-        removals.retain(|(path, _)| path.parent() == Some(dir));
-        let (mut with_records, mut removals): (Vec<_>, Vec<_>) =
-            removals.into_iter().partition(|(path, _)| live.covers(path));
-        let is_young = live.is_young(dir);
-        drop(live);
+        self.sync_entries(dir, Scope::Content)
+    }
 
-        // If a path still exists, its removal has failed. Such a path is left to the next
-        // checkpoint, so that its errors do not affect other paths. If it is unknown whether a path
-        // exists, the path is settled, because replay must not undo a removal.
-        with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
-        let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
-        if paths.is_empty() && !is_young {
-            self.0.disk.sync_dir(dir)?;
-        } else {
-            self.0.settle(&paths, Some(dir))?;
-        }
-
-        removals.append(&mut with_records);
-        self.0.live().end_removals(removals);
-        Ok(())
+    fn sync_removals(&self, dir: &Path) -> io::Result<()> {
+        self.sync_entries(dir, Scope::Absence)
     }
 
     fn file_id(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {

@@ -135,6 +135,12 @@ impl LivePaths {
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
     }
 
+    /// Whether `path` is the root of a tree that a job of its own has created, and that was removed
+    /// since. Until the removal ends, no successor has records there.
+    pub(super) fn is_removed_root(&self, path: &Path) -> bool {
+        self.removed.contains_key(path) && self.paths.get(path).is_some_and(|live| live.is_root)
+    }
+
     /// Adds a young root and all paths created with it to `unsynced`, and returns those paths.
     /// Replay recreates the root from its records alone, so no part can be forgotten before the
     /// whole. Separate creations inside the root, such as a stream's consumers, are independent.

@@ -100,6 +100,15 @@ enum Attempt {
     Repair,
 }
 
+/// What settling must make durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The paths as they are. That needs the young directories that contain them too.
+    Content,
+    /// Only that the paths are gone, which stays true if replay recreates a directory above them.
+    Absence,
+}
+
 /// The redo log of a store directory. See the module documentation. Any thread may call its
 /// methods, which may wait for the disk unless documented otherwise.
 #[derive(Debug)]
@@ -440,23 +449,23 @@ impl Journal {
 
     fn settle_if(&self, path: &Path, is_needed: impl FnOnce(&LivePaths) -> bool) -> io::Result<()> {
         let is_needed = is_needed(&self.live());
-        if is_needed { self.settle(&[path], None) } else { Ok(()) }
+        if is_needed { self.settle(&[path], None, Scope::Content) } else { Ok(()) }
     }
 
     /// Settles those of `paths` that have records, so that a crash voids all or none.
     pub(super) fn settle_live(&self, paths: &[PathBuf]) -> io::Result<()> {
         let mut paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
         paths.retain(|path| self.live().covers(path));
-        self.settle(&paths, None)
+        self.settle(&paths, None, Scope::Content)
     }
 
     /// Syncs all live paths at and below `paths`, the directory `dir`, and the young directories
-    /// that contain them. Then voids their records.
-    fn settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<()> {
+    /// that `scope` needs. Then voids their records.
+    fn settle(&self, paths: &[&Path], dir: Option<&Path>, scope: Scope) -> io::Result<()> {
         if paths.is_empty() && dir.is_none() {
             return Ok(());
         }
-        if self.try_settle(paths, dir)? {
+        if self.try_settle(paths, dir, scope)? {
             return Ok(());
         }
 
@@ -474,7 +483,7 @@ impl Journal {
     }
 
     /// Implements [`Journal::settle`]. Returns `false` if settling requires a checkpoint.
-    fn try_settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<bool> {
+    fn try_settle(&self, paths: &[&Path], dir: Option<&Path>, scope: Scope) -> io::Result<bool> {
         let _voiding = self.voiding.read();
         let mut unsynced = UnsyncedPaths::default();
         unsynced.dirs.extend(dir.map(Path::to_owned));
@@ -482,8 +491,13 @@ impl Journal {
             let _no_commits = self.epoch.write();
             let mut live = self.live();
             paths.iter().for_each(|path| live.add_unsynced(path, &mut unsynced));
+            let mut dependent = paths.to_vec();
+            match scope {
+                Scope::Content => dependent.extend(dir),
+                Scope::Absence => dependent.retain(|path| !live.is_removed_root(path)),
+            }
             let roots: BTreeSet<&Path> =
-                paths.iter().chain(&dir).flat_map(|path| live.young_roots(path)).collect();
+                dependent.into_iter().flat_map(|path| live.young_roots(path)).collect();
             let around: Vec<PathBuf> =
                 roots.iter().flat_map(|root| live.add_creation(root, &mut unsynced)).collect();
             (live.end_epoch(), around)

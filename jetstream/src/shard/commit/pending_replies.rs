@@ -418,7 +418,7 @@ impl ShardContext<'_> {
             // The rename must be durable before any file is removed.
             let mut sync = DiskJob::default();
             for parent in hidden.iter().filter_map(|dir| dir.parent()) {
-                sync.sync_dir(self.files.disk().clone(), parent.to_path_buf());
+                sync.sync_removals(self.files.disk().clone(), parent.to_path_buf());
             }
             let id = self.replies.begin_removal();
             self.spawn_removal(JobClass::Sync, (account, id), Arc::new(sync), hidden);
@@ -435,7 +435,7 @@ impl ShardContext<'_> {
     /// Queues the sync of a directory from which entries were removed.
     pub(crate) fn sync_vacated(&mut self, dir: PathBuf, vacated: VacatedDirectory) {
         let mut sync = DiskJob::default();
-        sync.sync_dir(self.files.disk().clone(), dir);
+        sync.sync_removals(self.files.disk().clone(), dir);
         self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), Vec::new());
     }
 

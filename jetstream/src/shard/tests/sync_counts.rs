@@ -99,6 +99,38 @@ fn updating_a_stream_or_a_consumer_takes_one_sync() {
     }
 }
 
+/// While the journal has records of an asset, its deletion takes a second sync, which voids them.
+#[test]
+fn a_deletion_takes_at_most_two_syncs_and_leaves_none_to_a_successor() {
+    for (is_new, expected) in [(true, 2), (false, 1)] {
+        for call in ["CONSUMER.DELETE.S.c", "STREAM.DELETE.S"] {
+            let (mut bench, disk) = with_queue();
+            bench.create("S", "");
+            bench.consumer("S", "c", "");
+            bench.request("S", "x");
+            if !is_new {
+                bench.engine.files.disk().journal().expect("open").checkpoint().expect("it works");
+            }
+
+            let delete = |bench: &mut Bench| assert_eq!(bench.api(call, "")["success"], true);
+            assert_eq!(syncs_of(&mut bench, &disk, delete), expected, "{call}, new: {is_new}");
+            for seed in 0..4 {
+                let copy = disk.fork_unsynced(seed);
+                copy.power_loss();
+                let found = Bench::on(journaled(&copy)).api("CONSUMER.INFO.S.c", "");
+                assert_eq!(code(&found), if call.starts_with("STREAM") { 10059 } else { 10014 });
+            }
+
+            if call.starts_with("STREAM") {
+                assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.create("S", "")), 1);
+            }
+            let create = |bench: &mut Bench| _ = bench.consumer("S", "c", "");
+            assert_eq!(syncs_of(&mut bench, &disk, create), 1, "after {call}, new: {is_new}");
+            assert_eq!(after_power_loss(bench, &disk).api("CONSUMER.INFO.S.c", "")["name"], "c");
+        }
+    }
+}
+
 #[test]
 fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     let (mut bench, disk) = with_queue();
