@@ -48,6 +48,16 @@ fn a_stream_update_waits_for_the_meta_log_and_one_more_sync() {
     }
 }
 
+/// The limits take an entry of the stream's log, and then a sync of the store.
+#[test]
+fn lowering_the_limits_of_a_replicated_stream_waits_for_three_syncs() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 9 }));
+    cluster.fill(0..3);
+    assert_eq!(update(&mut cluster, 3, json!({ "max_msgs": 2 })), 3);
+    cluster.restart_all(true);
+    assert_eq!(cluster.content("S"), ["1", "2"]);
+}
+
 #[test]
 fn a_deletion_waits_for_at_most_three_syncs() {
     for (replicas, expected) in [(1, 3), (3, 2)] {

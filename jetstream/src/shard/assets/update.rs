@@ -41,12 +41,17 @@ impl StreamUpdate {
     /// after an error, because the meta group has committed the configuration.
     pub(crate) fn store(self, store: &mut dyn Store, now: Now) -> UpdateOutcome {
         let mut update = || {
+            let stored = self.limits.applied_to(&self.config);
+            if self.follows_log && stored == *store.config() {
+                // Only the limits change, and the log entry that has them makes them durable.
+                return Ok(());
+            }
             if self.expires_first {
                 // Updating with the old configuration expires the messages that are due, as a Go
                 // follower may already have done.
                 store.update_config(store.config().clone(), now)?;
             }
-            store.update_config(self.limits.applied_to(&self.config), now)?;
+            store.update_config(stored, now)?;
             // Sync the new configuration now. A replica may otherwise not sync for minutes, and
             // recovery expires messages by the `max_age` that it finds on disk.
             if self.follows_log { store.sync().map(drop) } else { Ok(()) }
