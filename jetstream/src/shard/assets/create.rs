@@ -15,6 +15,7 @@ use crate::shard::catalog::ExistingStream;
 use crate::shard::catalog::validate::PlannedStream;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::ids::GlobalStreamId;
+use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_queue::{Input, Phase};
 use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
@@ -266,6 +267,10 @@ impl Shard {
                 // Write the configuration again. The leftover files of another stream, or of an
                 // interrupted creation, have a different configuration or none.
                 store.update_config(config, now)?;
+            } else if config.storage == StorageType::File && config.allow_atomic && !is_replica {
+                // The stream's first sync covers this directory, so that the first batch need not
+                // sync the new stream's files. After an error, the first batch creates it.
+                let _ = files.disk().create_dir_all(&paths::batches(&dir));
             }
             if is_replica {
                 store.sync()?;

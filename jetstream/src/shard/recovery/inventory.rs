@@ -140,13 +140,12 @@ impl Files {
     pub(crate) fn holds_no_data(&self, dir: &Path) -> Result<bool, DirectoryError> {
         let is_of_creation = |entry: &DirEntry| {
             let name = entry.name.trim_end_matches(".tmp");
-            matches!(
-                name,
-                "meta.inf" | "meta.sum" | "meta.key" | "sources.db" | "_test_" | "msgs" | "obs"
-            )
+            matches!(name, "meta.inf" | "meta.sum" | "meta.key" | "sources.db" | "_test_")
+                || matches!(name, "msgs" | "obs" | "batches")
         };
         if !self.list(dir)?.iter().all(is_of_creation)
             || !self.list(&paths::consumers(dir))?.is_empty()
+            || !self.list(&paths::batches(dir))?.is_empty()
         {
             return Ok(false);
         }

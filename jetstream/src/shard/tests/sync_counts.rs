@@ -99,6 +99,31 @@ fn updating_a_stream_or_a_consumer_takes_one_sync() {
     }
 }
 
+/// One sync makes the staged batch durable, and one the stream. Two more remove the staging store,
+/// and the reply does not wait for those.
+#[test]
+fn the_first_batch_of_a_new_stream_takes_no_more_syncs_than_the_next() {
+    let (mut bench, disk) = with_queue();
+    bench.create("S", r#","allow_atomic":true"#);
+    for id in ["a", "b"] {
+        let publish = |bench: &mut Bench| publish_batch(bench, id, "acks");
+        assert_eq!(syncs_of(&mut bench, &disk, publish), 4, "batch {id}");
+    }
+    assert_eq!(after_power_loss(bench, &disk).api("STREAM.INFO.S", "")["state"]["messages"], 6);
+}
+
+/// Publishes an atomic batch of three messages on the subject `S`.
+pub(super) fn publish_batch(bench: &mut Bench, id: &str, reply: &str) {
+    for number in 1..=3 {
+        let (commit, reply) =
+            if number == 3 { ("Nats-Batch-Commit: 1\r\n", reply) } else { ("", "") };
+        let header = format!(
+            "NATS/1.0\r\nNats-Batch-Id: {id}\r\nNats-Batch-Sequence: {number}\r\n{commit}\r\n"
+        );
+        bench.publish_in("$G", "S", reply, &header, "x");
+    }
+}
+
 /// While the journal has records of an asset, its deletion takes a second sync, which voids them.
 #[test]
 fn a_deletion_takes_at_most_two_syncs_and_leaves_none_to_a_successor() {
