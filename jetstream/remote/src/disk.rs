@@ -30,6 +30,7 @@ macro_rules! forward_to_disk {
             hard_link(from: &Path, to: &Path) -> io::Result<()>;
             remove_file(path: &Path) -> io::Result<()>;
             sync_dir(dir: &Path) -> io::Result<()>;
+            sync_removals(dir: &Path) -> io::Result<()>;
             sync_file_system(dir: &Path) -> io::Result<()>;
             has_bulk_sync(dir: &Path) -> bool;
             is_mount_point(path: &Path) -> io::Result<bool>;

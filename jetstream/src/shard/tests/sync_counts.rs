@@ -74,6 +74,89 @@ fn creating_a_stream_or_a_consumer_takes_one_sync() {
 }
 
 #[test]
+fn updating_a_stream_or_a_consumer_takes_one_sync() {
+    for is_new in [true, false] {
+        let (mut bench, disk) = with_queue();
+        bench.create("S", r#","max_msgs":5"#);
+        bench.consumer("S", "c", "");
+        (0..3).for_each(|_| _ = bench.request("S", "x"));
+        if !is_new {
+            bench.engine.files.disk().journal().expect("open").checkpoint().expect("it works");
+        }
+
+        for max in [5, 9, 2] {
+            let config = format!(r#"{{"name":"S","description":"new","max_msgs":{max}}}"#);
+            let update = |bench: &mut Bench| _ = bench.api("STREAM.UPDATE.S", &config);
+            assert_eq!(syncs_of(&mut bench, &disk, update), 1, "new: {is_new}, {max} messages");
+        }
+        let update = |bench: &mut Bench| _ = bench.consumer("S", "c", r#","description":"new""#);
+        assert_eq!(syncs_of(&mut bench, &disk, update), 1, "new: {is_new}");
+
+        let mut bench = after_power_loss(bench, &disk);
+        let info = bench.api("STREAM.INFO.S", "");
+        assert_eq!([&info["config"]["max_msgs"], &info["state"]["messages"]], [2, 2]);
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["description"], "new");
+    }
+}
+
+/// One sync makes the staged batch durable, and one the stream. Two more remove the staging store,
+/// and the reply does not wait for those.
+#[test]
+fn the_first_batch_of_a_new_stream_takes_no_more_syncs_than_the_next() {
+    let (mut bench, disk) = with_queue();
+    bench.create("S", r#","allow_atomic":true"#);
+    for id in ["a", "b"] {
+        let publish = |bench: &mut Bench| publish_batch(bench, id, "acks");
+        assert_eq!(syncs_of(&mut bench, &disk, publish), 4, "batch {id}");
+    }
+    assert_eq!(after_power_loss(bench, &disk).api("STREAM.INFO.S", "")["state"]["messages"], 6);
+}
+
+/// Publishes an atomic batch of three messages on the subject `S`.
+pub(super) fn publish_batch(bench: &mut Bench, id: &str, reply: &str) {
+    for number in 1..=3 {
+        let (commit, reply) =
+            if number == 3 { ("Nats-Batch-Commit: 1\r\n", reply) } else { ("", "") };
+        let header = format!(
+            "NATS/1.0\r\nNats-Batch-Id: {id}\r\nNats-Batch-Sequence: {number}\r\n{commit}\r\n"
+        );
+        bench.publish_in("$G", "S", reply, &header, "x");
+    }
+}
+
+/// While the journal has records of an asset, its deletion takes a second sync, which voids them.
+#[test]
+fn a_deletion_takes_at_most_two_syncs_and_leaves_none_to_a_successor() {
+    for (is_new, expected) in [(true, 2), (false, 1)] {
+        for call in ["CONSUMER.DELETE.S.c", "STREAM.DELETE.S"] {
+            let (mut bench, disk) = with_queue();
+            bench.create("S", "");
+            bench.consumer("S", "c", "");
+            bench.request("S", "x");
+            if !is_new {
+                bench.engine.files.disk().journal().expect("open").checkpoint().expect("it works");
+            }
+
+            let delete = |bench: &mut Bench| assert_eq!(bench.api(call, "")["success"], true);
+            assert_eq!(syncs_of(&mut bench, &disk, delete), expected, "{call}, new: {is_new}");
+            for seed in 0..4 {
+                let copy = disk.fork_unsynced(seed);
+                copy.power_loss();
+                let found = Bench::on(journaled(&copy)).api("CONSUMER.INFO.S.c", "");
+                assert_eq!(code(&found), if call.starts_with("STREAM") { 10059 } else { 10014 });
+            }
+
+            if call.starts_with("STREAM") {
+                assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.create("S", "")), 1);
+            }
+            let create = |bench: &mut Bench| _ = bench.consumer("S", "c", "");
+            assert_eq!(syncs_of(&mut bench, &disk, create), 1, "after {call}, new: {is_new}");
+            assert_eq!(after_power_loss(bench, &disk).api("CONSUMER.INFO.S.c", "")["name"], "c");
+        }
+    }
+}
+
+#[test]
 fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     let (mut bench, disk) = with_queue();
     (0..3).for_each(|_| _ = bench.request("q", "job"));
