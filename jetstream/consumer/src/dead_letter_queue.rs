@@ -5,7 +5,7 @@
 
 use super::info::DeadLetterInfo;
 use super::outbox::Outbox;
-use super::slow_read::{Reading, SlowRead};
+use super::slow_read::{Reading, SlowRead, remote_pause};
 use super::{ConsumerEffect, Turn};
 use crate::store::paged_map::PagedMap;
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use jetstream_api::consumer::subjects::Names;
 use jetstream_api::headers;
 use jetstream_api::subjects::DEAD_LETTER_REPLY_PREFIX;
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
+use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::message::StoredMessage;
 use jetstream_util::random::Random;
@@ -268,13 +269,19 @@ impl DeadLetters {
                 outbox.push(ConsumerEffect::DeadLetter(Box::new(letter)));
             }
             Ok(None) => return PublishStep::Gone(sequence),
+            // Remote storage reports its own failures.
+            Err(StoreError::Remote(error)) => {
+                attempt.is_refused = true;
+                attempt.retry_at = turn.now.steady.saturating_add(remote_pause(&error));
+            }
             Err(error) => {
                 attempt.is_refused = true;
                 self.record_failed_attempt(&error.to_string(), turn.now.steady, config, outbox);
             }
         }
 
-        self.in_flight.push_back(attempt);
+        let at = self.in_flight.partition_point(|it| it.retry_at <= attempt.retry_at);
+        self.in_flight.insert(at, attempt);
         PublishStep::Continue
     }
 

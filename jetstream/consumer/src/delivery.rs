@@ -521,8 +521,11 @@ impl Consumer {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }
                 Err(error) => {
-                    // The message stays pending, and is retried when its ack wait expires.
-                    self.redelivery.pop();
+                    // A remote message keeps its place. Any other message stays pending, and is
+                    // retried when its ack wait expires.
+                    if !matches!(error, StoreError::Remote(_)) {
+                        self.redelivery.pop();
+                    }
                     return Err(self.lookup_failed(&error, &turn.store));
                 }
                 Ok(None) => {

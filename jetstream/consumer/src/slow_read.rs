@@ -76,14 +76,15 @@ impl SlowRead {
     }
 }
 
+/// Returns the pause before a lookup that has needed remote storage is repeated.
+pub(super) fn remote_pause(error: &RemoteError) -> Duration {
+    if *error == RemoteError::Fetching { DOWNLOAD_INTERVAL } else { OUTAGE_INTERVAL }
+}
+
 impl Reading {
     /// The state after a lookup has needed remote storage. That storage reports its own failures.
     pub(super) fn awaiting(error: &RemoteError) -> Reading {
-        Reading::Remote(if *error == RemoteError::Fetching {
-            DOWNLOAD_INTERVAL
-        } else {
-            OUTAGE_INTERVAL
-        })
+        Reading::Remote(remote_pause(error))
     }
 
     /// When [`Consumer::retry_reading`] is due, if reading has stopped.

@@ -50,6 +50,12 @@ impl RemoteBench {
         start(server.disk, server.bucket)
     }
 
+    /// Restarts the server, which empties its caches.
+    fn restarted(self) -> RemoteBench {
+        drop(self.bench);
+        RemoteBench::start(self.disk, self.bucket, 1 << 30, AccountLimits::UNLIMITED)
+    }
+
     /// Lets the bucket and the engine work `times` times, each after `millis`.
     fn pass(&mut self, times: usize, millis: u64) {
         for _ in 0..times {
@@ -143,9 +149,7 @@ fn only_never_recalls_and_only_if_the_messages_fit() {
     assert_eq!(code(&server.update(r#","subjects":["S.*"],"allow_rollup_hdrs":true"#)), 10052);
     assert_eq!(code(&server.update(never)), 10047);
 
-    drop(server.bench);
-    let mut server =
-        RemoteBench::start(server.disk, server.bucket, 1 << 30, AccountLimits::UNLIMITED);
+    let mut server = server.restarted();
     assert_eq!(code(&server.update(never)), 0);
     server.pass(40, 2_000);
     let info = server.bench.api("STREAM.INFO.S", "");
@@ -185,4 +189,57 @@ fn by_default_an_account_puts_no_more_into_the_bucket_than_onto_the_disk() {
 fn a_server_without_remote_storage_refuses_the_key() {
     let response = Bench::new().create("S", REMOTE);
     assert!(response["error"]["description"].as_str().unwrap().contains("needs remote_storage"));
+}
+
+/// Returns the subjects on which the deliveries to `inbox` are acknowledged.
+fn ack_subjects(bench: &Bench, inbox: &str) -> Vec<String> {
+    let deliveries = bench.world.sent.iter().filter(|(to, ..)| to == inbox);
+    deliveries.map(|(_, reply, ..)| reply.clone()).collect()
+}
+
+/// A restarted server whose consumer `c` has ten remote messages pending, and their ack subjects.
+fn with_pending_messages(rest: &str) -> (RemoteBench, Vec<String>) {
+    let mut server = RemoteBench::cold(1 << 30);
+    let config = format!(r#","ack_wait":3600000000000{rest}"#);
+    assert_eq!(code(&server.bench.consumer("S", "c", &config)), 0);
+    server.ask("CONSUMER.MSG.NEXT.S.c", "first", r#"{"batch":10}"#);
+    server.pass(10, 500);
+    let acks = ack_subjects(&server.bench, "first");
+    assert_eq!(acks.len(), 10);
+    (server.restarted(), acks)
+}
+
+#[test]
+fn redeliveries_wait_for_their_download_and_keep_their_order() {
+    let (mut server, acks) = with_pending_messages("");
+    server.bucket.fail(BucketFault::Down);
+    acks.iter().for_each(|ack| server.bench.publish_in("$G", ack, "", "", "-NAK"));
+    server.ask("CONSUMER.MSG.NEXT.S.c", "again", r#"{"batch":12}"#);
+    server.pass(20, 300);
+    server.bucket.fail(BucketFault::None);
+    server.pass(20, 500);
+    assert_eq!(server.bench.got("again"), Vec::from_iter((1..=12).map(body)));
+}
+
+#[test]
+fn the_download_of_a_dead_letter_is_no_failed_attempt() {
+    let (mut server, acks) = with_pending_messages(r#","metadata":{"dead_letter_subject":"D"}"#);
+    server.bench.world.listeners.push("D".to_owned());
+    server.bench.publish_in("$G", &acks[4], "", "", "+TERM");
+    server.bench.settle();
+    server.pass(10, 10);
+    assert!(matches!(&server.bench.got("D")[..], [letter] if letter.ends_with(&body(5))));
+    let info = server.bench.api("CONSUMER.INFO.S.c", "").to_string();
+    assert!(!info.contains("download"), "{info}");
+}
+
+#[test]
+fn an_atomic_stream_starts_although_its_newest_message_is_remote() {
+    let mut server = RemoteBench::cold(1 << 30);
+    assert_eq!(code(&server.update(&format!(r#"{REMOTE},"allow_atomic":true"#))), 0);
+    server.bucket.fail(BucketFault::Down);
+    assert_eq!(server.bench.api("STREAM.PURGE.S", r#"{"filter":"S.x"}"#)["purged"], 99);
+
+    let mut server = server.restarted();
+    assert_eq!(server.bench.request("S.x", "new"), r#"{"stream":"S","seq":101}"#);
 }

@@ -64,9 +64,13 @@ impl Stream {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
             return Ok(());
         }
-        let newest = self
-            .store
-            .with(|store| store.load_previous(&SubjectFilter::All, self.last_sequence))?;
+        let last = self.last_sequence;
+        let newest = match self.store.with(|store| store.load_previous(&SubjectFilter::All, last)) {
+            // A block leaves the disk only when a later block has messages, so the newest message
+            // is remote only after a later request has removed those.
+            Err(StoreError::Remote(_)) => return Ok(()),
+            newest => newest?,
+        };
         let Some(newest) = newest.found() else { return Ok(()) };
         let fields = PublishHeaders::parse(newest.header());
         let member = given(fields.batch_id).zip(fields.batch_sequence.and_then(number));

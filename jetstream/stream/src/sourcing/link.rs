@@ -14,7 +14,7 @@
 //!
 //! | Phase | The timer | A message |
 //! |---|---|---|
-//! | `Recovering` | repeats the search for the position | (no subscription) |
+//! | `Recovering` | continues the search for the position | (no subscription) |
 //! | `Waiting` | sends the request | shows that a provided consumer is back, and ends the backoff |
 //! | `Asking` | repeats the request, or gives up | is the reply: see [`setup`] |
 //! | `Receiving` | gives up a silent consumer | is a delivery or a heartbeat: see [`receiving`] |
@@ -44,7 +44,7 @@ use super::gaps::Gaps;
 use super::info::StreamSourceInfo;
 use super::mirror::MirrorState;
 use super::origin_gets::MirrorCondition;
-use super::recovery::recover_positions;
+use super::recovery::{UnfinishedSearch, recover_positions};
 use super::request::Kind;
 use super::source::SourceState;
 use crate::message::{InboundMessage, StreamEffect, SubscriptionId};
@@ -57,6 +57,7 @@ use consumer::{ConsumerRecord, OriginConsumer};
 use jetstream_api::config::StreamSource;
 use jetstream_api::error::ApiError;
 use jetstream_api::problem::{self, Finding};
+use jetstream_api::types::StreamSequence;
 use jetstream_store::source_positions::{SourcePosition, SourcePositions};
 use jetstream_util::time::Instant;
 use liveness::Liveness;
@@ -99,9 +100,9 @@ enum Phase {
     /// this phase between two other phases.
     #[default]
     Idle,
-    /// The search for a source's position has failed, and must be repeated before the origin is
-    /// asked.
-    Recovering { until: Instant },
+    /// The search for a source's position is interrupted, and must continue from `next` before the
+    /// origin is asked.
+    Recovering { until: Instant, next: StreamSequence },
     /// The link waits until its next request is due.
     Waiting {
         until: Instant,
@@ -189,16 +190,18 @@ impl Link {
         }
     }
 
-    /// Schedules the first request, or another search if a read error has hidden the position.
-    pub(super) fn begin(&mut self, is_position_known: bool, cx: &mut LinkContext<'_>) {
-        if !is_position_known {
+    /// Schedules the first request, or the rest of the `search` for the position.
+    pub(super) fn begin(&mut self, search: Option<&UnfinishedSearch>, cx: &mut LinkContext<'_>) {
+        if search.is_some_and(|search| search.pause.is_none()) {
             self.backoff.record_failure(None);
         }
         let until = self.end_attempt(cx);
-        self.phase = if is_position_known {
-            Phase::Waiting { until, probe: None }
-        } else {
-            Phase::Recovering { until }
+        self.phase = match search {
+            Some(&UnfinishedSearch { next, pause, .. }) => {
+                let until = pause.map_or(until, |pause| cx.now.steady.saturating_add(pause));
+                Phase::Recovering { until, next }
+            }
+            None => Phase::Waiting { until, probe: None },
         };
     }
 
@@ -210,12 +213,12 @@ impl Link {
 
     /// Disconnects the link and schedules its next attempt.
     pub(super) fn retry(&mut self, cx: &mut LinkContext<'_>) {
-        let is_recovering = matches!(self.phase, Phase::Recovering { .. });
+        let search =
+            if let Phase::Recovering { next, .. } = self.phase { Some(next) } else { None };
         let until = self.end_attempt(cx);
-        self.phase = if is_recovering {
-            Phase::Recovering { until }
-        } else {
-            Phase::Waiting { until, probe: None }
+        self.phase = match search {
+            Some(next) => Phase::Recovering { until, next },
+            None => Phase::Waiting { until, probe: None },
         };
     }
 
@@ -269,9 +272,9 @@ impl Link {
     pub(super) fn tick(&mut self, cx: &mut LinkContext<'_>) {
         match &self.phase {
             Phase::Idle => {}
-            Phase::Recovering { .. } => {
-                let unread = recover_positions(std::slice::from_mut(self), vec![0], cx);
-                self.begin(unread.is_empty(), cx);
+            &Phase::Recovering { next, .. } => {
+                let search = recover_positions(std::slice::from_mut(self), vec![0], next, cx);
+                self.begin(search.as_ref(), cx);
             }
             Phase::Waiting { .. } => self.ask(cx),
             Phase::Asking(request) if !request.has_expired(cx.now.steady) => {
@@ -310,7 +313,7 @@ impl Link {
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.phase {
             Phase::Idle => None,
-            Phase::Recovering { until }
+            Phase::Recovering { until, .. }
             | Phase::Waiting { until, .. }
             | Phase::Draining { until, .. } => Some(*until),
             Phase::Asking(request) => Some(request.deadline(self.backoff.last_request()?)),
@@ -451,9 +454,10 @@ impl Link {
                 let cause = format!("It differs from {origin}: {}.", divergence.description);
                 Finding::new(problem::Kind::MirrorDiverged, cause)
             }
-            (Phase::Recovering { .. } | Phase::Waiting { .. } | Phase::Asking(_), None, None) => {
-                unreachable("no reply")
+            (Phase::Recovering { .. }, None, None) => {
+                unreachable("the last message that was copied from it cannot be read")
             }
+            (Phase::Waiting { .. } | Phase::Asking(_), None, None) => unreachable("no reply"),
         };
         Some(finding.with_item(origin))
     }

@@ -218,12 +218,13 @@ impl Links {
     /// Finds the positions of the `new` links, whose numbers are in ascending order, and schedules
     /// their first attempts.
     fn begin(&mut self, new: &[usize], cx: &mut LinkContext<'_>) {
-        let mut unread = Vec::new();
+        let mut search = None;
         if cx.config.mirror.is_none() {
-            unread = recover_positions(&mut self.links, new.to_vec(), cx);
+            search = recover_positions(&mut self.links, new.to_vec(), cx.last_sequence, cx);
         }
         for number in new {
-            self[*number].begin(unread.binary_search(number).is_err(), cx);
+            let search = search.as_ref().filter(|it| it.links.binary_search(number).is_ok());
+            self[*number].begin(search, cx);
         }
     }
 

@@ -9,10 +9,16 @@ use jetstream_api::stream::source_names::old_origin_name;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Lookup;
 use jetstream_store::epochs::EpochRecord;
+use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::source_positions::{SourcePosition, SourcePositions};
 use jetstream_util::time::Timestamp;
+use std::time::Duration;
 use sublist::transform::transform_untokenize;
+
+/// How soon a search continues that waits for a download, or for remote storage to return.
+const DOWNLOAD_PAUSE: Duration = Duration::from_millis(5);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The subjects under which messages of a source may be stored.
 fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
@@ -71,16 +77,26 @@ fn resume(link: &mut Link, stored: &SourcePosition, epochs: &EpochRecord) {
     link.resume_after(SourcePosition { sequence, ..stored.clone() });
 }
 
+/// A search for positions that a failed read has interrupted.
+pub(super) struct UnfinishedSearch {
+    /// The numbers of the links whose position is still unknown.
+    pub(super) links: Vec<usize>,
+    /// No message after this sequence is from their sources.
+    pub(super) next: StreamSequence,
+    /// The pause before the search continues, if it only waits for remote storage.
+    pub(super) pause: Option<Duration>,
+}
+
 /// Resumes the links with the `wanted` numbers after the newest stored message from their source.
-/// The store remembers most positions; the rest are found by scanning backwards from the last
-/// message. Returns the numbers of the links whose position is unknown because of a read error.
+/// The store remembers most positions; the rest are found by scanning backwards from `next`.
 pub(super) fn recover_positions(
     links: &mut [Link],
     mut wanted: Vec<usize>,
+    mut next: StreamSequence,
     cx: &mut LinkContext<'_>,
-) -> Vec<usize> {
+) -> Option<UnfinishedSearch> {
     if wanted.is_empty() {
-        return Vec::new();
+        return None;
     }
 
     let known = cx.store.peek(|store| store.source_positions());
@@ -92,7 +108,6 @@ pub(super) fn recover_positions(
         false
     });
 
-    let mut next = cx.last_sequence;
     let mut filter = filter_for(links, &wanted, cx.config);
     let mut span_start = StreamSequence::new(u64::MAX);
     while !wanted.is_empty() && !next.is_zero() {
@@ -114,10 +129,14 @@ pub(super) fn recover_positions(
         let message = match cx.store.with(|store| store.load_previous(&filter, next)) {
             Ok(Lookup::Found(message)) => message,
             Ok(Lookup::Exhausted(_)) => break,
+            Err(StoreError::Remote(error)) => {
+                let pause = if error.is_downloading() { DOWNLOAD_PAUSE } else { OUTAGE_PAUSE };
+                return Some(UnfinishedSearch { links: wanted, next, pause: Some(pause) });
+            }
             Err(error) => {
                 let stream = cx.label();
                 cx.warn(format!("Stream {stream} cannot find where its sources resume: {error}"));
-                return wanted;
+                return Some(UnfinishedSearch { links: wanted, next, pause: None });
             }
         };
         next = message.sequence().previous();
@@ -141,7 +160,7 @@ pub(super) fn recover_positions(
             filter = filter_for(links, &wanted, cx.config);
         }
     }
-    Vec::new()
+    None
 }
 
 /// Returns the index name of the source that a message's header names, and the position of the
