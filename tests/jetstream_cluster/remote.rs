@@ -184,6 +184,64 @@ fn store_commands_report_damage_to_a_stub_a_summary_and_an_object() {
 }
 
 #[test]
+fn a_source_that_returns_finds_its_position_in_a_remote_block() {
+    let mut site = Site::start(1, "");
+    let sourcing = |sources: Value| {
+        let mut config = config(1, "1s");
+        config["sources"] = sources;
+        config
+    };
+    let mut client = site.servers.client(0);
+    client.create_stream(json!({ "name": "T", "subjects": ["t"] }));
+    client.api_ok("STREAM.UPDATE.S", sourcing(json!([{ "name": "T" }])));
+    client.publish("t", "old");
+    client.wait_for_messages("S", MESSAGES + 1);
+    for n in 1..=8 {
+        client.publish("s", &payload(n));
+    }
+    eventually("a remote block with that message", || {
+        let stream = site.detail(0);
+        let is_remote = stream["remote"]["last_seq"].as_u64() > Some(MESSAGES);
+        if is_remote { Ok(()) } else { Err(stream.to_string()) }
+    });
+    client.api_ok("STREAM.UPDATE.S", sourcing(json!([])));
+
+    site.servers.restart(0);
+    let mut client = site.servers.client(0);
+    client.publish("t", "new");
+    client.api_ok("STREAM.UPDATE.S", sourcing(json!([{ "name": "T" }])));
+    eventually("the next message of the source", || {
+        let last = client.api("STREAM.INFO.S", Value::Null)["state"]["last_seq"].clone();
+        if last == MESSAGES + 10 { Ok(()) } else { Err(last.to_string()) }
+    });
+    assert_eq!(payloads(&mut client, "S").remove(&(MESSAGES + 10)).as_deref(), Some("new"));
+    assert!(!site.servers[0].log_lines().concat().contains("cannot find where its sources resume"));
+}
+
+#[test]
+fn a_new_encryption_key_is_refused_before_it_changes_any_file() {
+    let mut site = Site::start(1, "");
+    site.servers.stop(0);
+    site.servers.layout.jetstream = "key: secret".to_owned();
+    let files = tree(site.servers.nodes[0].store.path());
+    for flag in ["-t", "-D"] {
+        let (status, output) = site.run(0, flag);
+        assert_eq!(status, Some(1), "{output}");
+        assert_says(&output, "has remote blocks, which cannot be encrypted");
+    }
+    assert!(tree(site.servers.nodes[0].store.path()) == files);
+
+    site.servers.layout.jetstream.clear();
+    site.launch(0);
+    site.servers.client(0).api_ok("STREAM.UPDATE.S", config(1, "never"));
+    site.wait_for_note(0, "the recall of A > S has finished");
+    site.servers.stop(0);
+    site.servers.layout.jetstream = "key: secret".to_owned();
+    site.launch(0);
+    assert_whole(&mut site.servers.client(0));
+}
+
+#[test]
 fn an_outage_is_a_problem_and_a_metric_but_fails_no_probe() {
     let mut site = Site::start(1, "");
     let metric = |server: &Server, name: &str| {

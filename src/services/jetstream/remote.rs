@@ -2,16 +2,16 @@
 
 use super::clock::steady;
 use super::settings::StartError;
-use jetstream_disk::RealDisk;
+use jetstream_disk::{RealDisk, SideFile};
 use jetstream_remote::{
-    AccountLimits, DirectoryObjects, ObjectStore, RemoteOptions, RemoteStorage,
+    AccountLimits, DirectoryObjects, ObjectStore, RemoteOptions, RemoteStorage, STATE_DIR,
 };
 use jetstream_store::RandomSource;
 use nats_base::config::options::remote_storage::RemoteStorageOptions;
 use nats_s3::{Bucket, Location, SetupError};
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +51,33 @@ pub fn open(
         fill_random: Box::new(|bytes| super::worker::SystemRandom.fill(bytes)),
         warn: Box::new(warn),
     }))
+}
+
+/// Refuses to add encryption to a store directory in which a stream has unencrypted remote blocks.
+/// That stream could not open, and the files that the start had encrypted would need the key.
+///
+/// # Errors
+/// There is such a stream.
+pub(super) fn check_encryption(store_dir: &Path) -> Result<(), StartError> {
+    if !store_dir.join(STATE_DIR).exists() {
+        return Ok(());
+    }
+    // Recovery reports the directories that cannot be read.
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let accounts = entries(store_dir);
+    let mut streams =
+        accounts.flat_map(|it| entries(&it.path().join("streams"))).map(|it| it.path());
+    let is_plain = |dir: &PathBuf| {
+        SideFile::Remote.path(dir).exists()
+            && matches!(dir.join("meta.key").try_exists(), Ok(false))
+    };
+    match streams.find(is_plain) {
+        Some(dir) => Err(StartError(format!(
+            "the stream in {dir:?} has remote blocks, which cannot be encrypted; start without the \
+             encryption key, and recall them with remote_after=never first"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// The objects below a prefix of a bucket.

@@ -58,7 +58,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
             dir
         }
     };
-    check_marked_accounts(options, &store_dir)?;
+    check_streams(options, &store_dir)?;
     prepare_store_dir(&store_dir)?;
     if let Some(default) = &default
         && let Some(lasting) = &default.lasting
@@ -309,7 +309,7 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 pub fn check(options: &Options) -> Result<(), StartError> {
     DefaultStore::of(options).iter().try_for_each(DefaultStore::check)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
-    check_marked_accounts(options, &dir)?;
+    check_streams(options, &dir)?;
     if let Some(remote) = &options.jetstream.remote_storage {
         super::remote::open(remote, &dir, |_| {})?;
     }
@@ -320,6 +320,12 @@ pub fn check(options: &Options) -> Result<(), StartError> {
     }
     access(existing, AccessFlags::W_OK | AccessFlags::X_OK)
         .map_err(|_| StartError("storage directory is not writable".to_owned()))
+}
+
+/// Refuses options with which streams in the store directory `dir` would be out of reach.
+fn check_streams(options: &Options, dir: &Path) -> Result<(), StartError> {
+    check_marked_accounts(options, dir)?;
+    if keys(&options.jetstream).is_some() { super::remote::check_encryption(dir) } else { Ok(()) }
 }
 
 /// Refuses to leave streams behind in an account whose name begins with a byte order mark. The Go
