@@ -58,6 +58,13 @@ func (f *faults) damageObject(host *server, index int, verb string, damage func(
 	if len(blocks) <= index {
 		return fmt.Errorf("%s has uploaded only %d blocks", host.Name, len(blocks))
 	}
+	// A start empties the cache, which may have the block from a read-ahead.
+	if err := errors.Join(host.Kill(), host.Start()); err != nil {
+		return err
+	}
+	if err := f.stream.waitForReplicas(isOffloaded); err != nil {
+		return err
+	}
 	path := blocks[index]
 	requests := host.proxy.requestsFor(path)
 	if err := damage(path); err != nil {
