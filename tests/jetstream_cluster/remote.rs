@@ -219,6 +219,23 @@ fn a_source_that_returns_finds_its_position_in_a_remote_block() {
 }
 
 #[test]
+#[ignore = "long"]
+fn killed_replicas_replay_their_logs_without_the_bucket() {
+    for sync_interval in ["", "sync_interval: \"2m\""] {
+        let mut site = Site::start(3, sync_interval);
+        (0..3).for_each(|n| site.servers.kill(n));
+        site.take_bucket_down();
+        (0..3).for_each(|n| site.launch(n));
+        site.servers.wait_until_ready();
+        eventually("the stream", || {
+            let info = site.servers.client(0).api("STREAM.INFO.S", Value::Null);
+            if info["state"]["messages"] == MESSAGES { Ok(()) } else { Err(info.to_string()) }
+        });
+        site.servers.client(0).publish("s", "new");
+    }
+}
+
+#[test]
 fn a_new_encryption_key_is_refused_before_it_changes_any_file() {
     let mut site = Site::start(1, "");
     site.servers.stop(0);

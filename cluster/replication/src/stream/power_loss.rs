@@ -169,6 +169,9 @@ impl StreamReplica {
                 let tail = self.loss.tail.insert(Arc::default()).clone();
                 let read = move |store: &mut dyn Store| {
                     tail.get_or_init(|| {
+                        // Remote messages are worth a download only if the log may lack them.
+                        let remote = store.remote().filter(|_| saved.is_none());
+                        let position = position.max(remote.map_or(0, |it| it.last_seq));
                         let found = StoreTail::read(store, position, MAX_TAIL_BYTES)?;
                         let Some(saved) = saved else { return Ok(found) };
                         saved.merge(found, store.config().mirror.is_some())

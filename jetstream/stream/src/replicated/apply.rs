@@ -29,8 +29,9 @@ use jetstream_store::limits::LARGE;
 use jetstream_store::schedules::ScheduleEvent;
 use jetstream_store::source_positions::ExportedPositions;
 use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, RestoredMessage, Store};
-use jetstream_util::time::Now;
+use jetstream_util::time::{Now, Timestamp};
 use jetstream_util::work_counter;
+use std::time::Duration;
 
 /// The data that a peer has sent to replace messages that a replica has lost or never received.
 #[derive(Debug, Default)]
@@ -314,8 +315,18 @@ impl Stream {
                     && stored.payload() == committed.payload)
             }
             Ok(None) | Err(StoreError::CorruptMessage { .. }) => Ok(false),
+            // A replay must not wait for the bucket.
+            Err(StoreError::Remote(_)) if self.has_time(sequence, committed.timestamp) => Ok(true),
             Err(error) => Err(self.not_applied(error)),
         }
+    }
+
+    /// Whether a stored message has this timestamp. A block's summary is enough to tell.
+    fn has_time(&mut self, sequence: StreamSequence, time: Timestamp) -> bool {
+        let mut first_from = |time| self.store.with(|store| store.sequence_from_time(time));
+        let later = time.saturating_add(Duration::from_nanos(1));
+        first_from(time).is_ok_and(|first| first <= sequence)
+            && first_from(later).is_ok_and(|next| next > sequence)
     }
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
